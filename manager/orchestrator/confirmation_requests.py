@@ -9,10 +9,10 @@ from contextlib import suppress
 
 from flota.manager.changes import Group, commit
 from flota.manager.confirmations import asked, is_asked, is_confirmed
+from flota.manager.orchestrator.tasks import serves
 from flota.manager.store import Store, WatchClosed
 from flota.rpc.errors import Unavailable
 from flota.v1.objects_pb2 import Task
-from flota.v1.types_pb2 import TaskState
 
 # Seconds to wait for the nodes after the last confirmation request.
 _TIMEOUT = 5.0
@@ -48,5 +48,4 @@ async def unconfirmed(store: Store, task_ids: Sequence[str], now: float) -> list
 
 
 def _running(store: Store, task_ids: Iterable[str]) -> list[Task]:
-    tasks = filter(None, map(store.tasks.get, task_ids))
-    return [task for task in tasks if task.status.state == task.desired_state == TaskState.TASK_STATE_RUNNING]
+    return [task for id in task_ids if (task := store.tasks.get(id)) is not None and serves(task)]

@@ -13,15 +13,15 @@ KEPT_PER_TASK = 12
 KEPT_PER_SERVICE = 20
 
 ORCHESTRATOR, RESTART, UPDATE, MOVE, ENFORCER = "orchestrator", "restart", "update", "move", "enforcer"
-_LONGEST = 300
+_MAX_LENGTH = 300
 
 
-def note(thing: Task | Service, by: str, text: str, now: float) -> None:
+def note(obj: Task | Service, by: str, text: str, now: float) -> None:
     """Add a record to a task or service that is being changed. `now` is wall time in seconds."""
-    kept = KEPT_PER_TASK if isinstance(thing, Task) else KEPT_PER_SERVICE
-    thing.decisions.add(at=timestamp(now), by=by, text=text[:_LONGEST])
-    if len(thing.decisions) > kept:
-        del thing.decisions[0]
+    kept = KEPT_PER_TASK if isinstance(obj, Task) else KEPT_PER_SERVICE
+    obj.decisions.add(at=timestamp(now), by=by, text=text[:_MAX_LENGTH])
+    if len(obj.decisions) > kept:
+        del obj.decisions[0]
 
 
 def short(id: str) -> str:

@@ -11,11 +11,7 @@ from flota.specs.ownership import STACK
 from flota.specs.rollout.slots import GOALS, Goal, is_met, survey
 from flota.specs.rollout.updates import is_under_way
 from flota.specs.services.replicas import replicas_of
-from flota.specs.services.service_tasks import (
-    is_asleep,
-    is_job,
-    is_scheduled,
-)
+from flota.specs.services.service_tasks import is_asleep, is_job, is_scheduled
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.task_states import ORCHESTRATED
@@ -82,10 +78,8 @@ def _unmet(dependency: Dependency, tables: ReadTables, first: bool) -> str:
         return ""
     if is_scheduled(other):
         # A scheduled job has no tasks between runs, so only the `completed` condition applies.
-        has_run = dependency.condition != Dependency.CONDITION_COMPLETED or other.schedule_status.HasField(
-            "succeeded_at"
-        )
-        return "" if has_run else f"service {name} {goal}"
+        is_awaited = dependency.condition == Dependency.CONDITION_COMPLETED
+        return f"service {name} {goal}" if is_awaited and not other.schedule_status.HasField("succeeded_at") else ""
     surveyed = survey(other, tables.tasks.by("service", other.id), tables.nodes)
     if is_met(other, surveyed, GOALS.get(dependency.condition, Goal.STARTED)):
         return ""

@@ -114,8 +114,7 @@ class Budget:
                     disrupted[slot.key] = None if is_planned else task
                 elif is_quorum and not is_available:
                     disrupted[slot.key] = task
-        filled = {place_of(task) for group in self._decision.groups for task in group.create}
-        return disrupted | dict.fromkeys(filled.difference(slot.key for slot in self._slots))
+        return disrupted | dict.fromkeys(self._decision.added_slots(self._slots))
 
     def _ready_task(self, slot: Slot) -> Task | None:
         return next((task for task in slot.live if is_ready(task, self._world.node(task.node_id))), None)
@@ -147,12 +146,8 @@ class Budget:
                 is_left_running = task.spec.container.healthcheck.action == HealthConfig.ACTION_UNREADY
                 is_coming = not is_left_running and not failed_to_listen(task)
             case Phase.UNREACHABLE:
-                is_due = (
-                    node is None
-                    or not is_away(node)
-                    or lost_at(self._service, node, world.cluster) <= world.now + _SOON
-                )
-                return math.inf if is_due and task.slot and is_wanted(task) else 0.0
+                replaced_at = lost_at(self._service, node, world.cluster) if node and is_away(node) else 0.0
+                return math.inf if replaced_at <= world.now + _SOON and task.slot and is_wanted(task) else 0.0
             case Phase.STOPPING | Phase.STOPPED | Phase.COMPLETED | Phase.FAILED | Phase.LOST:
                 # A task that has ended stays wanted until it is replaced. A paused node gets no new global task.
                 is_coming = is_wanted(task) and (bool(task.slot) or is_active(node))

@@ -11,35 +11,32 @@ manager/orchestrator/constraintenforcer, which stops all tasks at once and uses 
 
 from collections.abc import Iterable, Iterator
 
-from flota.manager.availability import availability
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock
 from flota.manager.orchestrator.decision_log import ENFORCER
-from flota.manager.orchestrator.relocation_policy import has_limit_per_node
+from flota.manager.orchestrator.relocation_policy import limit_per_node
 from flota.manager.orchestrator.task_version import fits_its_node
-from flota.manager.orchestrator.tasks import is_news_for_tasks, serves, with_desired_state
+from flota.manager.orchestrator.tasks import is_active, is_news_for_tasks, serves, with_desired_state
 from flota.manager.scheduler.demand import GenericPool
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.volumes.homes import read_elsewhere
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.constraints import node_fits
+from flota.specs.rollout.lifecycle import is_down, may_run, should_run
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_replica
-from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, TaskState
+from flota.v1.types_pb2 import RestartPolicy, TaskState
 
 # Tasks checked per iteration, which takes a few milliseconds.
-_AT_ONCE = 500
+_TASK_BATCH_SIZE = 500
 MESSAGE = "assigned node no longer meets constraints"
 
 
 def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
     """Return the writes that evict tasks from `node`, or that cancel evictions which no longer apply."""
-    if (
-        availability(node) != NodeAvailability.NODE_AVAILABILITY_ACTIVE
-        or node.status.state == NodeState.NODE_STATE_DOWN
-    ):
+    if not is_active(node) or is_down(node):
         return []
     resources = node.description.resources
     # Do not subtract the resources reserved for the system. Upgrading flota introduces that reserve, and promoting the
@@ -49,10 +46,8 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
     groups: list[Group] = []
     tasks = sorted(tables.tasks.by("node", node.id), key=lambda task: (creation_order(task.meta), task.id))
     for task in tasks:
-        if not TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING:
-            continue
         # A debug task must stay on its target's node, and stops with its target.
-        if task.desired_state > TaskState.TASK_STATE_COMPLETE or task.one_off.target_id:
+        if not may_run(task) or not should_run(task) or task.one_off.target_id:
             continue
         service = tables.services.get(task.service_id)
         if not fits_its_node(service, task, node):
@@ -61,12 +56,8 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
             groups += _evict(service, task, why, now)
             continue
         reserved = task.spec.resources.reservations
-        held = [(thing.kind, 1 if thing.name else thing.count) for thing in task.assigned_generic]
-        if (
-            (reserved.nano_cpus and reserved.nano_cpus > cpu)
-            or (reserved.memory_bytes and reserved.memory_bytes > memory)
-            or not generic.has(held)
-        ):
+        held = [(item.kind, 1 if item.name else item.count) for item in task.assigned_generic]
+        if reserved.nano_cpus > cpu or reserved.memory_bytes > memory or not generic.has(held):
             groups += _evict(service, task, "assigned node no longer has the resources reserved for it", now)
             continue
         if _can_move(task) and (home := read_elsewhere(task, tables)) is not None:
@@ -87,7 +78,7 @@ def _can_move(task: Task) -> bool:
     """Whether the task is serving, has mounts, and could get a replacement on a node that runs other replicas."""
     if not task.spec.container.mounts or not serves(task):
         return False
-    return task.spec.restart.condition != RestartPolicy.CONDITION_NONE and not has_limit_per_node(task)
+    return task.spec.restart.condition != RestartPolicy.CONDITION_NONE and not limit_per_node(task)
 
 
 def _evict(service: Service | None, task: Task, why: str, now: float) -> list[Group]:
@@ -117,17 +108,17 @@ class ConstraintEnforcer(WatchLoop):
 
     def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
-            thing, old = event.object, event.old
+            obj, old = event.object, event.old
             if event.kind == StoreAction.KIND_REMOVE:
                 continue
-            if isinstance(thing, Task):
-                if _can_move(thing) and read_elsewhere(thing, self._store) is not None:
-                    self._dirty[thing.node_id] = None
-            elif isinstance(thing, VolumeHome):
-                if not isinstance(old, VolumeHome) or old.used_in_epoch != thing.used_in_epoch:
-                    self._dirty |= {node.id: None for node in self._store.nodes.by("volume", thing.name)}
-            elif isinstance(thing, Node) and (not isinstance(old, Node) or is_news_for_tasks(old, thing)):
-                self._dirty[thing.id] = None
+            if isinstance(obj, Task):
+                if _can_move(obj) and read_elsewhere(obj, self._store) is not None:
+                    self._dirty[obj.node_id] = None
+            elif isinstance(obj, VolumeHome):
+                if not isinstance(old, VolumeHome) or old.used_in_epoch != obj.used_in_epoch:
+                    self._dirty |= {node.id: None for node in self._store.nodes.by("volume", obj.name)}
+            elif isinstance(obj, Node) and (not isinstance(old, Node) or is_news_for_tasks(old, obj)):
+                self._dirty[obj.id] = None
 
     def _is_due(self) -> bool:
         return bool(self._dirty)
@@ -135,12 +126,12 @@ class ConstraintEnforcer(WatchLoop):
     async def _reconcile(self) -> float:
         now = self._clock.now()
         groups: list[Group] = []
-        checked_at = 0
+        checked = 0
         for node_id in list(self._dirty):
-            if checked_at >= _AT_ONCE:
+            if checked >= _TASK_BATCH_SIZE:
                 break
             del self._dirty[node_id]
-            checked_at += 1 + self._store.tasks.count("node", node_id)
+            checked += 1 + self._store.tasks.count("node", node_id)
             node = self._store.nodes.get(node_id)
             if node is not None:
                 groups += evicted(node, self._store, now)

@@ -42,7 +42,7 @@ def decide(service: Service, world: World) -> Decision:
         if slot is None or not slot.live:
             if version is not None and may_run_on(version.spec.task, node):
                 why = f"{node_name(node)} takes tasks and fulfils the constraints"
-                decision.groups.append(fill(version, node.id, world, node.id, why))
+                decision.groups.append(fill(version, node.id, world, why))
             continue
         live.append(slot)
         if not reconcile(service, slot, world, decision, budget.acquire):

@@ -5,7 +5,8 @@ A task that cannot be scheduled inline is created unchanged. The allocator and s
 why it is pending.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from flota.manager.allocator.loop import Allocator
 from flota.manager.changes import Group
@@ -29,36 +30,27 @@ class InlineScheduler:
         """Return the scheduler's current view of the nodes, or None until it has read the store."""
         return self._scheduler.view() if self._scheduler.catch_up() else None
 
-    def schedule(self, groups: Sequence[Group]) -> "InlineBatch":
-        """Assign addresses and nodes to the tasks that these groups create, where currently possible."""
-        batch = InlineBatch(self._allocator, self._scheduler)
+    @contextmanager
+    def scheduled(self, groups: Sequence[Group]) -> Iterator[None]:
+        """Assign addresses and nodes to the groups' new tasks. Those that the block does not commit release them."""
+        new: list[Task] = []
         creating = [group for group in groups if group.create]
         if not creating or not self._scheduler.catch_up():
-            return batch
+            yield
+            return
         for group in creating:
             for at, task in enumerate(group.create):
                 if (allocated := self._allocator.allocate_new(task)) is not None:
                     group.create[at] = allocated
-                    batch.new.append(allocated)
-        batch.replaced += [changed for group in creating for changed in group.update if isinstance(changed, Task)]
-        nodes = self._scheduler.assign_new(batch.new, batch.replaced)
+                    new.append(allocated)
+        replaced = [changed for group in creating for changed in group.update if isinstance(changed, Task)]
+        nodes = self._scheduler.assign_new(new, replaced)
         for group in creating:
             needed = {node.id: node for task in group.create if (node := nodes.get(task.id)) is not None}
             group.require += needed.values()
-        return batch
-
-
-class InlineBatch:
-    """New tasks that have been allocated and scheduled inline, but are not committed yet."""
-
-    def __init__(self, allocator: Allocator, scheduler: Scheduler) -> None:
-        self.new: list[Task] = []
-        self.replaced: list[Task] = []
-        self._allocator = allocator
-        self._scheduler = scheduler
-
-    def settle(self) -> None:
-        """Release the reservations of tasks that were not committed. Call this after the transactions have finished."""
-        for task in self.new:
-            self._allocator.settle(task)
-        self._scheduler.settle(self.new, self.replaced)
+        try:
+            yield
+        finally:
+            for task in new:
+                self._allocator.settle(task)
+            self._scheduler.settle(new, replaced)

@@ -12,7 +12,7 @@ from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot
 from flota.manager.orchestrator.tasks import must_leave
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import may_run
+from flota.specs.rollout.lifecycle import may_run, should_run
 from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
@@ -29,7 +29,7 @@ def decide_replicated(service: Service, world: World) -> Decision:
         return decision
     complete = [slot for slot in slots.values() if _is_complete(slot)]
     open_slots = [slot for slot in slots.values() if slot.live and not _is_complete(slot)]
-    going = [slot for slot in open_slots if slot.live[0].desired_state <= TaskState.TASK_STATE_COMPLETE]
+    going = [slot for slot in open_slots if should_run(slot.live[0])]
     given_up = len(open_slots) - len(going)
     for slot in going:
         reconcile(service, slot, world, decision, budget.acquire)
@@ -62,7 +62,7 @@ def decide_global(service: Service, world: World) -> Decision:
             reconcile(service, slot, world, decision, budget.acquire)
         elif availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE:
             why = f"{node_name(node)} has not completed this run"
-            decision.groups.append(fill(service, node.id, world, node.id, why))
+            decision.groups.append(fill(service, node.id, world, why))
     for slot in slots.values():
         decision.groups += drop(service, slot.tasks, TaskState.TASK_STATE_REMOVE, world)
     return decision

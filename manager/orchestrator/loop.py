@@ -7,7 +7,6 @@ failover and duplicate events need no special handling. The loop also removes th
 
 import asyncio
 import copy
-import heapq
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from random import Random
@@ -24,9 +23,11 @@ from flota.manager.orchestrator.task_version import updated_in_place
 from flota.manager.orchestrator.tasks import is_gone, is_news_for_tasks
 from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Event, ReadTables, Store
+from flota.manager.timers import Timers
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
-from flota.specs.rollout.lifecycle import classify
+from flota.specs.rollout.lifecycle import classify, should_run
+from flota.specs.rollout.slots import is_global
 from flota.specs.services.service_tasks import (
     STOP,
     is_asleep,
@@ -38,7 +39,7 @@ from flota.specs.services.service_tasks import (
 )
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, of_kinds
+from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted, of_kinds
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 _MODES = {
@@ -84,7 +85,7 @@ def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decis
     if is_idle(service):
         if update_status.is_under_way(service):
             return Decision([Group(service.id, update=[update_status.without_tasks(service, world.now)])])
-        wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
+        wanted = [task for task in tasks if should_run(task)]
         why = "no request came: the service sleeps" if is_asleep(service) else "the service was stopped"
         return Decision(drop(service, wanted, TaskState.TASK_STATE_SHUTDOWN, world, why, STOP))
     rests = is_scheduled(service) and not service.schedule_status.HasField("active")
@@ -145,11 +146,7 @@ def _is_held(service: Service, tables: ReadTables) -> bool:
     if service.update_status.state == UpdateStatus.STATE_UPDATING:
         return True
     tasks = tables.tasks.by("service", service.id)
-    return any(
-        task.desired_state <= TaskState.TASK_STATE_RUNNING
-        and is_outdated(service, task, tables.nodes.get(task.node_id))
-        for task in tasks
-    )
+    return any(is_wanted(task) and is_outdated(service, task, tables.nodes.get(task.node_id)) for task in tasks)
 
 
 def _parts(groups: list[Group]) -> Iterator[list[Group]]:
@@ -189,14 +186,12 @@ class Orchestrator(WatchLoop):
         self._refused: set[str] = set()
         # The ids of services that need a decision, as an ordered set.
         self._dirty: dict[str, None] = {}
-        self._alarms: list[tuple[float, str]] = []
-        self._alarm_of: dict[str, float] = {}
+        self._timers = Timers()
         # The start of this manager's leadership, on the monotonic clock so that wall clock jumps do not affect it.
         self._began: float | None = None
         self._decided_at: dict[str, float] = {}
-        # Maps a dependency's name to the ids of the services that wait for it.
-        self._waited_for: dict[str, set[str]] = {}
-        self._waiting: set[str] = set()
+        # Maps the id of a service that waits for its dependencies to their names.
+        self._waiting: dict[str, set[str]] = {}
         # The services in which a planned stop waits for other tasks.
         self._paced: set[str] = set()
         # Maps the ids of unscheduled move tasks to their service ids. A change to any node can affect these tasks.
@@ -219,11 +214,11 @@ class Orchestrator(WatchLoop):
             self._dirty[service_id] = None
 
     def _is_due(self) -> bool:
-        self._fire_timers()
+        self._dirty |= dict.fromkeys(self._timers.pop_expired(self._clock.now()))
         return bool(self._dirty)
 
     def _wake_at(self) -> float | None:
-        return self._alarms[0][0] if self._alarms else None
+        return self._timers.next_at
 
     async def _reconcile(self) -> float:
         """Decide some of the dirty services and commit."""
@@ -235,50 +230,49 @@ class Orchestrator(WatchLoop):
         if self._inline is not None:
             world.scheduler_view = self._inline.view
         groups: list[Group] = []
-        checked_at = 0
+        examined = 0
         for service_id in list(self._dirty)[:_SERVICE_BATCH_SIZE]:
-            if checked_at >= _TASK_BATCH_SIZE:
+            if examined >= _TASK_BATCH_SIZE:
                 break
             del self._dirty[service_id]
             tasks = self._tasks_to_read(service_id)
-            calm = self._decided_at.get(service_id, 0.0) + tasks * _PAUSE_PER_TASK
+            not_before = self._decided_at.get(service_id, 0.0) + tasks * _PAUSE_PER_TASK
             # Rate-limit the service, unless the clock was set back since its last decision.
-            if self._decided_at.get(service_id, 0.0) <= world.now < calm:
-                self._set_alarm(service_id, calm)
+            if self._decided_at.get(service_id, 0.0) <= world.now < not_before:
+                self._timers.set(service_id, not_before)
                 continue
             if self._is_endpoint_coming(service_id):
-                self._set_alarm(service_id, world.now + _ENDPOINT_INTERVAL)
+                self._timers.set(service_id, world.now + _ENDPOINT_INTERVAL)
                 continue
             decision = decide(service_id, world)
-            checked_at += max(tasks, len(decision.groups))
+            examined += max(tasks, len(decision.groups))
             # A decision that asks to continue immediately is incomplete, so it is not rate-limited.
             is_whole = decision.wake_at is None or decision.wake_at > world.now
             self._decided_at[service_id] = world.now if is_whole else 0.0
             if not tasks and self._store.services.get(service_id) is None:
                 del self._decided_at[service_id]
             groups += decision.groups
-            if decision.wake_at is not None:
-                self._set_alarm(service_id, decision.wake_at)
-            self._set_waiting(service_id, decision.waits)
-            self._paced.discard(service_id)
-            if decision.is_paced:
-                self._paced.add(service_id)
+            self._follow_up(service_id, decision)
         refused, failed = await self._commit(groups)
         for service_id in sorted(refused | failed):
             self._enqueue(service_id)
         return RETRY_DELAY if failed else 0.0
 
+    def _follow_up(self, service_id: str, decision: Decision) -> None:
+        """Record the time and the events that call for the service's next decision."""
+        self._waiting.pop(service_id, None)
+        self._paced.discard(service_id)
+        if decision.wake_at is not None:
+            self._timers.set(service_id, decision.wake_at)
+        if decision.waits and (service := self._store.services.get(service_id)) is not None:
+            self._waiting[service_id] = {dependency.service for dependency in service.spec.depends_on}
+        if decision.is_paced:
+            self._paced.add(service_id)
+
     def _tasks_to_read(self, service_id: str) -> int:
         """Count the tasks that a decision for the service reads, including those of dependencies it waits for."""
-        store = self._store
-        service = store.services.get(service_id) if service_id in self._waiting else None
-        others = (
-            (store.services.by_name(dependency.service) for dependency in service.spec.depends_on)
-            if service is not None
-            else ()
-        )
-        ids = (service_id, *(other.id for other in others if other is not None))
-        return sum(store.tasks.count("service", id) for id in ids)
+        others = filter(None, map(self._store.services.by_name, self._waiting.get(service_id, ())))
+        return sum(self._store.tasks.count("service", id) for id in (service_id, *(other.id for other in others)))
 
     def _is_endpoint_coming(self, service_id: str) -> bool:
         service = self._store.services.get(service_id)
@@ -289,61 +283,28 @@ class Orchestrator(WatchLoop):
             return await commit(self._store, groups)
         refused: set[str] = set()
         failed: set[str] = set()
-        for some in _parts(groups):
-            batch = self._inline.schedule([group for group in some if group.owner not in self._refused])
-            try:
-                stale, dropped = await commit(self._store, some)
-            finally:
-                batch.settle()
+        for part in _parts(groups):
+            with self._inline.scheduled([group for group in part if group.owner not in self._refused]):
+                stale, dropped = await commit(self._store, part)
             refused |= stale
             failed |= dropped
         self._refused = refused
         return refused, failed
 
-    def _set_waiting(self, service_id: str, waits: bool) -> None:
-        """Record the dependencies that a service waits for, so that their events trigger a decision for it."""
-        if service_id in self._waiting:
-            self._waiting.discard(service_id)
-            for name, waiting in list(self._waited_for.items()):
-                waiting.discard(service_id)
-                if not waiting:
-                    del self._waited_for[name]
-        service = self._store.services.get(service_id)
-        if waits and service is not None:
-            self._waiting.add(service_id)
-            for dependency in service.spec.depends_on:
-                self._waited_for.setdefault(dependency.service, set()).add(service_id)
-
-    def _enqueue_dependents(self, name: str) -> None:
-        if self._waiting:
-            for service_id in sorted(self._waited_for.get(name, ())):
-                self._enqueue(service_id)
-
-    def _set_alarm(self, service_id: str, at: float) -> None:
-        known = self._alarm_of.get(service_id)
-        if known is None or at < known:
-            self._alarm_of[service_id] = at
-            heapq.heappush(self._alarms, (at, service_id))
-
-    def _fire_timers(self) -> None:
-        now = self._clock.now()
-        while self._alarms and self._alarms[0][0] <= now:
-            at, service_id = heapq.heappop(self._alarms)
-            if self._alarm_of.get(service_id) == at:
-                del self._alarm_of[service_id]
-                self._enqueue(service_id)
-
     def _on_events(self, events: Iterable[Event]) -> None:
+        names = set()
         for event in events:
             if isinstance(event.object, Task):
                 self._note_task(event.object, event)
+                names.add(event.object.service_annotations.name)
             elif isinstance(event.object, Service):
                 self._enqueue(event.object.id)
-                self._enqueue_dependents(event.object.spec.annotations.name)
+                names.add(event.object.spec.annotations.name)
             elif isinstance(event.object, Node):
                 self._note_node(event.object, event)
             elif isinstance(event.object, Cluster) and isinstance(event.old, Cluster):
                 self._note_cluster(event.object, event.old)
+        self._dirty |= dict.fromkeys(id for id, awaited in self._waiting.items() if awaited & names)
 
     def _note_cluster(self, cluster: Cluster, old: Cluster) -> None:
         if (cluster.spec.lost_after, cluster.spec.volume_on_loss) != (old.spec.lost_after, old.spec.volume_on_loss):
@@ -352,7 +313,6 @@ class Orchestrator(WatchLoop):
 
     def _note_task(self, task: Task, event: Event) -> None:
         old = event.old
-        self._enqueue_dependents(task.service_annotations.name)
         if task.moves:
             self._note_move(task)
         if event.kind == StoreAction.KIND_REMOVE or not isinstance(old, Task):
@@ -409,5 +369,5 @@ class Orchestrator(WatchLoop):
             for service_id in (*self._unplaced_moves.values(), *sorted(self._waiting)):
                 self._enqueue(service_id)
             for service in self._store.services:
-                if service.spec.WhichOneof("mode") in ("global", "global_job"):
+                if is_global(service):
                     self._enqueue(service.id)

@@ -10,6 +10,7 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.slots import Decision, World, drop
 from flota.manager.orchestrator.tasks import is_over_for_good
 from flota.manager.store import tasks_of
+from flota.specs.rollout.lifecycle import should_run, was_assigned
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import ONE_OFFS, is_one_off, is_terminal, slot_name
 from flota.v1.types_pb2 import NodeAvailability, TaskState
@@ -21,7 +22,7 @@ PLACEMENT_TIMEOUT = 60.0
 def tidy(service: Service, world: World, decision: Decision) -> None:
     """Shut down the service's one-off tasks that have finished or cannot continue."""
     for task in tasks_of(world.tables, service.id, ONE_OFFS):
-        if task.desired_state <= TaskState.TASK_STATE_COMPLETE and (why := _why_over(task, world, decision)):
+        if should_run(task) and (why := _why_over(task, world, decision)):
             decision.groups += drop(service, [task], TaskState.TASK_STATE_SHUTDOWN, world, why)
 
 
@@ -37,7 +38,7 @@ def waits_for(tasks: Iterable[Task]) -> str:
 def _why_over(task: Task, world: World, decision: Decision) -> str:
     if is_terminal(task):
         return "it has ended"
-    if task.status.state < TaskState.TASK_STATE_ASSIGNED:
+    if not was_assigned(task):
         deadline = max(seconds(task.meta.created_at), world.tables.waits_restart_at) + PLACEMENT_TIMEOUT
         return f"it got no node within {PLACEMENT_TIMEOUT:g} s" if decision.has_passed(deadline, world) else ""
     node = world.node(task.node_id)

@@ -4,10 +4,8 @@ This module starts the moves for drains, reboots and evictions (see relocation_p
 rebalancing moves. The new task (`Task.moves`) is on standby until it has a node and the service can spare the old one
 (disruption.py). The first moves keep their turn until they have been ready for the monitor time (first_move.py).
 
-With stop-first, the old task is shut down, and the restart rules start the new task once it has stopped.
-
-With start-first, the old task stops once the new task has started. If the new task fails, the old task
-keeps running. A drain or an eviction then retries after the restart delay, but a rebalance does not.
+replacement.py has the steps within a slot. If the new task fails before it takes over, the old task keeps running. A
+drain or an eviction then retries after the restart delay, but a rebalance does not.
 
 Only tasks of replicated services move, because a global service's task belongs to its node. Docker's drain stops all
 tasks at once (moby#34139).
@@ -18,25 +16,23 @@ from collections.abc import Collection
 from flota.manager.availability import awaits_reboot
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
+from flota.manager.orchestrator import replacement
 from flota.manager.orchestrator.decision_log import MOVE, short
 from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.first_move import unproven_moves
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
-from flota.manager.orchestrator.restart import link_replacement, schedule, waits, why_ended
+from flota.manager.orchestrator.restart import schedule, waits, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_ended, new_replacement_task
 from flota.manager.orchestrator.task_version import awaits_gate
-from flota.manager.orchestrator.tasks import is_shutting_down, with_desired_state
-from flota.manager.orchestrator.update import standby
+from flota.manager.orchestrator.tasks import with_desired_state
 from flota.manager.orchestrator.update.update_status import has_failed, is_paused
-from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable
+from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable, was_assigned
 from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.rollout.updates import monitor_of
 from flota.specs.services.restart_policy import STABLE_AFTER
-from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_terminal, is_wanted
 from flota.v1.types_pb2 import TaskState
 
 _READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
@@ -45,7 +41,7 @@ _READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_R
 def pair_of(slot: Slot) -> tuple[Task, Task] | None:
     """Return the slot's (old, new) tasks if a move is in progress and the old task is still wanted."""
     for new in slot.live:
-        if new.moves and new.desired_state <= _RUNNING:
+        if new.moves and is_wanted(new):
             for old in slot.live:
                 if old.id == new.replaces and old.desired_state == _RUNNING and not is_terminal(old):
                     return old, new
@@ -86,7 +82,7 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
         for slot, (old, new) in pairs:
             if slot.key not in groups:
                 # A task that the scheduler has not processed yet takes its turn, because it will soon have a node.
-                is_due = new.desired_state == _READY and (standby.has_place(new) or not is_unschedulable(new))
+                is_due = new.desired_state == _READY and (replacement.has_place(new) or not is_unschedulable(new))
                 may_go = is_due and _has_turn(slot, old, unproven.slots, world, budget)
                 groups[slot.key] = _continue(service, slot, old, new, may_go, world, decision)
         for slot, old in leaving:
@@ -100,16 +96,10 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
 
 def begin(service: Service, old: Task, world: World, node_id: str, why: str) -> Group:
     """Create the replacement for `old` on `node_id`, or on any suitable node if `node_id` is empty."""
-    new = new_replacement_task(service, old.slot, old, world, _READY, node_id, why, MOVE)
-    link_replacement(new, old)
+    new = new_replacement_task(service, old, world, why, MOVE)
+    new.node_id = node_id
     new.moves = True
-    new.on_trial = starts_first(service)
-    new.standby = starts_first(service) or standby.is_known_to_all(world)
-    return Group(
-        service.id,
-        create=[new],
-        update=[] if new.standby else [with_desired_state(old, _SHUTDOWN, world.now, why, MOVE)],
-    )
+    return replacement.begin(new, old, [old], world, why, start_first=starts_first(service))
 
 
 def _has_turn(slot: Slot, old: Task, unproven: Collection[int], world: World, budget: Budget) -> bool:
@@ -119,7 +109,7 @@ def _has_turn(slot: Slot, old: Task, unproven: Collection[int], world: World, bu
 
 def _why(service: Service, old: Task, world: World) -> str:
     node = world.node(old.node_id)
-    name = node_name(node) if node is not None else old.node_id
+    name = world.node_name(old.node_id)
     state = "about to be rebooted" if node is not None and awaits_reboot(node) else "drained"
     cause = f"on {name}: {old.evicted}" if old.evicted else f"{name} is {state}"
     return f"{cause}: starts {'before' if starts_first(service) else 'after'} {short(old.id)} stops"
@@ -131,10 +121,9 @@ def _clear_the_way(service: Service, slot: Slot, old: Task, world: World) -> lis
     That is the case if the update has failed, awaits its release command or canary, or is paused while the new task is
     unschedulable.
     """
-    tried = [task for task in slot.live if task is not old]
-    if not (has_failed(service) or service.gate.stage) and not (
-        is_paused(service) and all(map(is_unschedulable, tried))
-    ):
+    tried = slot.others(old)
+    is_stuck = is_paused(service) and all(map(is_unschedulable, tried))
+    if not (has_failed(service) or service.gate.stage or is_stuck):
         return []
     return drop(service, tried, _SHUTDOWN, world, f"its update is paused, and {short(old.id)} has to move", MOVE)
 
@@ -151,18 +140,19 @@ def _continue(
             decision.wake(seconds(new.not_before))
             return []
         return [_give_up(service, slot, old, new, needed, world)]
-    if new.spec != old.spec and is_outdated(service, new, world.node(new.node_id)):
+    if new.spec != old.spec and world.is_outdated(service, new):
         return drop(service, [new], _SHUTDOWN, world, "its spec is outdated", MOVE)
-    if not needed and new.standby and not standby.has_place(new) and not new.node_id:
+    if not needed and new.standby and not replacement.has_place(new) and not new.node_id:
         return drop(service, [new], _SHUTDOWN, world, f"the move is cancelled: {short(old.id)} may stay", MOVE)
-    handed_over = [standby.hand_over(service, new, [old], world, f"moved: {short(new.id)} takes its place", MOVE)]
     if new.desired_state == _RUNNING:
-        return handed_over if decision.has_started(new, monitor_of(service.spec.update), world) else []
-    if not decision.has_passed(seconds(new.not_before), world) or not may_go or not standby.has_place(new):
+        takes_over = decision.has_started(new, monitor_of(service.spec.update), world)
+    elif not decision.has_passed(seconds(new.not_before), world) or not may_go:
         return []
-    if new.on_trial and not new.room_after:
-        return [Group(service.id, update=[with_desired_state(new, _RUNNING, world.now)])]
-    return [] if standby.awaits_images(new, [old]) and not is_shutting_down(world.node(old.node_id)) else handed_over
+    elif new.on_trial and not new.room_after:
+        return [Group(service.id, update=[with_desired_state(new, _RUNNING, world.now)])] if was_assigned(new) else []
+    else:
+        takes_over = replacement.may_stop_first(new, [old], world)
+    return replacement.hand_over(new, [old], world, f"moved: {short(new.id)} takes its place") if takes_over else []
 
 
 def _give_up(service: Service, slot: Slot, old: Task, new: Task, needed: bool, world: World) -> Group:
@@ -172,7 +162,7 @@ def _give_up(service: Service, slot: Slot, old: Task, new: Task, needed: bool, w
         group.create += begin(service, old, world, "", f"again, as {short(new.id)} failed").create
         [again] = group.create
         again.ClearField("restarts")
-        schedule(again, new, world.node(new.node_id), world.now, slot.tasks)
+        schedule(again, new, world.now, slot.tasks)
         again.replaces = old.id
         again.moves = again.standby = True
         # The old task is still running, so a failed move does not use up a restart attempt.

@@ -113,19 +113,13 @@ def _suits(task: Task, other: Node, tables: ReadTables) -> bool:
         return False
     if not platform_fits([(platform.os, platform.architecture) for platform in placement.platforms], other):
         return False
-    most = 1 if _is_one_per_node(task) else placement.max_replicas
-    if most:
-        siblings = (sibling for sibling in tables.tasks.by("node", other.id) if sibling.service_id == task.service_id)
-        if sum(serves(sibling) and sibling.slot != task.slot for sibling in siblings) >= most:
-            return False
-    return True
+    if not (limit := limit_per_node(task)):
+        return True
+    siblings = (sibling for sibling in tables.tasks.by("node", other.id) if sibling.service_id == task.service_id)
+    return sum(serves(sibling) and sibling.slot != task.slot for sibling in siblings) < limit
 
 
-def has_limit_per_node(task: Task) -> bool:
-    """Whether the number of the service's tasks per node is limited."""
-    return bool(task.spec.placement.max_replicas) or _is_one_per_node(task)
-
-
-def _is_one_per_node(task: Task) -> bool:
+def limit_per_node(task: Task) -> int:
+    """Return how many of the service's tasks may share a node; 0 means any number."""
     avoided = (affinity.service for affinity in affinities_of(task.spec.placement.constraints) if not affinity.same)
-    return bool(host_ports(task)) or task.service_annotations.name in avoided
+    return 1 if host_ports(task) or task.service_annotations.name in avoided else task.spec.placement.max_replicas

@@ -3,6 +3,8 @@
 Based on SwarmKit's manager/orchestrator/replicated.
 """
 
+import itertools
+
 from flota.manager.orchestrator import relocation
 from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.scale_down import slots_to_remove
@@ -51,10 +53,4 @@ def decide(service: Service, world: World) -> Decision:
 
 def lowest_free(taken: set[Key], count: int) -> list[int]:
     """The `count` lowest slot numbers from 1 that are not taken."""
-    free: list[int] = []
-    number = 0
-    while len(free) < count:
-        number += 1
-        if number not in taken:
-            free.append(number)
-    return free
+    return list(itertools.islice((number for number in itertools.count(1) if number not in taken), count))

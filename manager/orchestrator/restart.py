@@ -19,12 +19,13 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator.tasks import is_gone, serves
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import ended_by_itself
+from flota.specs.rollout.lifecycle import ended_by_itself, should_run, was_assigned
 from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER, backoff_after, delay_after, delay_of, short_runs_after
 from flota.specs.services.service_tasks import has_done_its_work, is_job
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_wanted, short_name
 from flota.v1.types_pb2 import NodeState, RestartPolicy, TaskState
 
 # Seconds that a replacement waits for the old task to stop, in addition to the grace period. This is SwarmKit's
@@ -56,12 +57,9 @@ def _attempts(task: Task, slot: Iterable[Task]) -> tuple[int, list[float]]:
 def should_restart(service: Service, task: Task, slot: Sequence[Task]) -> bool:
     """Whether `task`, which has terminated or must leave its node, is replaced. `slot` is its slot's history."""
     policy = task.spec.restart
-    condition = policy.condition
-    if condition == RestartPolicy.CONDITION_ANY and is_job(service):
-        condition = RestartPolicy.CONDITION_ON_FAILURE
-    if condition == RestartPolicy.CONDITION_NONE:
-        return False
-    if condition == RestartPolicy.CONDITION_ON_FAILURE and task.status.state == TaskState.TASK_STATE_COMPLETE:
+    repeats = policy.condition == RestartPolicy.CONDITION_ANY and not is_job(service)
+    is_done = task.status.state == TaskState.TASK_STATE_COMPLETE and not repeats
+    if is_done or policy.condition == RestartPolicy.CONDITION_NONE:
         return False
     return not policy.max_attempts or not ended_by_itself(task) or _attempts(task, slot)[0] < policy.max_attempts
 
@@ -75,9 +73,7 @@ def should_keep_running(task: Task) -> bool:
 def link_replacement(successor: Task, task: Task) -> None:
     """Link `successor` to the task that it replaces, and copy the restart counters."""
     successor.replaces = task.id
-    successor.former_node_id = (
-        task.node_id if task.status.state >= TaskState.TASK_STATE_ASSIGNED and task.node_id else task.former_node_id
-    )
+    successor.former_node_id = task.node_id if was_assigned(task) and task.node_id else task.former_node_id
     successor.replaces_running = should_keep_running(task)
     successor.restarts.SetInParent()
     if successor.spec_version == task.spec_version:
@@ -85,7 +81,7 @@ def link_replacement(successor: Task, task: Task) -> None:
         successor.restarts.recent.extend(task.restarts.recent)
 
 
-def schedule(successor: Task, task: Task, node: Node | None, now: float, slot: Iterable[Task] = ()) -> None:
+def schedule(successor: Task, task: Task, now: float, slot: Iterable[Task] = ()) -> None:
     """Link `successor` to `task`, set its earliest start time, and update the restart counters.
 
     The restart delay applies only to a task that terminated on its own, whereas SwarmKit applies it to every task. A
@@ -137,7 +133,7 @@ def why_ended(task: Task, node: Node | None) -> str:
             reason = status.error or status.message
             if status.container.exit_code:
                 reason = f"exit code {status.container.exit_code}" + (f", {reason}" if reason else "")
-            return f"{TaskState.Name(state)[len('TASK_STATE_') :].lower()}: {reason or 'no reason given'}"
+            return f"{short_name(state).lower()}: {reason or 'no reason given'}"
     if task.evicted:
         return f"is evicted: {task.evicted}"
     if node is None:
@@ -146,7 +142,7 @@ def why_ended(task: Task, node: Node | None) -> str:
     return f"is on {name}, which is " + ("down" if node.status.state == NodeState.NODE_STATE_DOWN else "drained")
 
 
-def restarts_in_words(service: Service, task: Task, slot: Iterable[Task], now: float) -> str:
+def restarts_in_words(task: Task, slot: Iterable[Task], now: float) -> str:
     """Describe when the replacement task starts, and how many restart attempts are used."""
     delay = _delay(task, now)
     text = f"starts {delay:g} s later" if delay else "starts at once"
@@ -168,19 +164,16 @@ def no_restart_in_words(service: Service, task: Task) -> str:
     return f"given up: its restart attempts are used up ({policy.max_attempts}{within})"
 
 
-def may_start_at(task: Task, slot: Iterable[Task], node_of: NodeOf, waits_restart_at: float = 0.0) -> float:
+def may_start_at(task: Task, slot: Sequence[Task], node_of: NodeOf, waits_restart_at: float = 0.0) -> float:
     """Return the Unix time at which a task with desired state READY may start. 0 means immediately.
 
     The task waits for every stopping task in its slot, because its predecessor may itself have been waiting for an
     older task. The time is an upper bound, as these tasks may stop sooner. A standby task waits indefinitely while
-    another task in its slot is wanted (standby.py).
+    another task in its slot is wanted (replacement.py).
     """
-    slot = list(slot)
-    if task.standby and any(
-        other.id != task.id and other.desired_state <= TaskState.TASK_STATE_RUNNING for other in slot
-    ):
+    if task.standby and any(other.id != task.id and is_wanted(other) for other in slot):
         return math.inf
-    earliest = seconds(task.not_before) if task.HasField("not_before") else 0.0
+    earliest = seconds(task.not_before)
     others = stopping(task.id, slot, node_of)
     return max([earliest, *(_gone_by(other, node_of(other.node_id), waits_restart_at) for other in others)])
 
@@ -205,9 +198,7 @@ def stopping(task_id: str, slot: Iterable[Task], node_of: NodeOf) -> list[Task]:
     return [
         other
         for other in slot
-        if other.id != task_id
-        and other.desired_state > TaskState.TASK_STATE_COMPLETE
-        and not is_gone(other, node_of(other.node_id))
+        if other.id != task_id and not should_run(other) and not is_gone(other, node_of(other.node_id))
     ]
 
 
@@ -217,8 +208,4 @@ def waits(task: Task, now: float) -> bool:
     If such a task fails early, for example on an image pull, it is not replaced until the delay is over. This avoids a
     tight loop.
     """
-    return (
-        task.desired_state == TaskState.TASK_STATE_READY
-        and task.HasField("not_before")
-        and seconds(task.not_before) > now
-    )
+    return task.desired_state == TaskState.TASK_STATE_READY and seconds(task.not_before) > now

@@ -43,13 +43,23 @@ from flota.manager.orchestrator.tasks import (
 from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_ready, is_unschedulable
+from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import (
+    Phase,
+    classify,
+    ended_by_itself,
+    is_ready,
+    is_unschedulable,
+    should_run,
+)
 from flota.specs.rollout.monitoring import monitor, ready_since, started_at, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import (
     ended_as_expected,
     is_job,
     is_outdated,
+    place_of,
+    task_order,
     was_stopped_with_its_service,
 )
 from flota.specs.sort_keys import slot_order
@@ -57,9 +67,11 @@ from flota.specs.volumes.writers import written_mounts
 from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
-from flota.v1.types_pb2 import NodeState, TaskState, UpdateStatus
+from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 Key = int | str
+# Seconds that a worker gets, in a new session or with a new leader, to report the tasks that ended meanwhile.
+_REPORT_TIMEOUT = 2.0
 
 
 @dataclass
@@ -102,6 +114,20 @@ class World:
         """Return the node, or None if it was removed."""
         return self.tables.nodes.get(node_id)
 
+    def node_name(self, node_id: str) -> str:
+        node = self.node(node_id)
+        return node_name(node) if node is not None else node_id
+
+    def is_outdated(self, service: Service, task: Task) -> bool:
+        return is_outdated(service, task, self.node(task.node_id))
+
+    def reported_by(self, task: Task) -> float:
+        """The Unix time from which the task's stored status is reliable; infinite while its node is unreachable."""
+        node = self.node(task.node_id)
+        if node is None or not is_node_ready(node):
+            return math.inf
+        return max(seconds(node.status.since), self.leads_since) + _REPORT_TIMEOUT
+
 
 @dataclass
 class Decision:
@@ -139,7 +165,12 @@ class Decision:
     def has_started(self, task: Task, period: float, world: World) -> bool:
         """Whether the task may take over from another, given the monitor time."""
         at = started_at(task, period)
-        return self.has_passed(at, world) and (at == ready_since(task) or self.has_confirmation(task, at, world))
+        is_due = self.has_passed(max(at, world.reported_by(task)), world)
+        return is_due and (at == ready_since(task) or self.has_confirmation(task, at, world))
+
+    def added_slots(self, live: Iterable["Slot"]) -> set[Key]:
+        """Return the empty slots that this decision fills."""
+        return {place_of(task) for group in self.groups for task in group.create} - {slot.key for slot in live}
 
 
 @dataclass
@@ -154,9 +185,16 @@ class Slot:
     def newest(self) -> Task:
         return self.tasks[-1]
 
+    def others(self, task: Task) -> list[Task]:
+        return [other for other in self.live if other is not task]
+
 
 # `Budget.acquire` of disruption.py.
 MayStop = Callable[[Slot], bool]
+
+
+def _running_state(service: Service) -> Desired:
+    return TaskState.TASK_STATE_COMPLETE if is_job(service) else TaskState.TASK_STATE_RUNNING
 
 
 def by_slot(service: Service, tasks: Iterable[Task], per_node: bool) -> dict[Key, Slot]:
@@ -175,10 +213,10 @@ def by_slot(service: Service, tasks: Iterable[Task], per_node: bool) -> dict[Key
             slots[key] = slot = Slot(key, [])
         slot.tasks.append(task)
     rolling_back = service.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED
-    last_wanted = TaskState.TASK_STATE_COMPLETE if is_job(service) else TaskState.TASK_STATE_RUNNING
+    last_wanted = _running_state(service)
     for slot in slots.values():
         if len(slot.tasks) > 1:
-            slot.tasks.sort(key=_age)
+            slot.tasks.sort(key=lambda task: (*task_order(task), task.id))
         slot.live = [task for task in slot.tasks if task.desired_state <= last_wanted]
         if slot.live or was_stopped_with_its_service(slot.newest):
             continue
@@ -205,10 +243,6 @@ def _is_tried_again(service: Service, task: Task) -> bool:
         return False
     is_new = seconds(task.meta.created_at) >= seconds(status.started_at) and not is_outdated(service, task, None)
     return is_new and stopped_at(task) < seconds(status.retried_at)
-
-
-def _age(task: Task) -> tuple[int, int, int, str]:
-    return *slot_order(task), task.meta.version.index, task.id
 
 
 def _serves_beside(slot: Slot, task: Task, world: World) -> bool:
@@ -240,16 +274,14 @@ def has_ended(task: Task, world: World) -> bool:
 
 def _awaited_until(service: Service, task: Task, world: World) -> float:
     """Return the Unix time until which a task on an unreachable node counts as running. 0 for other tasks."""
-    node = world.node(task.node_id) if task.node_id else None
-    if node is None or node.status.state == NodeState.NODE_STATE_READY:
-        return 0.0
-    if not replacing.is_away(node) or not replacing.may_have_started(task) or is_presumed_lost(task):
+    node = world.node(task.node_id)
+    if node is None or not replacing.is_away(node) or not replacing.may_have_started(task) or is_presumed_lost(task):
         return 0.0
     at = replacing.lost_at(service, node, world.cluster)
-    if task.desired_state <= TaskState.TASK_STATE_COMPLETE and node.status.HasField("silent_since"):
+    if should_run(task) and node.status.HasField("silent_since"):
         at = max(at, world.tables.waits_restart_at + replacing.lost_after(service, world.cluster))
     # A node that was DOWN under an earlier leader may have recovered during the election.
-    is_open = task.desired_state <= TaskState.TASK_STATE_COMPLETE or at > world.leads_since
+    is_open = should_run(task) or at > world.leads_since
     return max(at, world.found_by) if is_open and seconds(node.status.since) < world.leads_since else at
 
 
@@ -258,9 +290,7 @@ def give_up(service: Service, slot: Slot, world: World, decision: Decision, may_
 
     Tasks on an unreachable node are marked as presumed lost instead, once their `lost-after` time has passed.
     """
-    for task in slot.live:
-        if task.desired_state > TaskState.TASK_STATE_COMPLETE:
-            continue
+    for task in filter(should_run, slot.live):
         at = _awaited_until(service, task, world)
         if not decision.has_passed(at, world) or _is_needed(slot, task, world, may_stop):
             continue
@@ -285,7 +315,7 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision, ma
     """
     if slot.key not in world.undecided and len(slot.live) == 1 and _is_settled(slot.live[0], world):
         return False
-    running = TaskState.TASK_STATE_COMPLETE if is_job(service) else TaskState.TASK_STATE_RUNNING
+    running = _running_state(service)
     if end_trials(service, slot, world, decision) or slot.key in world.undecided:
         return True
     busy = False
@@ -322,82 +352,71 @@ def _is_settled(task: Task, world: World) -> bool:
 
 def _stopped_by(service: Service, in_slot: Iterable[Task], world: World) -> float:
     """Return the Unix time at which the slot's unwanted tasks on unreachable nodes count as stopped."""
-    unwanted = (task for task in in_slot if task.desired_state > TaskState.TASK_STATE_COMPLETE)
+    unwanted = (task for task in in_slot if not should_run(task))
     return max((_awaited_until(service, task, world) for task in unwanted), default=0.0)
 
 
 def _restart(service: Service, slot: Slot, task: Task, world: World) -> Group:
-    why = message = why_ended(task, world.node(task.node_id))
-    replaced_already = any(
-        other is not task
-        and other.desired_state <= TaskState.TASK_STATE_COMPLETE
-        and not has_ended(other, world)
-        and _takes_over(service, other, task, world)
-        for other in slot.live
-    )
-    restarts = not replaced_already and should_restart(service, task, slot.tasks)
-    if not replaced_already and not restarts:
-        message = f"{why}; {no_restart_in_words(service, task)}"
+    """Shut down a task that has ended, and replace it if its restart policy allows that."""
+    why = why_ended(task, world.node(task.node_id))
+    is_replaced = any(_takes_over(service, other, task, world) for other in slot.others(task))
+    is_given_up = not is_replaced and not should_restart(service, task, slot.tasks)
+    message = f"{why}; {no_restart_in_words(service, task)}" if is_given_up else why
     stopped = with_desired_state(task, TaskState.TASK_STATE_SHUTDOWN, world.now, message, RESTART)
-    stopped.failed_move = has_failed_move(service, task) and not restarts and not replaced_already
+    stopped.failed_move = is_given_up and has_failed_move(service, task)
     if replacing.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world):
         replacing.set_aside(stopped, task)
-    if not replaced_already and not restarts and task is not slot.newest:
+    if is_given_up and task is not slot.newest:
         # The newest task determines whether the slot is refilled. Make this task sort after the newer task that an
         # update or move abandoned.
         world.make_newest(stopped, slot.tasks)
-    group = Group(service.id, update=[stopped])
-    if restarts:
-        node_id = task.node_id if isinstance(slot.key, str) else ""
-        message = f"{short(task.id)} {why}; {restarts_in_words(service, task, slot.tasks, world.now)}"
-        successor = new_replacement_task(
-            service, slot.key, task, world, TaskState.TASK_STATE_READY, node_id, message, RESTART
-        )
-        successor.on_trial, successor.failed_move = task.on_trial, has_failed_move(service, task)
-        schedule(successor, task, world.node(task.node_id), world.now, slot.tasks)
-        group.create.append(successor)
-    return group
+    if is_replaced or is_given_up:
+        return Group(service.id, update=[stopped])
+    message = f"{short(task.id)} {why}; {restarts_in_words(task, slot.tasks, world.now)}"
+    successor = new_replacement_task(service, task, world, message, RESTART)
+    successor.on_trial = task.on_trial
+    successor.failed_move = has_failed_move(service, task)
+    schedule(successor, task, world.now, slot.tasks)
+    return Group(service.id, create=[successor], update=[stopped])
 
 
 def _takes_over(service: Service, other: Task, task: Task, world: World) -> bool:
     """Whether `other` already serves as the replacement for `task`. False if `other` is outdated or stuck."""
+    if has_ended(other, world):
+        return False
     if other.moves and other.replaces == task.id:
         return True
     is_stable = monitor(other, STABLE_AFTER, world.now).until <= world.now
     stuck = is_unschedulable(other) or ((other.restarts.short_runs or has_failed(service)) and not is_stable)
-    return not stuck and not is_outdated(service, other, world.node(other.node_id))
+    return not stuck and not world.is_outdated(service, other)
 
 
-def new_replacement_task(
-    service: Service, key: Key, task: Task, world: World, desired: Desired, node_id: str = "", why: str = "",
-    by: str = ORCHESTRATOR,
-) -> Task:  # fmt: skip
-    """Create a replacement for `task`. It keeps the old task's spec if an update has not reached the slot."""
-    return new_slot_task(version_for(service, task, world.tables), key, world, desired, node_id, why, by)
+def new_replacement_task(service: Service, task: Task, world: World, why: str, by: str) -> Task:
+    """Create a waiting replacement for `task`. It keeps the old task's spec if an update has not reached the slot."""
+    version = version_for(service, task, world.tables)
+    return new_slot_task(version, place_of(task), world, TaskState.TASK_STATE_READY, why, by)
 
 
-def new_slot_task(
-    service: Service, key: Key, world: World, desired: Desired, node_id: str = "", why: str = "", by: str = ORCHESTRATOR
-) -> Task:
+def new_slot_task(service: Service, key: Key, world: World, desired: Desired, why: str, by: str = ORCHESTRATOR) -> Task:
     """Create a task for a slot. `why` is added to its decision log."""
-    number = key if isinstance(key, int) else 0
+    number, node_id = (key, "") if isinstance(key, int) else (0, key)
     task = new_task(world.cluster, service, number, node_id, desired, world.now, world.rng, why, by)
     if not is_job(service):
         world.ports.assign(task, world.tables, world.now)
     return task
 
 
-def fill(service: Service, key: Key, world: World, node_id: str = "", why: str = "") -> Group:
+def fill(service: Service, key: Key, world: World, why: str) -> Group:
     """Create a task for an empty slot. It waits for earlier tasks of the slot to stop.
 
     A service with `sleep_after` starts the task immediately, because a client request may be waiting for it. Such a
     service waits only if the two tasks could write to the same files.
     """
-    running = TaskState.TASK_STATE_COMPLETE if is_job(service) else TaskState.TASK_STATE_RUNNING
+    running = _running_state(service)
     at_once = service.spec.HasField("sleep_after") and not written_mounts(service.spec.task.container.mounts)
     before = [] if at_once else stopping("", world.in_slot(service.id, key), world.node)
     before += [other for other in world.in_slot(service.id, key) if _awaited_until(service, other, world) > world.now]
-    task = new_slot_task(service, key, world, TaskState.TASK_STATE_READY if before else running, node_id, why)
+    task = new_slot_task(service, key, world, TaskState.TASK_STATE_READY if before else running, why)
     if before:
         task.replaces = before[-1].id
     last = max(world.in_slot(service.id, key), key=slot_order, default=None)

@@ -5,6 +5,7 @@ version. Only the updater introduces a new version into a slot, so a bad version
 Changes that need no restart (routes, configs, and constraints that the node meets) are applied in place.
 """
 
+import copy
 from collections.abc import Iterable
 
 from flota.manager.orchestrator.tasks import serves
@@ -14,7 +15,7 @@ from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_job, is_outdated, takes_configs
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.target_ports import target_ports_of
-from flota.v1.task_states import REPLICAS, is_replica
+from flota.v1.task_states import REPLICAS, is_replica, is_wanted
 from flota.v1.types_pb2 import EndpointSpec, PortConfig, TaskState
 
 
@@ -27,12 +28,7 @@ def fits_its_node(service: Service | None, task: Task, node: Node) -> bool:
 
 def awaits_update(service: Service, tasks: Iterable[Task], node: Node) -> bool:
     """Whether the node meets the constraints of a wanted, outdated task. Such a task may stay until it is updated."""
-    return any(
-        task.desired_state <= TaskState.TASK_STATE_RUNNING
-        and is_outdated(service, task, node)
-        and task_fits(task, node)
-        for task in tasks
-    )
+    return any(is_wanted(task) and is_outdated(service, task, node) and task_fits(task, node) for task in tasks)
 
 
 def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
@@ -95,50 +91,39 @@ def _can_be_made_again(task: Task, tables: ReadTables) -> bool:
     )
 
 
-def _needs_target_ports(service: Service, task: Task, tables: ReadTables) -> bool:
-    """Whether only the routes have changed, or an earlier release has created the task without target ports."""
+def _has_new_target_ports(service: Service, task: Task) -> bool:
+    """Whether the routes have changed, or an earlier release has created the task without target ports."""
     if task.spec_version == service.spec_version and task.target_ports and not service.spec.routes:
         return False
-    if dict(task.target_ports) == target_ports_of(service.spec):
-        return False
-    return not is_outdated(service, task, tables.nodes.get(task.node_id))
+    return dict(task.target_ports) != target_ports_of(service.spec)
 
 
 def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task | None:
     """Return a copy with the service's current configs and constraints, or None if no in-place update applies."""
     if task.desired_state > TaskState.TASK_STATE_RUNNING:
         return None
-    if task.measured != (is_replica(task) and bool(service.spec.autoscale.target_cpu)):
-        measured = Task()
-        measured.CopyFrom(task)
-        measured.measured = not task.measured
-        return updated_in_place(service, measured, tables) or measured
-    if _needs_target_ports(service, task, tables):
-        retargeted = Task()
-        retargeted.CopyFrom(task)
-        retargeted.target_ports.clear()
-        retargeted.target_ports.update(target_ports_of(service.spec))
-        return updated_in_place(service, retargeted, tables) or retargeted
     wanted = service.spec.task
-    configs = takes_configs(service, task)
-    constraints = task.spec.placement.constraints != wanted.placement.constraints
-    if not configs and not constraints:
+    is_measured = is_replica(task) and bool(service.spec.autoscale.target_cpu)
+    has_new_constraints = task.spec.placement.constraints != wanted.placement.constraints
+    has_news = has_new_constraints or takes_configs(service, task) or _has_new_target_ports(service, task)
+    is_updated = has_news and not is_outdated(service, task, tables.nodes.get(task.node_id))
+    if not is_updated and task.measured == is_measured:
         return None
-    node = tables.nodes.get(task.node_id)
-    constraints = constraints and node is not None and service_fits(service.spec, node)
-    if not (configs or constraints) or is_outdated(service, task, node):
-        return None
-    copy = Task()
-    copy.CopyFrom(task)
-    if configs:
-        copy.spec.container.on_config_change = wanted.container.on_config_change
-        del copy.spec.container.configs[:]
-        copy.spec.container.configs.extend(wanted.container.configs)
-    if constraints:
-        copy.spec.placement.constraints[:] = wanted.placement.constraints
-        copy.keeps_affinities = bool(affinities_of(copy.spec.placement.constraints))
+    changed = copy.deepcopy(task)
+    changed.measured = is_measured
+    if not is_updated:
+        return changed
+    changed.target_ports.clear()
+    changed.target_ports.update(target_ports_of(service.spec))
+    if takes_configs(service, task):
+        changed.spec.container.on_config_change = wanted.container.on_config_change
+        del changed.spec.container.configs[:]
+        changed.spec.container.configs.extend(wanted.container.configs)
+    if has_new_constraints and (node := tables.nodes.get(task.node_id)) and service_fits(service.spec, node):
+        changed.spec.placement.constraints[:] = wanted.placement.constraints
+        changed.keeps_affinities = bool(affinities_of(wanted.placement.constraints))
         if not wanted.HasField("placement"):
-            copy.spec.ClearField("placement")
-        if copy.evicted and not task_fits(task, node or Node()):
-            copy.evicted = copy.status.error = ""
-    return copy
+            changed.spec.ClearField("placement")
+        if task.evicted and not task_fits(task, node):
+            changed.evicted = changed.status.error = ""
+    return changed if changed != task else None

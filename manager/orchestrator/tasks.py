@@ -11,7 +11,7 @@ from flota.manager.availability import availability, awaits_reboot, is_given_up,
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, note
 from flota.specs.constraints import affinities_of
-from flota.specs.rollout.lifecycle import is_down, may_run
+from flota.specs.rollout.lifecycle import is_down, may_run, was_assigned
 from flota.specs.services.health_checks import health_host
 from flota.specs.services.hooks import runs_service_steps_in_task
 from flota.specs.services.task_templates import slice_ends_in
@@ -61,10 +61,7 @@ def new_task(
     )
     if service.image_limits:
         task.image_limits.update(service.image_limits)
-    task.status.state = TaskState.TASK_STATE_NEW
-    task.status.timestamp.CopyFrom(timestamp(now))
-    task.status.applied_at.CopyFrom(timestamp(now))
-    task.status.message = "created"
+    set_state(task, TaskState.TASK_STATE_NEW, "created", now)
     task.endpoint.spec.CopyFrom(service.spec.endpoint)
     if service.HasField("job_status"):
         task.job_iteration.CopyFrom(service.job_status.iteration)
@@ -78,6 +75,14 @@ def new_task(
     if why:
         note(task, by, why, now)
     return task
+
+
+def set_state(task: Task, state: "TaskState.ValueType", message: str, now: float) -> None:
+    """Set the status of a task on which no worker reports."""
+    task.status.state = state
+    task.status.message = message
+    task.status.timestamp.CopyFrom(timestamp(now))
+    task.status.applied_at.CopyFrom(timestamp(now))
 
 
 def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = False) -> None:
@@ -126,11 +131,8 @@ def with_desired_state(task: Task, desired: Desired, now: float, why: str = "", 
         copy.standby = False
     if why:
         note(copy, by, why, now)
-    if desired > TaskState.TASK_STATE_COMPLETE and task.status.state < TaskState.TASK_STATE_ASSIGNED:
-        copy.status.state = TaskState.TASK_STATE_SHUTDOWN
-        copy.status.timestamp.CopyFrom(timestamp(now))
-        copy.status.applied_at.CopyFrom(timestamp(now))
-        copy.status.message = "shut down before it was assigned to a node"
+    if desired > TaskState.TASK_STATE_COMPLETE and not was_assigned(task):
+        set_state(copy, TaskState.TASK_STATE_SHUTDOWN, "shut down before it was assigned to a node", now)
     return copy
 
 
@@ -166,10 +168,9 @@ def is_news_for_tasks(old: Node, node: Node) -> bool:
 
     A brief disconnect does not count, because every node disconnects during a failover.
     """
-    down = NodeState.NODE_STATE_DOWN
     return (
         old.spec != node.spec
-        or (old.status.state == down) != (node.status.state == down)
+        or is_down(old) != is_down(node)
         or old.status.replace_after != node.status.replace_after
         or is_restarting(old) != is_restarting(node)
         or awaits_reboot(old) != awaits_reboot(node)

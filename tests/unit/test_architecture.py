@@ -238,7 +238,7 @@ def test_readers_of_rollouts_do_not_interpret_the_state_of_an_update() -> None:
 
 # The modules that may use a stored flag of a task's life cycle, besides the classification (specs/rollout/lifecycle.py)
 # and the monitor time (monitoring.py). They carry out the flag's transitions. All other code matches on a Phase.
-_REPLACING = "tasks slots restart relocation update.replacement update.standby update.updater"
+_REPLACING = "tasks slots restart relocation replacement update.updater"
 LIFECYCLE_FLAGS = {
     "status.unready": "",
     "container.unhealthy": "rollout.status",

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_down, may_run
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_down, may_run, should_run
 from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.rollout.slots import state_word
 from flota.specs.services.service_tasks import reason
@@ -44,7 +44,7 @@ def drain_of(node: Node, tasks: Collection[Task]) -> Drain:
         cause = task.blocked_by or blocked_by.get(task.service_id, "")
         drain.left.append((task, _awaited(task, tried[-1] if tried else None, failed, cause)))
         is_looping = bool(tried) and is_crash_looping(tried[-1], tried)
-        if failed is not None and is_looping and task.desired_state <= TaskState.TASK_STATE_COMPLETE:
+        if failed is not None and is_looping and should_run(task):
             drain.crash_loops.append((task, failed))
     return drain
 
@@ -85,7 +85,7 @@ def _note_hold(drain: Drain, task: Task, holder: Task, failed: Task) -> None:
 
 
 def _awaited(task: Task, replacement: Task | None, failed: Task | None, blocked_by: str) -> str:
-    if task.desired_state > TaskState.TASK_STATE_COMPLETE:
+    if not should_run(task):
         return task.status.error or "it is stopping"
     if blocked_by:
         return f"it waits for {blocked_by}"

@@ -88,6 +88,16 @@ def ended_by_itself(task: Task) -> bool:
     return classify(task) in (Phase.COMPLETED, Phase.FAILED)
 
 
+def should_run(task: Task) -> bool:
+    """Whether the task has not been told to stop. Unlike `is_wanted`, this includes the tasks of jobs."""
+    return task.desired_state <= _COMPLETE
+
+
+def was_assigned(task: Task) -> bool:
+    """Whether the task is past the scheduler: it has got a node, or has ended."""
+    return task.status.state >= _ASSIGNED
+
+
 def may_run(task: Task) -> bool:
     """Whether the task is assigned to a node and has not been reported as terminated."""
     return _ASSIGNED <= task.status.state <= _RUNNING

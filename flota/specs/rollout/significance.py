@@ -13,11 +13,11 @@ def proportions(hits: int, total: int, other_hits: int, other_total: int) -> flo
     pooled = (hits + other_hits) / (total + other_total)
     cells = [
         cell
-        for writes, of in ((hits, total), (other_hits, other_total))
-        for cell in ((writes, of * pooled), (of - writes, of * (1 - pooled)))
+        for count, size in ((hits, total), (other_hits, other_total))
+        for cell in ((count, size * pooled), (size - count, size * (1 - pooled)))
     ]
-    group = 2 * sum(observed * math.log(observed / expected) for observed, expected in cells if observed)
-    return math.copysign(math.sqrt(max(group, 0.0)), hits / total - other_hits / other_total)
+    statistic = 2 * sum(observed * math.log(observed / expected) for observed, expected in cells if observed)
+    return math.copysign(math.sqrt(max(statistic, 0.0)), hits / total - other_hits / other_total)
 
 
 def mann_whitney(counts: Mapping[int, int], other_counts: Mapping[int, int]) -> float:

@@ -12,7 +12,7 @@ from flota.specs.incremental import Steps, at_once
 from flota.specs.node_availability import availability
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_down, is_ready
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_down, is_ready, should_run
 from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
@@ -25,10 +25,10 @@ from flota.specs.services.service_tasks import (
     is_scheduled,
     place_of,
     reason,
+    task_order,
     was_stopped_with_its_service,
 )
 from flota.specs.services.task_images import may_run_on
-from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import failed_to_listen, is_presumed_lost, is_replica, is_terminal, short_name
@@ -141,7 +141,7 @@ def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> S
         slot, state = slots.get(node.id), availability(node)
         if slot is not None and slot.phase == Rollout.PHASE_SUCCEEDED and is_job(service):
             continue
-        is_wanted = slot is not None and slot.task.desired_state <= _COMPLETE
+        is_wanted = slot is not None and should_run(slot.task)
         fits = may_run_on(service.spec.task, node)
         if is_down(node) or state == NodeAvailability.NODE_AVAILABILITY_DRAIN or not (fits or is_wanted):
             slots.pop(node.id, None)
@@ -185,7 +185,7 @@ def _representative(service: Service, job: bool, tasks: list[Task], nodes: Nodes
     """Return a job's completed task, else the newest wanted task, else the newest task."""
     if job and (completed := next((task for task in tasks if task.status.state == _COMPLETE), None)):
         return completed
-    wanted = [task for task in tasks if task.desired_state <= _COMPLETE]
+    wanted = [task for task in tasks if should_run(task)]
     if len(wanted) == 1:
         return wanted[0]
 
@@ -195,15 +195,13 @@ def _representative(service: Service, job: bool, tasks: list[Task], nodes: Nodes
         is_coming = task.moves and not is_ready(task, node)
         return not is_terminal(task), not is_outdated(service, task, node), not is_coming
 
-    return max(
-        wanted or tasks, key=lambda other: (bool(wanted) and rank(other), slot_order(other), other.meta.version.index)
-    )
+    return max(wanted or tasks, key=lambda other: (bool(wanted) and rank(other), task_order(other)))
 
 
 def _count_failures(slot: Slot) -> None:
     task = slot.task
     ended = [other for other in slot.history if ended_by_itself(other)]
-    slot.failed = max(ended, key=lambda other: (slot_order(other), other.meta.version.index), default=None)
+    slot.failed = max(ended, key=task_order, default=None)
     # The restart counters stay correct when the task history limit has removed older tasks.
     counted = max(task.restarts.attempts, task.restarts.short_runs) + ended_by_itself(task)
     slot.failures = max(counted, sum(other.spec_version == task.spec_version for other in ended))
@@ -212,7 +210,7 @@ def _count_failures(slot: Slot) -> None:
 def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
     """Return the reason why the slot cannot become ready, or UNSPECIFIED if it is not blocked."""
     task, phase = slot.task, classify(slot.task, slot.node)
-    is_wanted = task.desired_state <= _COMPLETE
+    is_wanted = should_run(task)
     if phase is Phase.UNREACHABLE and is_down(slot.node) and (is_wanted or is_presumed_lost(task)):
         return RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE
     if phase is Phase.UNSCHEDULABLE:
@@ -281,7 +279,7 @@ def is_failed_job(service: Service, tasks: Collection[Task], nodes: Nodes) -> bo
 
 def has_failed_for_good(service: Service, tasks: Collection[Task], nodes: Nodes) -> bool:
     """Whether a slot has failed and is not restarted, and the service has no task left to finish."""
-    is_active = any(task.desired_state <= _COMPLETE and not is_terminal(task) for task in tasks)
+    is_active = any(should_run(task) and not is_terminal(task) for task in tasks)
     return not is_active and any(slot.phase == Rollout.PHASE_FAILED for slot in survey(service, tasks, nodes).slots)
 
 
@@ -320,5 +318,5 @@ def _meets(service: Service, slot: Slot, goal: Goal) -> bool:
         return True
     # With a health check a task is STARTING until it is healthy, although its container already runs.
     is_starting = task.status.state == TaskState.TASK_STATE_STARTING and is_checked(task.spec.container.healthcheck)
-    has_started = (is_starting or task.status.state == _RUNNING) and task.desired_state <= _COMPLETE
+    has_started = (is_starting or task.status.state == _RUNNING) and should_run(task)
     return goal is Goal.STARTED and has_started and slot.is_updated and not is_down(slot.node)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from flota.specs.incremental import Steps, at_once, first, select
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
-from flota.specs.rollout.lifecycle import is_down, may_run
+from flota.specs.rollout.lifecycle import is_down, may_run, should_run
 from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.monitoring import seconds_of as seconds_of
 from flota.specs.rollout.slots import Nodes, Slot, Survey, describe, host_of, is_global, survey_in_steps
@@ -175,7 +175,7 @@ def _note_progress(
             latest, latest_seconds = stamp, at
         if state > _RUNNING or (state == task.desired_state == _RUNNING) or is_down(nodes.get(task.node_id)):
             continue
-        if task.desired_state > _COMPLETE:
+        if not should_run(task):
             pause = max(pause, task.spec.container.stop_grace_period.seconds)
         elif state == _STARTING:
             pause = max(pause, container.healthcheck.start_period.seconds)
@@ -294,7 +294,7 @@ def _is_skipped(service: Service, slot: Slot) -> bool:
 
 
 def _is_stopping(task: Task, nodes: Nodes) -> bool:
-    return task.desired_state > _COMPLETE and _is_awaitable(task, nodes)
+    return not should_run(task) and _is_awaitable(task, nodes)
 
 
 def _has_to_stop(task: Task, nodes: Nodes, *, is_service_idle: bool) -> bool:

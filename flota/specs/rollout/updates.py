@@ -22,6 +22,11 @@ def is_paused(service: Service) -> bool:
     return service.update_status.state in (UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED)
 
 
+def is_open(service: Service) -> bool:
+    """Whether an update or a rollback has begun, and has not completed."""
+    return is_under_way(service) or is_paused(service)
+
+
 def has_failed(service: Service) -> bool:
     """Whether a failure has paused an update or a rollback."""
     return is_paused(service) and not service.update_status.paused_by_user
@@ -62,9 +67,7 @@ def cause_of(service: Service) -> "RolloutCause.ValueType":
 
 
 def awaits_user(service: Service) -> bool:
-    """Whether the update was paused by a user, a canary with too few requests, or a dependency, rather than by a
-    failure.
-    """
+    """Whether a user, a dependency or a canary with too few requests has paused the update, and not a failure."""
     undecided = (RolloutCause.ROLLOUT_CAUSE_PAUSED, *_CAUSE_OF_OLD_TEXT.values())
     return service.update_status.state == UpdateStatus.STATE_PAUSED and cause_of(service) in undecided
 

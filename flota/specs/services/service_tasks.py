@@ -6,6 +6,7 @@ Decides whether a task is outdated, and which slots have a terminated task that 
 from collections.abc import Collection
 
 from flota.specs.constraints import service_fits
+from flota.specs.rollout.lifecycle import should_run
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
@@ -163,13 +164,13 @@ def at_rest(service: Service, tasks: Collection[Task]) -> dict[int | str, Task]:
     A replacement is created in the transaction that shuts down its predecessor. A terminated task without a replacement
     is therefore final: it is complete, or its restart policy is exhausted.
     """
-    wanted = {place_of(task) for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE}
+    wanted = {place_of(task) for task in tasks if should_run(task)}
     last: dict[int | str, Task] = {}
     for task in tasks:
         place = place_of(task)
         if place in wanted or task.desired_state == TaskState.TASK_STATE_REMOVE or not is_replica(task):
             continue
-        if place not in last or _age(task) > _age(last[place]):
+        if place not in last or task_order(task) > task_order(last[place]):
             last[place] = task
     return {
         place: task
@@ -181,7 +182,8 @@ def at_rest(service: Service, tasks: Collection[Task]) -> dict[int | str, Task]:
     }
 
 
-def _age(task: Task) -> tuple[int, int, int]:
+def task_order(task: Task) -> tuple[int, int, int]:
+    """The sort key that puts the oldest task of a slot first."""
     return *slot_order(task), task.meta.version.index
 
 

@@ -15,11 +15,12 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from flota.specs.services.service_tasks import is_outdated
+from flota.specs.rollout.lifecycle import should_run
+from flota.specs.services.service_tasks import is_outdated, task_order
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_ready, is_replica, is_running, slot_name
-from flota.v1.types_pb2 import NodeState, TaskState
+from flota.v1.types_pb2 import NodeState
 
 # Lists shorten ids to this length. A shorter prefix is matched only against task ids, not container or service ids.
 _SHORT_ID = 12
@@ -84,7 +85,7 @@ class TaskResolver:
         outdated: dict[int, bool] = {}
 
         def rank(task: Task) -> tuple[object, ...]:
-            is_unwanted = task.desired_state > TaskState.TASK_STATE_COMPLETE
+            is_unwanted = not should_run(task)
             if not is_running(task):
                 return is_unwanted, True, task.slot
             node, version = self.node_by_id(task.node_id), task.spec_version.index
@@ -95,7 +96,7 @@ class TaskResolver:
             place = task.slot, "" if task.slot else task.node_id
             return is_unwanted, False, is_unreachable, not is_ready(task), outdated[version], place
 
-        newest_first = sorted(tasks, key=lambda task: (slot_order(task), task.meta.version.index), reverse=True)
+        newest_first = sorted(tasks, key=task_order, reverse=True)
         return sorted(newest_first, key=rank)
 
     def _match(self, name: str) -> Match:

@@ -6,14 +6,16 @@ until a replacement runs, because its worker would stop an orphaned task.
 """
 
 import copy
-import heapq
 from collections.abc import Iterable, Iterator
 
 from flota.manager.changes import Group, commit
-from flota.manager.clock import Clock, seconds, timestamp
+from flota.manager.clock import Clock, seconds
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
+from flota.manager.orchestrator.tasks import set_state
 from flota.manager.store import Event, ReadTables, Store
+from flota.manager.timers import Timers
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.specs.rollout.lifecycle import may_run, should_run
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_presumed_lost
@@ -44,7 +46,7 @@ def orphaned(node_id: str, tables: ReadTables, now: float) -> list[Group]:
     return [
         Group(node_id, update=[_orphan(task, why, now)])
         for task in tables.tasks.by("node", node_id)
-        if TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING
+        if may_run(task)
         # A task with a lease may run until the lease expires. controllers/leases then terminates it.
         and not task.holds_lease
         and not (is_away(node) and _is_unreplaced(task, tables))
@@ -53,20 +55,16 @@ def orphaned(node_id: str, tables: ReadTables, now: float) -> list[Group]:
 
 def _is_unreplaced(task: Task, tables: ReadTables) -> bool:
     if not is_presumed_lost(task):
-        return bool(task.service_id) and task.desired_state <= TaskState.TASK_STATE_COMPLETE
+        return bool(task.service_id) and should_run(task)
     return not any(
-        other.desired_state <= TaskState.TASK_STATE_COMPLETE and other.status.state >= TaskState.TASK_STATE_RUNNING
+        should_run(other) and other.status.state >= TaskState.TASK_STATE_RUNNING
         for other in tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
     )
 
 
 def _orphan(task: Task, why: str, now: float) -> Task:
     given_up = copy.deepcopy(task)
-    status = given_up.status
-    status.state = TaskState.TASK_STATE_ORPHANED
-    status.message = why
-    status.timestamp.CopyFrom(timestamp(now))
-    status.applied_at.CopyFrom(timestamp(now))
+    set_state(given_up, TaskState.TASK_STATE_ORPHANED, why, now)
     return given_up
 
 
@@ -79,10 +77,9 @@ class Orphans(WatchLoop):
     def __init__(self, store: Store, clock: Clock) -> None:
         super().__init__(store, clock)
         self._dirty: set[str] = set()
-        self._alarms: list[tuple[float, str]] = []
+        self._timers = Timers()
 
     def _begin(self) -> Iterator[None]:
-        self._alarms.clear()
         self._dirty = {task.node_id for task in self._store.tasks if task.node_id}
         yield
 
@@ -96,13 +93,11 @@ class Orphans(WatchLoop):
                 self._dirty.add(node.id)
 
     def _is_due(self) -> bool:
-        now = self._clock.now()
-        while self._alarms and self._alarms[0][0] <= now:
-            self._dirty.add(heapq.heappop(self._alarms)[1])
+        self._dirty.update(self._timers.pop_expired(self._clock.now()))
         return bool(self._dirty)
 
     def _wake_at(self) -> float | None:
-        return self._alarms[0][0] if self._alarms else None
+        return self._timers.next_at
 
     async def _reconcile(self) -> float:
         """Orphan the tasks that are due."""
@@ -112,9 +107,9 @@ class Orphans(WatchLoop):
         for node_id in sorted(dirty):
             at = given_up_at(self._store.nodes.get(node_id), self._store)
             if at is not None and at > now:
-                heapq.heappush(self._alarms, (at, node_id))
+                self._timers.set(node_id, at)
             elif is_away(self._store.nodes.get(node_id)) and at is not None:
-                heapq.heappush(self._alarms, (now + _RECHECK_INTERVAL, node_id))
+                self._timers.set(node_id, now + _RECHECK_INTERVAL)
             groups += orphaned(node_id, self._store, now)
         stale, failed = await commit(self._store, groups)
         self._dirty |= stale | failed

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from flota.manager.availability import is_given_up, is_restarting
 from flota.manager.clock import seconds
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import may_run
+from flota.specs.rollout.lifecycle import may_run, should_run
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
@@ -107,7 +107,7 @@ def waiting_in_words(task: Task, service: Service | None, node: Node | None, clu
     if at == math.inf:
         how = "removed, or made active and drained again" if node.status.drained_before else "drained or removed"
         return f"{name} is unreachable: no replacement task until the node is {how} (lost-after is never)"
-    if task.desired_state > TaskState.TASK_STATE_COMPLETE:
+    if not should_run(task):
         return f"{name} is unreachable: the task counts as stopped from {_time(at)}"
     return f"{name} is unreachable: the task counts as lost from {_time(at)}"
 

@@ -10,13 +10,13 @@ from collections.abc import Iterable
 from flota.manager.availability import is_flapping, is_restarting
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.decision_log import short
+from flota.manager.orchestrator.decision_log import ORCHESTRATOR, short
 from flota.manager.orchestrator.lost_nodes.replacing import has_several_replicas
 from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.orchestrator.tasks import is_gone, is_node_ready, must_leave, with_desired_state
 from flota.specs.constraints import task_fits
-from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.rollout.lifecycle import Phase, classify, should_run, was_assigned
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.specs.sort_keys import creation_order
 from flota.v1 import features
@@ -49,24 +49,20 @@ def decide(service: Service, tasks: Iterable[Task], world: World) -> Decision:
     decision = Decision()
     decided: set[int | str] = set()
     for task in tasks:
-        if place_of(task) not in decided:
-            changed = _settle(service, task, world, decision)
-            if changed:
-                decided.add(place_of(task))
-                decision.groups.append(Group(service.id, update=[*changed]))
+        if place_of(task) not in decided and (changed := _settle(service, task, world, decision)):
+            decided.add(place_of(task))
+            decision.groups.append(Group(service.id, update=[*changed]))
     return decision
 
 
 def _settle(service: Service, task: Task, world: World, decision: Decision) -> list[Task]:
     if is_idle(service):
-        released = with_desired_state(task, _SHUTDOWN, world.now, "the service was stopped, or sleeps", STOP)
-        released.ClearField("set_aside")
-        return [released]
+        return [_release(task, world, "the service was stopped, or sleeps", STOP)]
     node = world.node(task.node_id)
     others = [
         other
         for other in world.in_slot(service.id, place_of(task))
-        if other.desired_state <= TaskState.TASK_STATE_COMPLETE and other.job_iteration == task.job_iteration
+        if should_run(other) and other.job_iteration == task.job_iteration
     ]
     if has_done_its_work(service, task) and not is_outdated(service, task, node):
         return _resume(task, others, world, "has succeeded while its node was unreachable")
@@ -77,7 +73,7 @@ def _settle(service: Service, task: Task, world: World, decision: Decision) -> l
         return [
             with_desired_state(other, TaskState.TASK_STATE_READY, world.now)
             for other in others
-            if other.status.state < TaskState.TASK_STATE_ASSIGNED and other.desired_state >= _RUNNING
+            if not was_assigned(other) and other.desired_state >= _RUNNING
         ]
     if must_leave(node) or not task_fits(task, node):
         if _waits_to_be_moved(service, task, others, world):
@@ -90,7 +86,7 @@ def _waits_to_be_moved(service: Service, task: Task, others: list[Task], world: 
     """Whether a task that must leave its node would still be running if the node had stayed reachable."""
     if any(_serves(other, world) for other in others):
         return False
-    if not starts_first(service) and any(other.status.state >= TaskState.TASK_STATE_ASSIGNED for other in others):
+    if not starts_first(service) and any(was_assigned(other) for other in others):
         return False
     return is_moved(service, with_desired_state(task, task.set_aside.desired_state, world.now), world.tables)
 
@@ -184,8 +180,8 @@ def _withdraw(replacement_task: Task, why: str, world: World) -> Task:
     return with_desired_state(replacement_task, _SHUTDOWN if started else TaskState.TASK_STATE_REMOVE, world.now, why)
 
 
-def _release(task: Task, world: World, why: str) -> Task:
+def _release(task: Task, world: World, why: str, by: str = ORCHESTRATOR) -> Task:
     """Return a copy that is no longer presumed lost, so that its worker stops it."""
-    released = with_desired_state(task, _SHUTDOWN, world.now, why)
+    released = with_desired_state(task, _SHUTDOWN, world.now, why, by)
     released.ClearField("set_aside")
     return released

@@ -14,6 +14,7 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.confirmations import is_asked
 from flota.manager.orchestrator.decision_log import UPDATE
 from flota.manager.orchestrator.rollout import gate_status
+from flota.manager.orchestrator.rollout.gate_failure import failed
 from flota.manager.orchestrator.slots import Decision, World, drop, has_ended, new_slot_task
 from flota.manager.orchestrator.tasks import is_node_ready, with_traffic
 from flota.manager.orchestrator.update import update_status
@@ -23,7 +24,6 @@ from flota.specs.rollout.canaries import comparison, fault_of, min_requests
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.services.replicas import replicas_of
-from flota.specs.services.service_tasks import is_outdated
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
@@ -41,18 +41,18 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     if gate.step >= len(config.steps):
         return gate_status.opened(service, "the canary's steps were removed", world.now)
     # Include the old-version replicas that this decision creates for a service that is waking up or starting.
-    made = (task for group in decision.groups for task in group.create if isinstance(task, Task))
+    made = (task for group in decision.groups for task in group.create)
     old = (task for task in chain(tasks, made) if is_replica(task) and is_wanted(task))
-    if not any(is_outdated(service, task, world.node(task.node_id)) for task in old):
+    if not any(world.is_outdated(service, task) for task in old):
         # There is no other version to compare with.
         return gate_status.opened(service, "", world.now)
     own = [task for task in tasks if is_canary(task) and task.gate_attempt == gate.attempt]
     for task in own:
         if monitor(task, math.inf, world.now, since=0.0).result is Result.FAILED:
-            return _fail(service, f"task {_name(task)} {why_failed(task, world.node(task.node_id))}", task.id, world)
+            return failed(service, f"task {_name(task)} {why_failed(task, world.node(task.node_id))}", task.id, world)
     live = [task for task in own if is_wanted(task) and _is_of_use(service, task, world)]
     if gate.HasField("counted_since") and (fault := fault_of(gate, config, at_end=False)):
-        return _fail(service, f"the canary is worse: {fault}", live[0].id if live else "", world)
+        return failed(service, f"the canary is worse: {fault}", live[0].id if live else "", world)
     needed = math.ceil(replicas_of(service) * config.steps[gate.step].percent / 100) or 1
     ready = [task for task in live if _is_ready(task, world)]
     if len(ready) < (1 if gate.HasField("counted_since") else needed):
@@ -83,7 +83,7 @@ def _is_open_for_canaries(service: Service) -> bool:
 
 
 def _is_of_use(service: Service, task: Task, world: World) -> bool:
-    return not has_ended(task, world) and not is_outdated(service, task, world.node(task.node_id))
+    return not has_ended(task, world) and not world.is_outdated(service, task)
 
 
 def _is_ready(task: Task, world: World) -> bool:
@@ -119,7 +119,7 @@ def _wait_for_tasks(service: Service, starting: list[Task], world: World, decisi
     if not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
         return service
     note = "its node has not confirmed that it runs" if is_asked(last) else last.status.error or last.status.message
-    return _fail(service, f"task {_name(last)} was not ready within {duration(plan.deadline)}: {note}", last.id, world)
+    return failed(service, f"task {_name(last)} was not ready within {duration(plan.deadline)}: {note}", last.id, world)
 
 
 def _count_requests(service: Service, ready: list[Task], world: World, decision: Decision) -> Service:
@@ -139,7 +139,7 @@ def _count_requests(service: Service, ready: list[Task], world: World, decision:
         return _end_step(service, ready[0].id, world)
     if is_overdue(service, end, Plan.of(service).deadline, world, decision):
         task = unconfirmed[0]
-        return _fail(service, f"task {_name(task)} was not confirmed as running by its node", task.id, world)
+        return failed(service, f"task {_name(task)} was not confirmed as running by its node", task.id, world)
     return service
 
 
@@ -155,21 +155,15 @@ def _with_share(service: Service, percent: int, now: float) -> Service:
 def _end_step(service: Service, task_id: str, world: World) -> Service:
     gate, config = service.gate, service.spec.canary
     if fault := fault_of(gate, config, at_end=True):
-        return _fail(service, f"the canary is worse: {fault}", task_id, world)
+        return failed(service, f"the canary is worse: {fault}", task_id, world)
     verdict = f"{_step(service)} passed: {comparison(gate)}"
     if gate.canary.requests < min_requests(config):
         counts = f"{gate.canary.requests:,} of {min_requests(config):,}"
         verdict = f"too few requests to judge the canary: {counts}"
         if config.too_few != CanaryConfig.TOO_FEW_CONTINUE:
-            refusal = world.rollback_refusal(service) if config.too_few == CanaryConfig.TOO_FEW_ROLLBACK else None
-            return gate_status.failed(
-                service, verdict, "", refusal, world.now, RolloutCause.ROLLOUT_CAUSE_NEEDS_PROMOTION
-            )
+            roll_back = config.too_few == CanaryConfig.TOO_FEW_ROLLBACK
+            return failed(service, verdict, "", world, RolloutCause.ROLLOUT_CAUSE_NEEDS_PROMOTION, roll_back=roll_back)
     return gate_status.at_step(service, gate.step + 1, verdict, world.now)
-
-
-def _fail(service: Service, failure: str, task_id: str, world: World) -> Service:
-    return gate_status.failed(service, failure, task_id, world.rollback_refusal(service), world.now)
 
 
 def _step(service: Service) -> str:

@@ -11,6 +11,7 @@ from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.stalls import stall_for_others
 from flota.manager.orchestrator.update.verdicts import is_overdue
 from flota.manager.store import tasks_of
+from flota.specs.rollout.updates import is_open
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.task_states import REPLICAS, is_wanted
@@ -30,7 +31,7 @@ def decide(service: Service, world: World, decision: Decision) -> None:
 
 
 def _begun(service: Service, world: World) -> Service:
-    is_begun = update_status.is_under_way(service) or update_status.is_paused(service)
+    is_begun = is_open(service)
     if is_begun and service.gate.HasField("since"):
         return service
     changed = copy.deepcopy(service if is_begun else update_status.begun(service, "update in progress", world.now))

@@ -11,7 +11,6 @@ import hashlib
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import UPDATE, note
 from flota.manager.orchestrator.update import update_status
-from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
 from flota.specs.services.hooks import has_release_task
 from flota.specs.services.service_tasks import comparable, is_another
 from flota.v1.objects_pb2 import Service
@@ -117,18 +116,3 @@ def telling(service: Service, message: str, now: float) -> Service:
     if update_status.is_paused(service) or service.update_status.message == message:
         return service
     return update_status.with_message(service, message, now)
-
-
-def failed(
-    service: Service, failure: str, task_id: str, refusal: str | None, now: float, cause: Cause = TASK_FAILED
-) -> Service:
-    """Fail the update, and roll it back or pause it.
-
-    `refusal` is "" to roll back, None to pause, or the reason why a rollback is impossible, which also pauses.
-    """
-    if update_status.is_paused(service):
-        service = update_status.resumed(service, now)
-    because = f"before any task was replaced: {failure}" + (f"; it cannot be rolled back: {refusal}" if refusal else "")
-    changed = update_status.failed(service, because, failure, task_id, now, roll_back=refusal == "", cause=cause)
-    changed.gate.verdict, changed.gate.percent = failure, 0
-    return changed

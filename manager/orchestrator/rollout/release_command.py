@@ -10,17 +10,18 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import UPDATE
 from flota.manager.orchestrator.restart import why_ended
 from flota.manager.orchestrator.rollout import gate_status
+from flota.manager.orchestrator.rollout.gate_failure import failed
 from flota.manager.orchestrator.slots import Decision, World, drop, new_slot_task
 from flota.manager.orchestrator.tasks import is_node_ready, is_over_for_good, make_command
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
+from flota.specs.rollout.lifecycle import should_run, was_assigned
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task, service_steps
 from flota.specs.services.service_tasks import was_stopped_with_its_service
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import RELEASE_SLOT, is_terminal
 from flota.v1.types_pb2 import TaskState, UpdateConfig
 
@@ -51,21 +52,20 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
         if is_overdue(service, seconds(service.gate.since), limit, world, decision):
             return fail(service, f"the previous release command has not ended within {duration(limit)}", "", world)
         return service
-    decision.groups.append(Group(service.id, create=[_with_steps(_new_task(service, world), service.spec)]))
+    decision.groups.append(Group(service.id, create=[_new_task(service, world)]))
     return gate_status.telling(service, "the release command runs", world.now)
 
 
 def fail(service: Service, failure: str, task_id: str, world: World, cause: Cause = TASK_FAILED) -> Service:
     """Pause or roll back the update. The failure action `continue` is treated as `pause`."""
     rolls_back = Plan.of(service).action == UpdateConfig.FAILURE_ACTION_ROLLBACK
-    refusal = world.rollback_refusal(service) if rolls_back else None
-    return gate_status.failed(service, failure, task_id, refusal, world.now, cause)
+    return failed(service, failure, task_id, world, cause, roll_back=rolls_back)
 
 
 def tidy(service: Service, world: World, decision: Decision) -> None:
     """Shut down finished release command tasks. An obsolete command is cancelled only if it has not started."""
     for task in world.in_slot(service.id, RELEASE_SLOT):
-        if task.desired_state > _COMPLETE:
+        if not should_run(task):
             continue
         is_awaited = task.gate_attempt == service.gate.attempt and gate_status.is_closed(service)
         why = "succeeded" if task.status.state == _COMPLETE else _fault_of(service, task, world, decision)
@@ -93,9 +93,9 @@ def _fault_of(service: Service, task: Task, world: World, decision: Decision) ->
     runs = task.HasField("running_since")
     since = seconds(task.running_since if runs else task.meta.created_at)
     limit = _timeout(service) if runs else Plan.of(service).deadline
-    if task.desired_state <= _COMPLETE and not is_overdue(service, since, limit, world, decision):
+    if should_run(task) and not is_overdue(service, since, limit, world, decision):
         return ""
-    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):
+    if was_assigned(task) and not is_node_ready(node):
         return "is on a node that does not answer, and may have run"
     if runs:
         return f"did not end within {duration(limit)}"
@@ -111,12 +111,8 @@ def _new_task(service: Service, world: World) -> Task:
     task = new_slot_task(service, RELEASE_SLOT, world, _COMPLETE, why="runs the release command", by=UPDATE)
     task.gate_attempt = service.gate.attempt
     make_command(task, service.spec.release.command)
-    return task
-
-
-def _with_steps(task: Task, spec: ServiceSpec) -> Task:
-    """Add the once-per-service `pre_start` steps to the task, and mount the network shares that they may write to."""
-    container = task.spec.container
+    # Add the once-per-service `pre_start` steps, and mount the network shares that they may write to.
+    spec, container = service.spec, task.spec.container
     task.runs_service_steps = bool(service_steps(spec)) and not runs_service_steps_in_task(spec)
     del container.pre_start[:], container.post_start[:], container.pre_stop[:]
     if task.runs_service_steps:

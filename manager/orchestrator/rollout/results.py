@@ -1,7 +1,6 @@
 """Stores each service's `Rollout`, as evaluated by specs/rollout/status.py."""
 
 import asyncio
-import heapq
 from collections.abc import Iterable, Iterator
 from functools import partial
 
@@ -9,6 +8,7 @@ from flota.manager.clock import Clock
 from flota.manager.orchestrator.tasks import is_news_for_tasks
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, ReadTables, Store, StoreError, Transaction
 from flota.manager.time_slicing import result_of
+from flota.manager.timers import Timers
 from flota.manager.volumes.homes import homes_of
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
@@ -58,9 +58,8 @@ class RolloutRecorder(WatchLoop):
 
     def __init__(self, store: Store, clock: Clock) -> None:
         super().__init__(store, clock)
-        # When each service is evaluated next, on the event loop's clock. The heap may also have outdated entries.
-        self._due: dict[str, float] = {}
-        self._heap: list[tuple[float, str]] = []
+        # When each service is evaluated next, on the event loop's clock.
+        self._timers = Timers()
         self._written_at: dict[str, float] = {}
 
     def _begin(self) -> Iterator[None]:
@@ -73,10 +72,7 @@ class RolloutRecorder(WatchLoop):
             return
         if delay is None:
             delay = _GATHER + _GATHER_PER_TASK * self._store.tasks.count("service", service_id)
-        at = _time() + delay
-        if service_id not in self._due or at < self._due[service_id]:
-            self._due[service_id] = at
-            heapq.heappush(self._heap, (at, service_id))
+        self._timers.set(service_id, _time() + delay)
 
     def _on_events(self, events: Iterable[Event]) -> None:
         ids: dict[str, None] = {}
@@ -99,20 +95,19 @@ class RolloutRecorder(WatchLoop):
             self._enqueue(id)
 
     def _is_due(self) -> bool:
-        return bool(self._heap) and self._heap[0][0] <= _time()
+        return self._timers.next_at is not None and self._timers.next_at <= _time()
 
     def _wake_at(self) -> float | None:
-        return self._clock.now() + self._heap[0][0] - _time() if self._heap else None
+        return None if self._timers.next_at is None else self._clock.now() + self._timers.next_at - _time()
 
     async def _reconcile(self) -> float:
         changes: dict[str, Rollout | None] = {}
         tasks = 0
-        while self._is_due() and tasks < _TASK_BATCH_SIZE and len(changes) < MAX_CHANGES_PER_TRANSACTION:
-            at, id = heapq.heappop(self._heap)
-            if self._due.get(id) == at:
-                del self._due[id]
-                tasks += 5 + self._store.tasks.count("service", id)
-                await self._decide(id, changes)
+        for id in self._timers.pop_expired(_time()):
+            tasks += 5 + self._store.tasks.count("service", id)
+            await self._decide(id, changes)
+            if tasks >= _TASK_BATCH_SIZE or len(changes) >= MAX_CHANGES_PER_TRANSACTION:
+                break
         try:
             if changes:
                 await self._store.update(partial(_write, changes=changes))

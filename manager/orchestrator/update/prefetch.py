@@ -9,14 +9,13 @@ from collections.abc import Iterable
 
 from flota.manager.availability import is_restarting
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.replacement import awaits_images, is_prepared, supports_standby
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.tasks import must_leave, serves
-from flota.manager.orchestrator.update import standby
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
 from flota.manager.store import ReadTables
-from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.services.task_images import images_of, is_pinned, may_run_on
 from flota.v1.objects_pb2 import Service, Task
@@ -31,7 +30,7 @@ def answers(service: Service) -> ImagePrefetch:
 
 def missing(service: Service, tables: ReadTables) -> set[str]:
     """Return the nodes that have not reported a prefetch result, run an outdated task and may lack the new images."""
-    if not is_under_way(service) or not standby.is_known_in(tables):
+    if not is_under_way(service) or not supports_standby(tables):
         return set()
     known = answers(service)
     answered = {*known.fetched, *known.failed}
@@ -60,7 +59,7 @@ class Prefetch:
     def holds(self, slot: Slot, new: Task) -> bool:
         """Whether the slot's running task must not stop yet, because `new` or a later task may lack an image."""
         old = [task for task in slot.live if task is not new and serves(task)]
-        return bool(old) and (bool(self._missing) or standby.awaits_images(new, old))
+        return bool(old) and (bool(self._missing) or awaits_images(new, old, self._world))
 
     def failure(self, slots: Iterable[tuple[Slot, Task | None]], concerned: int, decision: Decision) -> str:
         """Return the reason why the prefetch fails the update, or "".
@@ -71,24 +70,20 @@ class Prefetch:
         if not self._missing and not self._failed:
             return ""
         slots = list(slots)
-        if not any(new is not None and (new.room_after or standby.is_prepared(new)) for _, new in slots):
+        if not any(new is not None and (new.room_after or is_prepared(new)) for _, new in slots):
             return ""
         lacking = [
             (task.node_id, new)
             for slot, new in slots
             for task in slot.live
-            if task is not new and task.node_id in self._failed and not (new and standby.is_prepared(new))
+            if task is not new and task.node_id in self._failed and not (new and is_prepared(new))
         ]
         plan = self._plan
         too_many = plan.is_too_many(len(lacking), concerned) and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE
         # A task that needs the old task's resources cannot attempt its own pull while the old task runs.
         if node_id := next((id for id, new in lacking if too_many or (new and new.room_after)), ""):
-            return f"{self._name(node_id)} cannot get the image: {self._failed[node_id]}"
+            return f"{self._world.node_name(node_id)} cannot get the image: {self._failed[node_id]}"
         began = seconds(self._service.update_status.started_at)
         if self._missing and is_overdue(self._service, began, plan.deadline, self._world, decision):
-            return f"{self._name(min(self._missing))} did not get the image within {duration(plan.deadline)}"
+            return f"{self._world.node_name(min(self._missing))} did not get the image within {duration(plan.deadline)}"
         return ""
-
-    def _name(self, node_id: str) -> str:
-        node = self._world.node(node_id)
-        return node_name(node) if node is not None else node_id

@@ -41,12 +41,8 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     """Return the reason why the update cannot start any slot in `to_do`, or None if it can."""
     began = seconds(service.update_status.started_at)
     if mode_of(service.spec) == "global" and all(is_excluded(service, slot, world) for slot in live):
-        return Stall(
-            f"no node took a task of the new version within {duration(plan.deadline)}",
-            began,
-            plan.deadline,
-            RolloutCause.ROLLOUT_CAUSE_NO_NODE,
-        )
+        reason = f"no node took a task of the new version within {duration(plan.deadline)}"
+        return Stall(reason, began, plan.deadline, RolloutCause.ROLLOUT_CAUSE_NO_NODE)
     if not to_do:
         return None
     if world.held and service.update_status.state == UpdateStatus.STATE_UPDATING:
@@ -62,12 +58,8 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     since = max(began, *(seconds(node.status.since) for node in unreachable))
     name = node_name(unreachable[0])
     limit = deadline_while_unreachable(service, plan, world)
-    return Stall(
-        f"{name} did not answer within {duration(limit)}, and its task may still run",
-        since,
-        limit,
-        RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE,
-    )
+    reason = f"{name} did not answer within {duration(limit)}, and its task may still run"
+    return Stall(reason, since, limit, RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE)
 
 
 def stall_for_others(service: Service, plan: Plan, world: World) -> Stall:
@@ -75,12 +67,8 @@ def stall_for_others(service: Service, plan: Plan, world: World) -> Stall:
     # A running job that the service depends on extends the default deadline, but not an explicit deadline.
     progress = _last_progress(service, world, with_jobs=not service.spec.update.HasField("deadline"))
     since = max(seconds(service.update_status.started_at), progress)
-    return Stall(
-        f"it waited {duration(plan.deadline)} for {world.held}",
-        since,
-        plan.deadline,
-        RolloutCause.ROLLOUT_CAUSE_DEPENDENCY,
-    )
+    reason = f"it waited {duration(plan.deadline)} for {world.held}"
+    return Stall(reason, since, plan.deadline, RolloutCause.ROLLOUT_CAUSE_DEPENDENCY)
 
 
 def _last_progress(service: Service, world: World, with_jobs: bool) -> float:

@@ -84,13 +84,16 @@ def failed(
     now: float,
     *,
     roll_back: bool,
+    refusal: str = "",
     cause: Cause = TASK_FAILED,
 ) -> Service:
     """Pause the update, or roll it back if `roll_back` is set and there is a previous spec.
 
-    `because` is appended to the status message.
+    `because` is appended to the status message. `refusal` says why a rollback is impossible.
     """
-    if roll_back and service.HasField("previous_spec"):
+    if refusal:
+        because += f"; it cannot be rolled back: {refusal}"
+    if roll_back and not refusal and service.HasField("previous_spec"):
         changed = _in_state(service, UpdateStatus.STATE_ROLLBACK_STARTED, f"update rolled back {because}", now)
         changed.update_status.started_at.CopyFrom(timestamp(now))
         changed.spec.CopyFrom(service.previous_spec)

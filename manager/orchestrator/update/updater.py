@@ -8,9 +8,8 @@ over the slots that a superseded update was changing. No further slot starts unt
 the monitor time. A slot whose new task is unschedulable is skipped, unless the update stopped its old task or no other
 slot can test the version.
 
-With stop-first, the old task stops once the new task is certain to get a node (standby.py). With start-first, it stops
-once the new task has started (monitoring.py), or earlier if it holds a resource that the new task needs, such as a host
-port. In both orders, no old task stops before the new images are on the service's nodes (prefetch.py).
+replacement.py has the steps within a slot. A start-first update stops the old task first if it holds a resource that
+the new task needs, such as a host port. No old task stops before the new images are on the nodes (prefetch.py).
 
 If the share of failed or late slots exceeds `max_failure_ratio`, the update is paused or rolled back. A failed rollback
 is always paused. An update completes only if no slot has kept the old version and the new version has run for the
@@ -28,13 +27,14 @@ from dataclasses import dataclass
 from flota.manager.availability import availability
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
+from flota.manager.orchestrator import replacement
 from flota.manager.orchestrator.decision_log import UPDATE, short
 from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.relocation import pair_of
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
 from flota.manager.orchestrator.tasks import is_gone, serves
-from flota.manager.orchestrator.update import replacement, standby, update_status
+from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.prefetch import Prefetch
 from flota.manager.orchestrator.update.stalls import is_excluded, stall_of
@@ -48,14 +48,14 @@ from flota.manager.orchestrator.update.verdicts import (
     is_unproven,
     judge,
     proof_of,
-    reported_by,
 )
-from flota.specs.rollout.lifecycle import Phase, classify, is_down, is_unschedulable
+from flota.specs.rollout.lifecycle import Phase, classify, is_down, is_unschedulable, was_assigned
 from flota.specs.rollout.monitoring import ran_since, stopped_at
+from flota.specs.rollout.updates import is_open
 from flota.specs.services.restart_policy import STABLE_AFTER
-from flota.specs.services.service_tasks import ended_as_expected, is_outdated, place_of
+from flota.specs.services.service_tasks import ended_as_expected
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import failed_to_listen, is_terminal
+from flota.v1.task_states import failed_to_listen, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, RolloutCause, TaskState, UpdateConfig, UpdateStatus
 
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
@@ -77,8 +77,8 @@ def decide(
     resting = {slot.key for slot in at_rest}
     message = f"waits for {world.held}" if world.held else "update in progress"
     stored = service
-    if not update_status.is_under_way(service) and not update_status.is_paused(service):
-        if not any(_outdated(service, task, world) for slot in dirty for task in slot.live):
+    if not is_open(service):
+        if not any(world.is_outdated(service, task) for slot in dirty for task in slot.live):
             _drop_doubles(service, [slot for slot in dirty if slot.key in resting], world, decision)
             return
         service = update_status.begun(service, message, world.now)
@@ -108,22 +108,15 @@ class _Step:
         service, live, world, decision = self.service, self.live, self.world, self.decision
         self.plan = Plan.of(service)
         self.prefetch = Prefetch(service, self.plan, world)
-        self.verdicts = {
-            slot.key: verdict for slot in live if (verdict := judge(service, slot, self.plan, world, decision))
-        }
-        self.skipped = {
-            slot.key
-            for slot in live
-            if slot.key in self.verdicts and is_skippable(slot, self.verdicts[slot.key], world)
-        }
-        if not self.verdicts.keys() - self.skipped and all(slot.key in self.skipped for slot in self.dirty):
+        judged = [(slot, verdict) for slot in live if (verdict := judge(service, slot, self.plan, world, decision))]
+        self.skipped = {slot.key for slot, verdict in judged if is_skippable(slot, verdict, world)}
+        if len(self.skipped) == len(judged) and all(slot.key in self.skipped for slot in self.dirty):
+            # No other slot can test the version.
             self.skipped.clear()
-        for key in self.skipped:
-            del self.verdicts[key]
+        self.verdicts = {slot.key: verdict for slot, verdict in judged if slot.key not in self.skipped}
         self.busy = {slot.key for slot in live if self._is_busy(slot)}
         # Empty slots that this decision fills. Their tasks are evaluated by the next decision.
-        made = {place_of(task) for group in decision.groups for task in group.create}
-        self.filled = made - {slot.key for slot in live}
+        self.filled = decision.added_slots(live)
 
     def take(self) -> Service | None:
         """Add the slots' writes to the decision. Returns the updated service if the update has completed or failed."""
@@ -190,7 +183,7 @@ class _Step:
         if verdict.outcome is Outcome.LATE or clean is None or is_unschedulable(clean) or failed_to_listen(clean):
             return True
         rejected = verdict.task.status.state == TaskState.TASK_STATE_REJECTED
-        return rejected and _serves(slot) and standby.awaits_images(clean, filter(serves, slot.live))
+        return rejected and replacement.awaits_images(clean, slot.live, self.world)
 
     def _advance(self, to_do: list[Slot], reserved: set[Key]) -> None:
         """Begin and continue the slots in `to_do`. The slots in `reserved` have not given up their turn yet."""
@@ -208,14 +201,15 @@ class _Step:
             clean = _newest_clean(service, slot, world)
             if clean is None:
                 if slot.key not in self.busy and self._begins(slot, reserved):
-                    decision.groups.append(replacement.replace(service, slot, plan, world))
+                    decision.groups.append(replacement.begin_update(service, slot, world, start_first=plan.start_first))
                     under_way = True
             elif pair_of(slot) is not None:
                 continue
             elif self.prefetch.holds(slot, clean):
                 under_way = True
             elif self._may_take_over(slot, clean):
-                self._stop_old_task(slot, clean, replacement.settle(service, slot, clean, world))
+                why = f"replaced by {short(clean.id)}, which is up to date"
+                self._stop_old_task(slot, clean, replacement.hand_over(clean, slot.others(clean), world, why))
                 under_way = True
             elif clean.room_after:
                 stuck.append((slot, clean))
@@ -247,23 +241,18 @@ class _Step:
 
     def _may_take_over(self, slot: Slot, clean: Task) -> bool:
         """Whether the other tasks of the slot may stop now."""
-        others = [task for task in slot.live if task is not clean]
-        if not any(
-            other.desired_state == _RUNNING and other.status.state >= TaskState.TASK_STATE_ASSIGNED for other in others
-        ):
+        others = slot.others(clean)
+        if not any(other.desired_state == _RUNNING and was_assigned(other) for other in others):
             # No old task is running, but one may start soon. Stop it only if the new task has a node.
-            return not others or standby.has_place(clean)
+            return not others or replacement.has_place(clean)
         if clean.standby or not self.plan.start_first:
-            return standby.has_place(clean) and not standby.tries_volumes(clean, slot.live)
+            return replacement.may_stop_first(clean, others, self.world)
         verdict = self.verdicts.get(slot.key)
         if verdict is not None and verdict.outcome is Outcome.FAILED and not is_unschedulable(clean):
             # The failure is tolerated, so the update continues once the trial time has passed.
             return self._has_passed(ran_since(verdict.task) + self.plan.trial)
-        if classify(clean) is Phase.READY:
-            # In a rollback, the original task may never have stopped serving.
-            return True
-        has_started = self.decision.has_started(clean, self.plan.trial, self.world)
-        return has_started and self._has_passed(reported_by(clean, self.world))
+        # In a rollback, the original task may never have stopped serving.
+        return classify(clean) is Phase.READY or self.decision.has_started(clean, self.plan.trial, self.world)
 
     def _retire(self, slots: list[Slot], reserved: set[Key]) -> None:
         """Stop a global service's tasks on the nodes that its new constraints exclude.
@@ -289,11 +278,8 @@ class _Step:
         """Set `proven` on tasks that passed the monitor time, so that the result survives the loss of their node."""
         for verdict in self.verdicts.values():
             task = verdict.task
-            if (
-                verdict.outcome is Outcome.PROVEN
-                and not task.proven
-                and (task.replaces_running or not is_terminal(task))
-            ):
+            runs_once = is_terminal(task) and not task.replaces_running
+            if verdict.outcome is Outcome.PROVEN and not task.proven and not runs_once:
                 proven = copy.deepcopy(task)
                 proven.proven = True
                 self.decision.amendments.append(proven)
@@ -335,21 +321,16 @@ class _Step:
     def _fail(self, failure: str, task_id: str = "", because: str = "", cause: Cause = TASK_FAILED) -> Service:
         because = because or f"at its deadline: {failure}"
         roll_back = self.plan.action == UpdateConfig.FAILURE_ACTION_ROLLBACK
-        if roll_back and (refusal := self.world.rollback_refusal(self.service)):
-            roll_back, because = False, f"{because}; it cannot be rolled back: {refusal}"
+        refusal = self.world.rollback_refusal(self.service) if roll_back else ""
         return update_status.failed(
-            self.service, because, failure, task_id, self.world.now, roll_back=roll_back, cause=cause
+            self.service, because, failure, task_id, self.world.now, roll_back=roll_back, refusal=refusal, cause=cause
         )
-
-
-def _outdated(service: Service, task: Task, world: World) -> bool:
-    return is_outdated(service, task, world.node(task.node_id) if task.node_id else None)
 
 
 def _is_dirty(service: Service, slot: Slot, world: World) -> bool:
     if len(slot.live) > 1 and pair_of(slot) is None:
         return True
-    return any(_outdated(service, task, world) for task in slot.live)
+    return any(world.is_outdated(service, task) for task in slot.live)
 
 
 def _is_away(slot: Slot, world: World) -> bool:
@@ -378,7 +359,7 @@ def _turn(slot: Slot, plan: Plan, world: World) -> tuple[bool, ...]:
 
 
 def _newest_clean(service: Service, slot: Slot, world: World) -> Task | None:
-    clean = [task for task in slot.live if not _outdated(service, task, world) and task.desired_state <= _RUNNING]
+    clean = [task for task in slot.live if not world.is_outdated(service, task) and is_wanted(task)]
     return max(clean, key=lambda task: (task.desired_state, task.status.state, not task.on_trial), default=None)
 
 
@@ -388,9 +369,6 @@ def _drop_doubles(service: Service, slots: list[Slot], world: World, decision: D
     Retrying a commit can create such duplicates.
     """
     for slot in slots:
-        clean = _newest_clean(service, slot, world)
-        if clean is not None:
-            others = [task for task in slot.live if task is not clean]
-            decision.groups += drop(
-                service, others, _SHUTDOWN, world, f"surplus task: {short(clean.id)} runs in its slot"
-            )
+        if (clean := _newest_clean(service, slot, world)) is not None:
+            why = f"surplus task: {short(clean.id)} runs in its slot"
+            decision.groups += drop(service, slot.others(clean), _SHUTDOWN, world, why)

@@ -18,14 +18,13 @@ from flota.manager.orchestrator.restart import STOP_TIMEOUT, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.tasks import is_node_ready, must_leave
 from flota.manager.orchestrator.update.plan import Plan
-from flota.manager.orchestrator.update.update_status import is_paused, is_under_way
 from flota.manager.volumes.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable, was_assigned
 from flota.specs.rollout.monitoring import Observation, Result, monitor, stopped_at
 from flota.specs.rollout.slots import RUN_ONCE
-from flota.specs.rollout.updates import is_rolling_back
+from flota.specs.rollout.updates import is_open, is_rolling_back
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end, reason
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
@@ -37,8 +36,6 @@ from flota.v1.volume_moves import is_moving
 NEW_LEADER_GRACE = 15.0
 # Seconds between checks of a task whose node is unreachable.
 _RECHECK_INTERVAL = 1.0
-# Seconds that a worker gets, in a new session or with a new leader, to report the tasks that ended meanwhile.
-_REPORT_TIMEOUT = 2.0
 
 
 class Outcome(Enum):
@@ -70,22 +67,20 @@ class Verdict:
 
 def first_new_task(service: Service, slot: Sequence[Task]) -> Task | None:
     """Return the task that determines a slot's outcome in an unfinished update. `slot` is sorted oldest first."""
-    if not is_under_way(service) and not is_paused(service):
+    if not is_open(service):
         return None
     began = seconds(service.update_status.started_at)
     new = [task for task in slot if seconds(task.meta.created_at) >= began and _is_of_new_version(service, task)]
     counted = [task for task in new if not _is_excused(service, task)]
     if len(counted) > 1 and (plan := Plan.of(service)).strict:
-        counted.sort(key=lambda task: classify(task) is Phase.COMPLETED or not _has_failed(service, task, plan))
+        for task in counted:
+            if classify(task) is not Phase.COMPLETED and _observe(service, task, plan, 0.0).result is Result.FAILED:
+                return task
     return next(iter(counted or new[-1:]), None)
 
 
 def _observe(service: Service, task: Task, plan: Plan, now: float) -> Observation:
     return monitor(task, plan.monitor, now, strict=plan.strict, since=seconds(service.update_status.retried_at))
-
-
-def _has_failed(service: Service, task: Task, plan: Plan) -> bool:
-    return _observe(service, task, plan, 0.0).result is Result.FAILED
 
 
 def _is_of_new_version(service: Service, task: Task) -> bool:
@@ -132,14 +127,14 @@ def _inherited_task(service: Service, slot: Slot, plan: Plan, world: World) -> T
     has_ended_since = ended_by_itself(task) and stopped_at(task) >= seconds(status.started_at)
     if task.moves or is_unschedulable(task) or not (is_wanted(task) or has_ended_since):
         return None
-    return None if is_outdated(service, task, world.node(task.node_id)) else task
+    return None if world.is_outdated(service, task) else task
 
 
 def _judge_task(
     service: Service, slot: Slot, task: Task, plan: Plan, world: World, decision: Decision
 ) -> Verdict | None:
     if _is_excused(service, task):
-        if task.desired_state <= TaskState.TASK_STATE_RUNNING:
+        if is_wanted(task):
             # The task's replacement is about to be created.
             return Verdict(Outcome.STARTING, task)
         # An unwanted task remains in `slot.live` only if the restart policy allows no replacement.
@@ -149,7 +144,7 @@ def _judge_task(
     node = world.node(task.node_id)
     limit = plan.deadline
     since = max(map(seconds, (task.meta.created_at, task.not_before, task.released_at, task.running_since)))
-    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):
+    if was_assigned(task) and not is_node_ready(node):
         limit = deadline_while_unreachable(service, plan, world)
         decision.wake(world.now + _RECHECK_INTERVAL)
     elif task.desired_state == TaskState.TASK_STATE_READY and not task.standby:
@@ -159,7 +154,7 @@ def _judge_task(
             since = max(since, seconds(old.meta.updated_at))
             if not is_terminal(old):
                 limit += old.spec.container.stop_grace_period.seconds + STOP_TIMEOUT
-    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not _has_lost_task(slot, task, world):
+    if was_assigned(task) and not _has_lost_task(slot, task, world):
         # The update may have skipped the slot for a long time, while it had no node.
         since = max(since, seconds(task.status.applied_at))
     for home in homes_of(task, world.tables):
@@ -222,21 +217,13 @@ def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: D
         return None
     until = max(observation.until, world.tables.waits_restart_at + plan.monitor)
     if plan.monitor:
-        until = max(until, reported_by(task, world))
+        until = max(until, world.reported_by(task))
     if not decision.has_passed(until, world):
         return Outcome.WATCHED
     if not plan.monitor or decision.has_confirmation(task, until, world):
         return Outcome.PROVEN
     is_late = is_overdue(service, until, deadline_while_unreachable(service, plan, world), world, decision)
     return Outcome.LATE if is_late else Outcome.WATCHED
-
-
-def reported_by(task: Task, world: World) -> float:
-    """The Unix time from which the task's stored status is reliable; infinite while its node is unreachable."""
-    node = world.node(task.node_id)
-    if node is None or not is_node_ready(node):
-        return math.inf
-    return max(seconds(node.status.since), world.leads_since) + _REPORT_TIMEOUT
 
 
 def is_overdue(service: Service, since: float, limit: float, world: World, decision: Decision) -> bool:
@@ -266,12 +253,12 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
             flag = "--rollback-monitor" if is_rolling_back(service) else "--update-monitor"
             return f"{text}, in place of a task that kept running; if it is meant to run once, set {flag} 0"
         return f"{name} {why_failed(task, node)}"
-    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):
+    if was_assigned(task) and not is_node_ready(node):
         return f"{name} is on a node that does not answer"
     if classify(task) in (Phase.READY, Phase.ON_TRIAL):
         return f"{name} was not confirmed as running by its node"
     note = task.status.error or task.status.message
-    if task.status.state < TaskState.TASK_STATE_ASSIGNED:
+    if not was_assigned(task):
         return f"{name} found no node within {duration(plan.deadline)}: {note}"
     return f"{name} did not start within {duration(plan.deadline)}: {short_name(task.status.state).lower()}, {note}"
 

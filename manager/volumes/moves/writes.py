@@ -90,9 +90,8 @@ def replace_tasks(
         if is_one_off(task) or awaits_gate(service, task, tx):
             continue
         replaced_slots.add((task.service_id, task.slot))
-        ready, told = TaskState.TASK_STATE_READY, f"replaces {short(task.id)}: {why}"
-        successor = new_replacement_task(service, task.slot, task, world, ready, "", told, MOVE)
-        schedule(successor, task, None, now)
+        successor = new_replacement_task(service, task, world, f"replaces {short(task.id)}: {why}", MOVE)
+        schedule(successor, task, now)
         if (task.service_id, task.slot) in afresh:
             successor.restarts.Clear()
             successor.not_before.CopyFrom(timestamp(now))

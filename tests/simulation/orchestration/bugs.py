@@ -10,9 +10,9 @@ from typing import Any
 from flota.manager.allocator import addresses
 from flota.manager.changes import commit
 from flota.manager.dispatcher.assignments import Assignments
-from flota.manager.orchestrator import enforcer, loop, reaper, relocation, slots
+from flota.manager.orchestrator import enforcer, loop, reaper, relocation, replacement, slots
 from flota.manager.orchestrator.lost_nodes import replacing
-from flota.manager.orchestrator.update import replacement, updater
+from flota.manager.orchestrator.update import updater
 from flota.manager.scheduler import demand as demands
 from flota.manager.scheduler import filters
 from flota.v1.objects_pb2 import Task
@@ -71,8 +71,8 @@ STORMS: dict[str, Callable[[], list[Replacement]]] = {
     "DeletesWhatRuns": _deletes_what_runs,
     "GivesAddressesTwice": lambda: [(addresses.Subnet, "give", _always_the_tenth)],
     "LeavesTasksOnNodesThatAreDown": lambda: [(slots, "must_leave", _stays_when_down)],
-    "NeverWakes": lambda: [(loop.Orchestrator, "_set_alarm", lambda *_: None)],
-    "NeverEndsAnUpdate": lambda: [(replacement, "settle", lambda *_: [])],
+    "NeverWakes": lambda: [(loop.Orchestrator, "_wake_at", lambda *_: None)],
+    "NeverEndsAnUpdate": lambda: [(replacement, "hand_over", lambda *_: [])],
 }
 # Bugs that violate the update configuration's disruption budget (test_budget.py).
 BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
