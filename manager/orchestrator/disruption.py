@@ -20,7 +20,7 @@ from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot
 from flota.manager.orchestrator.tasks import is_active, is_shutting_down
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.store import ReadTables
-from flota.specs.rollout.lifecycle import Phase, classify, is_down, is_ready
+from flota.specs.rollout.lifecycle import Phase, classify, is_at_work, is_down
 from flota.specs.rollout.monitoring import is_crash_looping, ran_since
 from flota.specs.rollout.slots import host_of, is_global
 from flota.specs.rollout.updates import is_rolling_back, is_under_way
@@ -117,7 +117,7 @@ class Budget:
         return disrupted | dict.fromkeys(self._decision.added_slots(self._slots))
 
     def _ready_task(self, slot: Slot) -> Task | None:
-        return next((task for task in slot.live if is_ready(task, self._world.node(task.node_id))), None)
+        return next((task for task in slot.live if is_at_work(task, self._world.node(task.node_id))), None)
 
     def _is_planned(self, task: Task) -> bool:
         """Whether a move, or the update in progress, has put the task in the place of another."""

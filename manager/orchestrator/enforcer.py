@@ -22,7 +22,7 @@ from flota.manager.store import Event, ReadTables, Store
 from flota.manager.volumes.homes import read_elsewhere
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.constraints import node_fits
-from flota.specs.rollout.lifecycle import is_down, may_run, should_run
+from flota.specs.rollout.lifecycle import is_at_work, is_down, may_run, should_run
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
@@ -83,7 +83,7 @@ def _can_move(task: Task) -> bool:
 
 def _evict(service: Service | None, task: Task, why: str, now: float) -> list[Group]:
     # The orchestrator stops a running replica, once its service can spare it.
-    is_paced = service is not None and is_replica(task) and task.status.state == TaskState.TASK_STATE_RUNNING
+    is_paced = service is not None and is_replica(task) and (serves(task) or is_at_work(task, None))
     if is_paced and task.evicted == why:
         return []
     desired = task.desired_state if is_paced else TaskState.TASK_STATE_SHUTDOWN

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from flota.manager.clock import seconds
 from flota.manager.store import ReadTables, tasks_of
-from flota.specs.rollout.lifecycle import is_down
+from flota.specs.rollout.lifecycle import is_down, should_run
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Task
 from flota.v1.target_ports import EPHEMERAL_PORTS, tcp_target_ports
@@ -47,9 +47,11 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
     candidates = own or started
     running = [other for other in candidates if not is_terminal(other)]
     # The last report of an unreachable task may date from before it had opened all its ports.
-    reachable = [other for other in running if not is_down(tables.nodes.get(other.node_id))]
-    samples = reachable or running or candidates[-1:]
+    current = [other for other in running if should_run(other) and not is_down(tables.nodes.get(other.node_id))]
+    samples = current or running or candidates[-1:]
     if samples:
+        # Versions with different target ports may have no port in common.
+        samples = [other for other in samples if tcp_target_ports(other) == tcp_target_ports(samples[-1])]
         common = set.intersection(*(set(other.status.container.listening_ports) for other in samples))
         choice.predecessor_ports[:] = sorted(common)
         fixed = common - _ephemeral_ports(started)

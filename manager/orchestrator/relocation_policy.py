@@ -1,6 +1,7 @@
 """Decides whether a task that must leave its node is moved (relocation.py) or stopped immediately. Pure."""
 
 from collections.abc import Iterator
+from itertools import chain
 
 from flota.manager.availability import availability, awaits_reboot
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
@@ -50,7 +51,12 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
     if is_away(node):
         # The node is unreachable, so the task cannot be stopped first.
         return starts_first(service)
-    return starts_first(service) or any(_may_run(task, node, other, tables) for other in _other_nodes(node, tables))
+    others = chain(_other_nodes(node, tables), filter(_is_back_after_reboot, tables.nodes))
+    return starts_first(service) or any(_may_run(task, node, other, tables) for other in others)
+
+
+def _is_back_after_reboot(node: Node) -> bool:
+    return awaits_reboot(node) and node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
 
 
 def moves_before_reboot(service: Service, task: Task, node: Node, tables: ReadTables) -> bool:

@@ -48,7 +48,7 @@ from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
     ended_by_itself,
-    is_ready,
+    is_at_work,
     is_unschedulable,
     should_run,
 )
@@ -303,9 +303,9 @@ def give_up(service: Service, slot: Slot, world: World, decision: Decision, may_
 
 
 def _is_needed(slot: Slot, task: Task, world: World, may_stop: MayStop) -> bool:
-    """Whether a task that has to leave its node is ready, and its service cannot spare it yet."""
+    """Whether a task that has to leave its node is at work, and its service cannot spare it yet."""
     node = world.node(task.node_id)
-    return node is not None and not is_restarting(node) and is_ready(task, node) and not may_stop(slot)
+    return node is not None and not is_restarting(node) and is_at_work(task, node) and not may_stop(slot)
 
 
 def reconcile(service: Service, slot: Slot, world: World, decision: Decision, may_stop: MayStop) -> bool:

@@ -78,6 +78,12 @@ def is_ready(task: Task, node: Node | None) -> bool:
     return classify(task, node) is Phase.READY
 
 
+def is_at_work(task: Task, node: Node | None) -> bool:
+    """Whether a stop would cost something: the task is ready, or is a job's, which runs before it is reported."""
+    phase = classify(task, node)
+    return phase is Phase.READY or (phase is Phase.STARTING and task.desired_state == _COMPLETE)
+
+
 def is_unschedulable(task: Task) -> bool:
     """Whether the allocator or scheduler has tried and failed to place the task."""
     return classify(task) is Phase.UNSCHEDULABLE

@@ -23,6 +23,9 @@ HISTORIES = [
     "create quick --replicas=2; update crashes; stop; start; rollback",
     "create helper-first --replicas=3 --volume-per-slot; sleep 12; update helper-first; reboot n1 n2 n3",
     "create helper-first --replicas=3; power-off n1 20",
+    "create quick; delay n1 &; job; drain n1",
+    "create ignores-sigterm --route --start-first; update quick --port=8003; update wrong-port",
+    "create very-slow --replicas=3 --health; reboot n1 n2 n3; drain n2 &; sleep 3; drain n1",
     "create crashes; update quick; rollback",
     "create crashes --on-failure=rollback; stop; start; update exits",
 ]
