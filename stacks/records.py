@@ -29,6 +29,7 @@ REVISION, TURN = "revision", "turn"
 # The label with a revision's outcome: "converged", or the reason why it did not converge.
 OUTCOME = "flota.stack.outcome"
 CONVERGED = "converged"
+SUPERSEDED = "superseded by revision"
 # Labels of the deploy lock: who holds it, and a counter that the holder raises to renew it.
 HOLDER, BEAT = "flota.stack.holder", "flota.stack.beat"
 # The holder of a lock that was not renewed for this many seconds counts as dead. Longer than an election.
@@ -186,3 +187,8 @@ def _superseded(things: Mapping[str, T]) -> dict[str, str]:
     names = sorted({name_of(thing) for thing in things.values()})
     older = (each for name in names for each in family(name, things.values())[1:])
     return {each.spec.annotations.name: each.id for each in older if not is_generated(each)}
+
+
+def is_failure(outcome: str) -> bool:
+    """Whether a revision's deploy has failed. One that was detached or superseded has no result."""
+    return outcome not in ("", CONVERGED) and not outcome.startswith(SUPERSEDED)

@@ -49,7 +49,7 @@ from flota.specs.rollout.canaries import comparison
 from flota.specs.rollout.slots import is_failed_job
 from flota.specs.rollout.updates import is_unsuccessful
 from flota.specs.rules.routes import route_key
-from flota.specs.services.service_tasks import becomes_job, is_another, is_job, is_outdated, is_scheduled
+from flota.specs.services.service_tasks import becomes_job, is_another, is_asleep, is_job, is_outdated, is_scheduled
 from flota.v1 import features
 from flota.v1.generated_names import made_up_name
 from flota.v1.objects_pb2 import Service
@@ -166,6 +166,9 @@ def update_service(
             update_status.leave_gate(changed)
         elif gate_status.is_new_version(stored.spec, changed.spec):
             gate_status.close(changed)
+        if is_asleep(stored) and is_another(stored.spec.task, changed.spec.task):
+            # No outdated task will begin the update, and only an update runs the failure action.
+            changed = update_status.begun(changed, "update in progress", op.now())
         if has_run or gate_status.is_new_version(stored.spec, changed.spec):
             changed.restored = has_run
         record(tx, stored, "created", seconds(stored.meta.created_at))

@@ -324,6 +324,7 @@ class Orchestrator(WatchLoop):
         has_news = (
             moved
             or old.status.error != task.status.error
+            or old.status.container.served_ports_closed != task.status.container.served_ports_closed
             or old.recovered_at != task.recovered_at
             or classify(old) is not classify(task)
             or old.room_after != task.room_after

@@ -52,7 +52,7 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
         # The node is unreachable, so the task cannot be stopped first.
         return starts_first(service)
     others = chain(_other_nodes(node, tables), filter(_is_back_after_reboot, tables.nodes))
-    return starts_first(service) or any(_may_run(task, node, other, tables) for other in others)
+    return starts_first(service) or any(_may_run(task, node, other, tables) for other in others if other.id != node.id)
 
 
 def _is_back_after_reboot(node: Node) -> bool:

@@ -48,6 +48,7 @@ from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
     ended_by_itself,
+    has_crashed,
     is_at_work,
     is_unschedulable,
     should_run,
@@ -239,7 +240,7 @@ def _is_tried_again(service: Service, task: Task) -> bool:
     status = service.update_status
     if status.state != UpdateStatus.STATE_UPDATING or ended_as_expected(service, task):
         return False
-    if task.proven and classify(task) is not Phase.FAILED:
+    if task.proven and not has_crashed(task):
         return False
     is_new = seconds(task.meta.created_at) >= seconds(status.started_at) and not is_outdated(service, task, None)
     return is_new and stopped_at(task) < seconds(status.retried_at)

@@ -115,7 +115,7 @@ class Expectation:
 
     def _is_met(self, listening: Collection[int]) -> bool:
         if self.is_checked:
-            return not self._serves_nothing(listening)
+            return not self.serves_nothing(listening)
         if self.targets and not self.served and self.targets.issubset(listening):
             # The earlier tasks listened on the wrong port, and this version corrects that.
             return True
@@ -123,7 +123,7 @@ class Expectation:
 
     def _is_unable(self, listening: Collection[int], on_loopback: Collection[int]) -> bool:
         """Whether the task could answer no request of its service, even after its predecessor has stopped."""
-        if not self._serves_nothing(listening):
+        if not self.serves_nothing(listening):
             return False
         return not self.may_be_passive or self._listens_elsewhere(listening, on_loopback)
 
@@ -131,7 +131,7 @@ class Expectation:
         has_other_port = any(port not in self.ports and port not in EPHEMERAL_PORTS for port in listening)
         return has_other_port or not self.served.isdisjoint(on_loopback)
 
-    def _serves_nothing(self, listening: Collection[int]) -> bool:
+    def serves_nothing(self, listening: Collection[int]) -> bool:
         return bool(self.served) and self.served.isdisjoint(listening)
 
 
@@ -156,6 +156,7 @@ class PortMonitor:
         # when it crashes or stops.
         self.ports = list(known.listening_ports)
         self.timed_out = known.listen_timed_out
+        self.are_served_closed = known.served_ports_closed
         # Set if the task counted as started only because the wait timed out.
         self.warning = ""
 
@@ -189,9 +190,9 @@ class PortMonitor:
         age = pause = _SERVER_PAUSE if has_targets and not self.ports else _FIRST_POLL
         while True:
             await asyncio.sleep(pause)
-            before = self.ports
+            before = self.ports, self.are_served_closed
             await self._poll()
-            if self.ports != before:
+            if (self.ports, self.are_served_closed) != before:
                 on_change()
             pause = max(age / 4, _SERVER_PAUSE if has_targets and not self.ports else _MIN_RUNNING_PAUSE)
             age += pause
@@ -208,6 +209,8 @@ class PortMonitor:
         # The worker itself listens in the task's namespace for ports with the PROXY protocol.
         listening = listening.difference(map(leads_to, proxied(task.endpoint.spec.ports)))
         self.ports = sorted(listening)[:_MAX_PORTS] or self.ports
+        if task.must_listen and (expected := Expectation.of(task)) is not None:
+            self.are_served_closed = expected.serves_nothing(listening)
         return listening
 
     async def _loopback_ports(self) -> set[int]:

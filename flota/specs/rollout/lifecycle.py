@@ -94,6 +94,12 @@ def ended_by_itself(task: Task) -> bool:
     return classify(task) in (Phase.COMPLETED, Phase.FAILED)
 
 
+def has_crashed(task: Task) -> bool:
+    """Whether the task has failed, or has exited with status 0 although it serves a published or routed port."""
+    phase, is_server = classify(task), task.replaces_running and bool(task.target_ports)
+    return phase is Phase.FAILED or (phase is Phase.COMPLETED and is_server)
+
+
 def should_run(task: Task) -> bool:
     """Whether the task has not been told to stop. Unlike `is_wanted`, this includes the tasks of jobs."""
     return task.desired_state <= _COMPLETE

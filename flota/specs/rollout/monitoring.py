@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, has_crashed
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 
@@ -52,9 +52,8 @@ def monitor(task: Task, period: float, now: float, *, strict: bool = False, sinc
             has_fault = bool(_faults(task)) and ready_since(task) >= since
     if has_fault:
         has_lasted = task.proven or _time_to_fault(task) >= period
-        if not has_lasted or (strict and phase is not Phase.COMPLETED):
-            return Observation(Result.FAILED)
-        return Observation(Result.PASSED)
+        is_clean_exit = phase is Phase.COMPLETED and not has_crashed(task)
+        return Observation(Result.PASSED if has_lasted and (is_clean_exit or not strict) else Result.FAILED)
     if phase not in (Phase.READY, Phase.ON_TRIAL):
         return Observation(Result.PASSED if task.proven else Result.UNKNOWN)
     until = ready_since(task) + period
@@ -83,7 +82,10 @@ def started_at(task: Task, period: float) -> float:
 
     A program that is about to fail also runs briefly, so a task without a health check must pass the monitor time.
     """
-    return monitor(task, 0.0 if task.status.container.healthy else period, now=0.0).until
+    container = task.status.container
+    if container.healthy or not period:
+        return monitor(task, 0.0, now=0.0).until
+    return math.inf if container.served_ports_closed else monitor(task, period, now=0.0).until
 
 
 def is_crash_looping(task: Task, history: Iterable[Task], now: float = 0.0, long_run: float = _LONG_RUN) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from flota.manager.access.permissions import check_stack, is_admin, needs_role
 from flota.manager.operations import Operation
 from flota.manager.store import Store, Transaction
-from flota.stacks.records import KEPT, as_config, from_config, next_revision, short_outcome, summary_of
+from flota.stacks.records import KEPT, SUPERSEDED, as_config, from_config, next_revision, short_outcome, summary_of
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import Stack, StackRun, StoredRevision
@@ -93,7 +93,7 @@ def set_outcome(tx: Transaction, run: StackRun, outcome: str) -> None:
     later = [each.number for each in tx.stack_revisions.by("stack", run.stack) if each.number > stored.number]
     if later:
         # The services now run a later revision, so their state does not reflect this one.
-        outcome = stored.outcome or f"superseded by revision {min(later)}"
+        outcome = stored.outcome or f"{SUPERSEDED} {min(later)}"
     if stored.outcome != short_outcome(outcome):
         revision = copy.deepcopy(stored)
         revision.outcome = short_outcome(outcome)

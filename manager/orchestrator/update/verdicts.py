@@ -16,13 +16,13 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.lost_nodes.replacing import lost_after
 from flota.manager.orchestrator.restart import STOP_TIMEOUT, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World
-from flota.manager.orchestrator.tasks import is_node_ready, must_leave
+from flota.manager.orchestrator.tasks import is_node_ready, must_leave, serves
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.volumes.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable, was_assigned
-from flota.specs.rollout.monitoring import Observation, Result, monitor, stopped_at
+from flota.specs.rollout.monitoring import Observation, Result, monitor, ran_for, stopped_at
 from flota.specs.rollout.slots import RUN_ONCE
 from flota.specs.rollout.updates import is_open, is_rolling_back
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end, reason
@@ -36,6 +36,8 @@ from flota.v1.volume_moves import is_moving
 NEW_LEADER_GRACE = 15.0
 # Seconds between checks of a task whose node is unreachable.
 _RECHECK_INTERVAL = 1.0
+# Seconds for which a running task may have its served ports closed, plus the time for its predecessor to stop.
+_CLOSED_TIMEOUT = 60.0
 
 
 class Outcome(Enum):
@@ -211,6 +213,11 @@ def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: D
             return Outcome.FAILED
         case Result.UNKNOWN:
             return None
+        case _ if _is_closed(task) and plan.monitor and (plan.strict or not task.proven):
+            limit = max(task.listen_deadline, _CLOSED_TIMEOUT + task.spec.container.stop_grace_period.seconds)
+            is_known = is_node_ready(world.node(task.node_id))
+            has_failed = is_known and is_overdue(service, seconds(task.status.applied_at), limit, world, decision)
+            return Outcome.FAILED if has_failed else None
         case Result.PASSED if task.proven or observation.until == math.inf:
             return Outcome.PROVEN
     if not is_node_ready(world.node(task.node_id)):
@@ -224,6 +231,10 @@ def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: D
         return Outcome.PROVEN
     is_late = is_overdue(service, until, deadline_while_unreachable(service, plan, world), world, decision)
     return Outcome.LATE if is_late else Outcome.WATCHED
+
+
+def _is_closed(task: Task) -> bool:
+    return serves(task) and task.status.container.served_ports_closed
 
 
 def is_overdue(service: Service, since: float, limit: float, world: World, decision: Decision) -> bool:
@@ -244,9 +255,12 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
         is_terminal(task) or node is None or is_node_ready(node) or is_given_up(node)
     ):
         return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
+    if _is_closed(task):
+        return f"{name} listens on none of the published or routed ports that were served"
     if verdict.outcome is Outcome.FAILED:
         if task.status.state == TaskState.TASK_STATE_COMPLETE:
-            text = f"{name} exited with status 0 within the monitor time"
+            when = "during the update" if (ran_for(task) or 0.0) >= plan.monitor else "within the monitor time"
+            text = f"{name} exited with status 0 {when}"
             service = world.tables.services.get(task.service_id)
             if service is None or not may_end(service):
                 return f"{text}; {RUN_ONCE}"

@@ -2092,6 +2092,7 @@ class ContainerStatus(_message.Message):
     HIDDEN_VOLUMES_FIELD_NUMBER: _builtins.int
     LISTENING_PORTS_FIELD_NUMBER: _builtins.int
     LISTEN_TIMED_OUT_FIELD_NUMBER: _builtins.int
+    SERVED_PORTS_CLOSED_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
     NODE_VOLUME_NAMES_FIELD_NUMBER: _builtins.int
@@ -2110,6 +2111,8 @@ class ContainerStatus(_message.Message):
     """How often the node has restarted the container in place, because it crashed while no manager was reachable."""
     listen_timed_out: _builtins.bool
     """The awaited ports did not open in time. A STARTING task has failed its update; a RUNNING one started with a warning."""
+    served_ports_closed: _builtins.bool
+    """A running task with `must_listen` has none of the published or routed ports open that its service served."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp:
         """When the container's main process was started."""
@@ -2166,13 +2169,14 @@ class ContainerStatus(_message.Message):
         hidden_volumes: _abc.Iterable[Global___HiddenVolume] | None = ...,
         listening_ports: _abc.Iterable[_builtins.int] | None = ...,
         listen_timed_out: _builtins.bool = ...,
+        served_ports_closed: _builtins.bool = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
         node_volume_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

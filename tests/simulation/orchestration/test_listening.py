@@ -1,11 +1,14 @@
 """With default settings no node sends traffic to a replacement task before it listens. The workers are real."""
 
 import asyncio
+import math
 
 import pytest
 
 from flota.specs.rollout.status import evaluate
+from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import NodeAvailability, UpdateConfig, UpdateStatus
+from flota.worker.runtime.processes import Completed
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.machines import Kernel, Machine
 from tests.unit.worker.node import virtual
@@ -14,12 +17,17 @@ REPLICAS, LISTENS_AFTER = 4, 8.0
 
 
 class SlowKernel(Kernel):
-    """Programs listen on port 80 some seconds after their start, unless their image is `deaf`."""
+    """Programs listen on port 80 some seconds after their start, except `deaf`. `closes` listens for 2 s."""
 
     def listens(self, task_id):
         program = self.programs.get(task_id)
-        is_server = program is not None and program.task.spec.container.image != "deaf"
-        return is_server and self._world.clock.now() >= program.started + LISTENS_AFTER
+        if program is None:
+            return False
+        duration = {"deaf": 0, "closes": 2}.get(program.task.spec.container.image, math.inf)
+        return 0 <= self._world.clock.now() - (program.started + LISTENS_AFTER) < duration
+
+    async def execute(self, container_id, argv, *, limit):
+        return Completed(0, "")
 
     async def listening_ports(self, task, pids):
         return {80} if self.listens(task.id) else set()
@@ -102,3 +110,22 @@ async def test_a_version_that_never_opens_its_published_port_fails_its_update():
         assert "did not listen on port 80" in world.store.services.get(web).update_status.failure
         assert len(world.listening()) == REPLICAS - 1
         assert world.machines[0].balanced == world.listening()
+
+
+@pytest.mark.parametrize(
+    ("image", "order", "check", "left"),
+    [
+        ("closes", UpdateConfig.ORDER_STOP_FIRST, [], REPLICAS - 1),
+        ("closes", UpdateConfig.ORDER_START_FIRST, [], REPLICAS),
+        ("deaf", UpdateConfig.ORDER_START_FIRST, ["CMD", "true"], REPLICAS - 1),
+    ],
+)
+@virtual
+async def test_a_started_task_without_its_published_port_fails_the_update(image, order, check, left):
+    async with SlowWeather(1).alive(nodes=2) as world:
+        web = await world.serving(order)
+        version = ContainerSpec(image=image, healthcheck={"test": check})
+        await world.update(web, lambda spec: spec.task.container.MergeFrom(version))
+        await world.until(lambda: world.store.services.get(web).update_status.state == UpdateStatus.STATE_PAUSED, 200)
+        assert "listens on none" in world.store.services.get(web).update_status.failure
+        assert len(world.listening()) == left

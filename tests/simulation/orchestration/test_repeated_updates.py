@@ -138,3 +138,16 @@ async def test_only_a_proven_version_becomes_the_rollback_target(history, target
             else:
                 await world.update(web, STEPS[step])
         assert world.service("shop_web").previous_spec.task.container.image == target
+
+
+@on_virtual_time
+async def test_a_bad_update_of_a_sleeping_service_is_rolled_back():
+    async with followed(kind=Swarm) as world:
+        await deploy(world, stack(web={"deploy": {"update_config": {"failure_action": "rollback"}}}))
+        web = copy.deepcopy(world.service("shop_web"))
+        web.asleep_since.seconds = 1
+        await world.store.update(lambda tx: tx.update(web))
+        await world.until(lambda: not running(world, "web"))
+        await world.update(web.id, STEPS["bad"])
+        await world.until(lambda: updates.is_rolled_back(world.service("shop_web")))
+        assert "app:1" in running(world, "web")
