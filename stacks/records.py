@@ -29,7 +29,7 @@ REVISION, TURN = "revision", "turn"
 # The label with a revision's outcome: "converged", or the reason why it did not converge.
 OUTCOME = "flota.stack.outcome"
 CONVERGED = "converged"
-SUPERSEDED = "superseded by revision"
+SUPERSEDED = "superseded by"
 # Labels of the deploy lock: who holds it, and a counter that the holder raises to renew it.
 HOLDER, BEAT = "flota.stack.holder", "flota.stack.beat"
 # The holder of a lock that was not renewed for this many seconds counts as dead. Longer than an election.

@@ -17,7 +17,7 @@ from typing import NamedTuple, assert_never
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.lost_nodes.replacing import is_away, lost_at
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot
-from flota.manager.orchestrator.tasks import is_active, is_shutting_down
+from flota.manager.orchestrator.tasks import is_active, is_node_ready, is_shutting_down
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.store import ReadTables
 from flota.specs.rollout.lifecycle import Phase, classify, is_at_work, is_down
@@ -34,6 +34,8 @@ from flota.v1.types_pb2 import HealthConfig
 JOB_TIMEOUT = 600.0
 # A slot is waited for if its next task is due within this many seconds.
 _SOON = 60.0
+# Seconds for which a node that has reconnected may take to confirm a task, and between checks of one that has not.
+_CONFIRMATION_TIMEOUT, _RECHECK_INTERVAL = 30.0, 1.0
 
 
 class Wait(NamedTuple):
@@ -105,7 +107,10 @@ class Budget:
         disrupted: dict[Key, Task | None] = {}
         is_quorum = has_storage_per_slot(self._service.spec)
         for slot in self._slots:
-            is_available = self._ready_task(slot) is not None
+            ready = self._ready_task(slot)
+            is_available = ready is not None
+            if is_quorum and ready is not None and self._is_in_doubt(ready):
+                disrupted[slot.key] = ready
             for task in slot.live:
                 is_planned = self._is_planned(task)
                 if (is_available and not is_planned) or has_done_its_work(self._service, task):
@@ -118,6 +123,17 @@ class Budget:
 
     def _ready_task(self, slot: Slot) -> Task | None:
         return next((task for task in slot.live if is_at_work(task, self._world.node(task.node_id))), None)
+
+    def _is_in_doubt(self, task: Task) -> bool:
+        """Whether the task's last report predates its node's session. The machine may have lost power since."""
+        world, node = self._world, self._world.node(task.node_id)
+        if node is None or not is_node_ready(node):
+            self._decision.wake(world.now + _RECHECK_INTERVAL)
+            return True
+        since = seconds(node.status.since)
+        if seconds(task.status.applied_at) >= since or self._decision.has_passed(since + _CONFIRMATION_TIMEOUT, world):
+            return False
+        return not self._decision.has_confirmation(task, since, world)
 
     def _is_planned(self, task: Task) -> bool:
         """Whether a move, or the update in progress, has put the task in the place of another."""

@@ -53,8 +53,8 @@ ALSO = {"flota/cli/commands/migrate.py": {"flota.docker_api"}, "flota/cli/comman
 LAYERS = {
     "flota.manager": """
         memory_usage
-        clock time_slicing store raft routing autolock availability task_status watch_loop loop_health keyed_controller
-        confirmations
+        clock timers time_slicing store raft routing autolock availability task_status watch_loop loop_health
+        keyed_controller confirmations
         ca access bootstrap
         scheduler.demand volumes.users volumes.external_volumes volumes.lineages volumes.lost_volumes
         volumes.forgotten_copies volumes.planned_targets volumes.recovered_volumes volumes.bind_homes

@@ -93,7 +93,7 @@ def set_outcome(tx: Transaction, run: StackRun, outcome: str) -> None:
     later = [each.number for each in tx.stack_revisions.by("stack", run.stack) if each.number > stored.number]
     if later:
         # The services now run a later revision, so their state does not reflect this one.
-        outcome = stored.outcome or f"{SUPERSEDED} {min(later)}"
+        outcome = stored.outcome or f"{SUPERSEDED} revision {min(later)}"
     if stored.outcome != short_outcome(outcome):
         revision = copy.deepcopy(stored)
         revision.outcome = short_outcome(outcome)

@@ -18,7 +18,7 @@ from flota.specs.rollout.updates import update_mark
 from flota.specs.services.stability import Stuck
 from flota.specs.stack_releases import Event, command_to_end_hold, is_active, next_state, state_name, summary
 from flota.stacks.changes import not_deployed
-from flota.stacks.records import CONVERGED
+from flota.stacks.records import CONVERGED, SUPERSEDED
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.stack_pb2 import (
@@ -200,7 +200,7 @@ def supersede(tx: Transaction, previous: StackRun, by: StackRun) -> None:
         return
     failure = f"{by.started_by} took over stack {by.stack} while this run was waiting"
     if by.unattended:
-        failure = "superseded by a newer commit"
+        failure = f"{SUPERSEDED} a newer commit"
     if previous.pending_services:
         failure += f"; {not_deployed(previous.pending_services)}"
     if not previous.release.has_failed and state != Release.STATE_ROLLING_BACK:

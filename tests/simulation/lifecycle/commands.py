@@ -221,7 +221,11 @@ class Operator:
     async def power_off(self, node, seconds):
         await self._swarm.machine(node).lose_power()
         await asyncio.sleep(float(seconds))
+        # A worker registers before it has found out that its containers are gone.
+        self._swarm.machine(node).report_delay = 2
         self._swarm.machine(node).boot()
+        await asyncio.sleep(2)
+        self._swarm.machine(node).report_delay = 0
 
     async def failover(self):
         if self._swarm.term is not None:

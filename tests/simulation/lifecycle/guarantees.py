@@ -332,10 +332,12 @@ def _is_awaited(record: Record, run: Run, time: float) -> bool:
         other.slot == run.slot and other.started < time for other in record.runs
     ):
         return False
-    if run.created > time or not time < run.answers_from < run.answers_until:
+    if not time < run.answers_from < run.answers_until:
         return False
     if "volume_per_slot" in record.flags and "global" not in record.flags:
         return True
+    if run.created > time:
+        return False
     failures = sum(other.slot == run.slot and other.failed < time for other in record.runs)
     is_cut_off = record.during(time - _RECOVERY_TIME, time, *_OUTAGES, "shutdown")
     return run.behaviour.is_good and run.answers_from < time + _SOON and failures < 2 and not is_cut_off

@@ -16,7 +16,7 @@ from flota.specs.services.replicas import replicas_of
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.target_ports import routed_port, target_port
-from flota.v1.types_pb2 import UpdateStatus
+from flota.v1.types_pb2 import OnLoss, UpdateStatus
 from flota.worker.runtime.container import Running
 from flota.worker.runtime.processes import Completed
 from tests.simulation.lifecycle.programs import JOB, behaviour_of
@@ -222,6 +222,8 @@ class Swarm(FaultySwarm):
 
     def _cluster(self):
         cluster = super()._cluster()
+        # The default of a new swarm.
+        cluster.spec.volume_on_loss = OnLoss.ON_LOSS_WAIT
         # Frequent heartbeats would take most of the simulation's processor time.
         cluster.spec.dispatcher.heartbeat_period.seconds = 5
         return cluster

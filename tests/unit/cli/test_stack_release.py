@@ -58,6 +58,13 @@ def test_a_failed_deploy_is_held_until_it_is_aborted(working: Daemon, flota: Flo
     assert "has no unfinished release" in flota("stack", "abort", "shop").err
 
 
+def test_a_rollback_skips_a_revision_that_failed(working: Daemon, flota: Flota, deploy) -> None:
+    assert [deploy("api:1", web).status for web in ("web:1", "crash", "web:3")] == [0, 1, 0]
+    done = flota("stack", "rollback", "-q", "shop")
+    assert (done.status, "revision 2 is skipped" in done.err) == (0, True)
+    assert images(working) == ["api:1", "web:1"]
+
+
 def test_deploying_a_stack_that_follows_a_repository_causes_a_warning(swarm: Daemon, deploy) -> None:
     spec = FollowSpec(url="git://git.test/shop", branch="main")
     followed = FollowedStack(id="followed", name="shop", spec=spec, status=FollowStatus(suspended=True))
