@@ -214,14 +214,16 @@ class QuorumWatch:
                 reasons += f". Failed elections: {failed}"
             return NoQuorum(f"the managers did not agree within {self.timeout:.0f} s: try again. {reasons}")
         voters, all_voters = (sum(member.voter for member in some) for some in (here, members))
-        error = NoQuorum(
-            f"the swarm has lost its quorum: {voters} of {all_voters} managers can be reached. "
-            f"Reachable: {reachable}. Missing: {missing}. Bring missing managers back, or, if they are gone for good, "
-            "run `flota swarm init --force-new-cluster` on one that is left"
-        )
-        error.may_be_pause = has_quorum(
+        may_be_pause = has_quorum(
             self._raft.conf, [member.raft_id for member in members if member in here or member.may_be_paused]
         )
+        caution = "They answered seconds ago, and may only be paused. " if may_be_pause else ""
+        error = NoQuorum(
+            f"the swarm has lost its quorum: {voters} of {all_voters} managers can be reached. "
+            f"Reachable: {reachable}. Missing: {missing}. {caution}Bring missing managers back, or, if they are gone "
+            "for good, run `flota swarm init --force-new-cluster` on one that is left"
+        )
+        error.may_be_pause = may_be_pause
         return error
 
     def _describe(self, status: MemberStatus) -> str:

@@ -1,11 +1,15 @@
 """Paths between nodes and load balancers that lose traffic, as the nodes' probes find them (overlay/data_path)."""
 
 from flota.base import conditions
+from flota.manager.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, whole_swarm
 from flota.manager.problems.reports import Report, by_service, finding, grouped, observers, some_of
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node, NodeCondition
 from flota.v1.types_pb2 import NodeState
+
+# Seconds within which a node notices that a path works again (overlay/data_path/loss.py).
+_RECOVERY_TIME = 20.0
 
 PATH_LOSS = Code(
     conditions.Code.PATH_LOSS.value,
@@ -44,8 +48,8 @@ def path_findings(view: View) -> Findings:
             other = view.store.nodes.get(condition.subject) if condition.code == PATH_LOSS.name else None
             if other is None or other.id == node.id or _is_down(node) or _is_down(other):
                 continue
-            if not (_is_ready(node) and _is_ready(other)):
-                # A node is registering again, after a restart or with a new leader.
+            if not (_is_steady(node, view.now) and _is_steady(other, view.now)):
+                # A restart, a pause or a new leader may explain the loss.
                 yield from map(PATH_LOSS.undecided, (node, other))
             else:
                 nodes |= {node.id: node, other.id: other}
@@ -71,7 +75,7 @@ def path_findings(view: View) -> Findings:
             yield PATH_LOSS.problem(nodes[node_id], text, "flota network doctor", severity=severity, cause=root)
 
 
-lossy_paths = whole_swarm("node", every=3600)(path_findings)
+lossy_paths = whole_swarm("node", every=10)(path_findings)
 
 
 @whole_swarm("node", "service", every=3600)
@@ -113,8 +117,9 @@ def _is_proxy_down(node: Node) -> bool:
     return hangs or bool(node.description.door_trouble)
 
 
-def _is_ready(node: Node) -> bool:
-    return node.status.state == NodeState.NODE_STATE_READY
+def _is_steady(node: Node, now: float) -> bool:
+    """Whether the node has been READY for so long that no probe from before counts."""
+    return node.status.state == NodeState.NODE_STATE_READY and now >= seconds(node.status.since) + _RECOVERY_TIME
 
 
 def _is_down(node: Node) -> bool:

@@ -2,6 +2,7 @@
 
 from flota.manager.clock import seconds
 from flota.manager.problems.model import SWARM, WARNING, Code, Findings, View, each_service, utc, whole_swarm
+from flota.manager.problems.rules.nodes import DOWN
 from flota.specs.node_names import node_name
 from flota.specs.volumes.copies import LEASE_KILL_ERROR, LEASE_LOSS_ERROR, lease_of
 from flota.v1.objects_pb2 import Service
@@ -65,4 +66,5 @@ def expired_leases(view: View, service: Service) -> Findings:
             node = view.store.nodes.get(task.node_id)
             where = node_name(node) if node is not None else "its node"
             text = f"task {task.id[:12]} of service {name} was killed: {where} could not renew its lease"
-            yield LEASE_EXPIRED.problem(service, text, f"flota service ps --no-trunc {name}", part=task.id)
+            cause = DOWN.id_of(node) if node is not None else ""
+            yield LEASE_EXPIRED.problem(service, text, f"flota service ps --no-trunc {name}", part=task.id, cause=cause)

@@ -2,6 +2,8 @@
 
 import re
 
+from flota.base.deadlines import PAUSE_AND_RECONNECT
+from flota.manager.availability import may_be_paused
 from flota.manager.controllers.floating_addresses.leases import fits
 from flota.manager.operations.routes import catalog_of, on_proxy_ports, takes_proxy_port
 from flota.manager.orchestrator.tasks import serves
@@ -71,7 +73,8 @@ FLOATING_ADDRESS = Code(
     CRITICAL,
     meaning="No node holds a floating address.",
     remedy="At least one node must be ready, and have an interface in the address's subnet.",
-    delay=15,
+    delay=PAUSE_AND_RECONNECT,
+    uninterrupted=True,
 )
 
 
@@ -169,7 +172,8 @@ def _proxies(view: View, proxies: list[Node], ready: list[Node]) -> Findings:
         yield PROXY_DOWN.problem(SWARM, text, "flota swarm update --front-door-constraint CONSTRAINT")
     elif all(node.status.state == NodeState.NODE_STATE_DOWN for node in proxies):
         text = "no node answers routes: all that fulfil --front-door-constraint are down"
-        yield PROXY_DOWN.problem(SWARM, text, f"start node {min(map(node_name, proxies))}")
+        pending = any(may_be_paused(node, view.now) for node in proxies)
+        yield PROXY_DOWN.problem(SWARM, text, f"start node {min(map(node_name, proxies))}", pending=pending)
     for node in ready:
         if node.description.door_trouble:
             cause, _, fix = node.description.door_trouble.partition(": ")
@@ -194,7 +198,8 @@ def _addresses_without_proxy(view: View, proxies: list[Node]) -> Findings:
             if holder is not None and holder.id not in proxy_ids and able and not any(map(_answers_routes, able)):
                 text = f"no route answers at {held.address}: it is on {node_name(holder)}, which runs no reverse proxy"
                 fix = "start {0} if it is down; on {0}: flota doctor".format(min(map(node_name, able)))
-                yield PROXY_DOWN.problem(Subject("address", held.address), text, fix)
+                pending = any(may_be_paused(node, view.now) for node in able)
+                yield PROXY_DOWN.problem(Subject("address", held.address), text, fix, pending=pending)
 
 
 def _answers_routes(node: Node) -> bool:

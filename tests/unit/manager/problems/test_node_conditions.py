@@ -124,6 +124,15 @@ async def test_a_lossy_path_is_undecided_while_one_of_its_nodes_registers_again(
     assert evaluator.findings()[problem.id] == Undecided(problem.id)
 
 
+async def test_a_lossy_path_counts_only_once_a_paused_node_has_been_back_for_a_while(swarm):
+    await swarm.loses("w1", "w2")
+    node = Node.FromString(swarm.node("w2").SerializeToString())
+    node.status.since.seconds = returned_at = int(time.time())
+    await swarm.put(node)
+    assert not await found(swarm.store, returned_at + 17, Code.PATH_LOSS)
+    assert await found(swarm.store, returned_at + 20, Code.PATH_LOSS)
+
+
 async def test_a_hanging_proxy_is_not_also_reported_as_load_balancer_loss(swarm):
     await swarm.report("w1", (Code.BALANCER_LOSS, "port 80 of the reverse proxy", "lost"))
     assert [code for code, _ in await swarm.said()] == ["load-balancer-loss"]
