@@ -22,7 +22,7 @@ import grpc.aio
 from flota.base.deadlines import LEASE_MAJORITY_TIMEOUT
 from flota.manager.raft.core import Raft
 from flota.manager.raft.quorum import has_quorum
-from flota.manager.store import ReadTables
+from flota.manager.store import Store
 from flota.manager.volumes.leases.rules import is_renewable
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.calls import reply
@@ -45,8 +45,8 @@ Ask = Callable[[Member, str], Awaitable[GetLastExtensionResponse]]
 class LeaseExtensions(LeaseExtensionsServicer):
     """Runs on every manager. `raft` returns None while the manager starts."""
 
-    def __init__(self, tables: ReadTables, raft: Callable[[], Raft | None], ask: Ask) -> None:
-        self._tables = tables
+    def __init__(self, store: Store, raft: Callable[[], Raft | None], ask: Ask) -> None:
+        self._store = store
         self._raft = raft
         self._ask = ask
         self._time = asyncio.get_running_loop().time
@@ -70,10 +70,10 @@ class LeaseExtensions(LeaseExtensionsServicer):
         """Agree to extend the leases that the node's tasks hold. Raises Unavailable."""
         membership = self.membership()
         # A leader of an earlier release would end a task without asking the other managers.
-        if membership is None or not features.supports(self._tables.cluster, features.LEASE_EXTENSIONS):
+        if membership is None or not features.supports(self._store.cluster, features.LEASE_EXTENSIONS):
             raise Unavailable("this manager extends no leases (yet)")
-        tasks = filter(None, map(self._tables.tasks.get, dict.fromkeys(task_ids)))
-        held = [task.id for task in tasks if task.node_id == node_id and is_renewable(task, self._tables)]
+        tasks = filter(None, map(self._store.tasks.get, dict.fromkeys(task_ids)))
+        held = [task.id for task in tasks if task.node_id == node_id and is_renewable(task, self._store)]
         if held:
             self._extended_at[node_id] = self._time()
         return ExtendLeasesResponse(task_ids=held, raft_id=self._own_id(), voters=membership.voters)
