@@ -17,6 +17,7 @@ after a snapshot can therefore never be mistaken for a continuation of the entri
 import fcntl
 import os
 from collections.abc import Generator, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -63,7 +64,6 @@ class Storage:
         self.keys = keys
         self.snapshots = SnapshotFiles(directory / "snapshots", keys)
         self._log_directory.mkdir(mode=0o700, exist_ok=True)
-        sync_directory(directory)
         self._segments: list[_Segment] = []
         self._writer: SegmentWriter | None = None
         self._next_number = 0
@@ -124,19 +124,13 @@ class Storage:
 
     def _load(self) -> Loaded:
         loaded = Loaded()
-        for folder in (self._log_directory, self.snapshots.directory):
-            sync_directory(folder)
+        paths = sorted(self._log_directory.glob("*.log"))
+        self._settle(paths)
         found = self.snapshots.paths()
         if found:
             loaded.snapshot, state = self.snapshots.read(found[-1])
             state.close()
-        paths = sorted(self._log_directory.glob("*.log"))
         numbers = [int(path.stem, 16) for path in paths]
-        for path in reversed(paths):
-            settle(path)
-            if key_of(path):
-                # This segment has a header, so all older segments were synced before it was created.
-                break
         for position, path in enumerate(paths):
             limit = numbers[position + 1] if position + 1 < len(paths) else None
             self._load_segment(path, numbers[position], limit, loaded)
@@ -147,6 +141,19 @@ class Storage:
             # told from valid ones.
             self.persist(loaded.hard_state, loaded.entries, loaded.snapshot.index)
         return loaded
+
+    def _settle(self, segments: Sequence[Path]) -> None:
+        """Sync what a killed process may have left unsynced. The syncs overlap, because leases run out meanwhile."""
+        folders = (self._directory, self._log_directory, self.snapshots.directory)
+        with ThreadPoolExecutor(len(folders)) as threads:
+            syncs = [threads.submit(sync_directory, folder) for folder in folders]
+            for path in reversed(segments):
+                settle(path)
+                if key_of(path):
+                    # This segment has a header, so all older segments were synced before it was created.
+                    break
+            for sync in syncs:
+                sync.result()
 
     def _load_segment(self, path: Path, number: int, limit: int | None, loaded: Loaded) -> None:
         segment = _Segment(path)
