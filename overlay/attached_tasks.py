@@ -79,7 +79,7 @@ class AttachedTasks:
         A task on the network `host` uses the node's namespace.
         """
         if is_on_host(task):
-            return host_sandbox(task, self.dns.host.read())
+            return host_sandbox(task, await self.dns.host.read())
         model, underlay = self.wanted.model, self.wanted.underlay
         async with self._lock(task.id):
             if task.id not in self.tasks:
@@ -93,7 +93,7 @@ class AttachedTasks:
             node_address = await self.kernel.call(self.segments.node_address, routed)
         netns = task_namespace(self.run_directory, task.id)
         ports = self.tasks[task.id].endpoint.ports if task.id in self.tasks else ()
-        return task_sandbox(task, self.dns.host.read(), netns, node_address or underlay.address, ports)
+        return task_sandbox(task, await self.dns.host.read(), netns, node_address or underlay.address, ports)
 
     async def change(self, task_id: str, networks: Sequence[NetworkAttachment]) -> None:
         """Replace a running task's networks. A removed network's DNS names are dropped before its interface.

@@ -25,13 +25,13 @@ from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, TaskState, TaskStatus
 from flota.worker import metrics
 from flota.worker.agent.description import Description, describe
+from flota.worker.agent.disk_facts import DiskFactsReader
 from flota.worker.agent.link import BulkCompanion
 from flota.worker.agent.listener_certificates import watch_listeners
 from flota.worker.agent.managers import Managers
 from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.node_pressure import Gauge
 from flota.worker.agent.reporter import Reporter
-from flota.worker.calls.reboots import installs_packages, is_reboot_required
 from flota.worker.floating_addresses import AddressHolder
 from flota.worker.images.peer_transfer import serving
 from flota.worker.images.peer_transfer.fetching import OtherNodes
@@ -42,13 +42,11 @@ from flota.worker.logs import LogPublisher, TaskLog
 from flota.worker.logs.archive import Archive
 from flota.worker.logs.entries import AccessParser
 from flota.worker.node_checks import NodeChecks
-from flota.worker.runtime import cdi
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.saved_conditions import SavedConditions
 from flota.worker.saved_networks import SavedNetworks
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.tasks.tasks import Tasks
-from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.leases import LeaseLink, Leases
 
 # See proc(5): two header lines, then one line per interface that starts with "NAME:".
@@ -94,13 +92,13 @@ class Enrolment:
         self._reporter = Reporter()
         self._log_archive = log_archive
         self._logs = LogPublisher(logs, log_archive, self._access_logs)
+        self._disk_facts = DiskFactsReader(state, runtime.volumes, runtime.described_devices)
         self._gauge = Gauge(
-            state,
+            lambda: self._disk_facts.current.space,
             lambda: tasks.running,
             containers_memory=runtime.memory.left_and_limit,
             task_memory=lambda: runtime.take_memory_sample(),
         )
-        self._gauge.poll()
         managers = Managers(config.managers, SystemRandom(), config.join_addresses)
         self._reverse_proxy = ReverseProxy(
             run / "door",
@@ -144,14 +142,18 @@ class Enrolment:
         self._listeners: dict[str, tuple[str, int]] = {}
         self._watch_listeners = partial(watch_listeners, self.identity.directory, self._listeners)
         self._check_ports = partial(network.listeners.run, partial(_serving, tasks), self.description.refresh_soon)
+        self._read_disks = partial(self._disk_facts.run, self.description.refresh)
         self._node_checks = NodeChecks(state, run, tasks, runtime.memory, network.ingress)
         self._stack = AsyncExitStack()
 
     async def start(self) -> None:
         """Start the membership."""
         stack = self._stack
+        self._runtime.volumes.changed = self._disk_facts.note_volume_change
+        await self._disk_facts.refresh()
+        self._gauge.poll()
         await self.describe_addresses()
-        self._network.encryption.keys_changed = self._runtime.volumes.changed = self.description.refresh_soon
+        self._network.encryption.keys_changed = self.description.refresh_soon
         self._network.wan.reach_changed = self.description.refresh_soon
         shared = self._images.shared
         host = self._network.listen_address
@@ -186,6 +188,7 @@ class Enrolment:
             asyncio.create_task(lasting(self._watch_listeners, "checks of the listeners' certificates")),
             asyncio.create_task(lasting(self._addresses.run, "floating addresses")),
             asyncio.create_task(lasting(self._renew_leases, "leases of tasks")),
+            asyncio.create_task(lasting(self._read_disks, "reading volumes and devices")),
         ]
         stack.push_async_callback(cancel, *running)
 
@@ -225,17 +228,18 @@ class Enrolment:
 
     def _describe(self) -> NodeDescription:
         encryption = self._network.encryption
+        disks = self._disk_facts.current
         description = describe(
             self._config,
             self.identity,
-            all_described(self._runtime.volumes),
+            disks.volumes,
             encryption.public_keys,
             encryption.implementation,
             self._gauge.pressures,
             self._shutting_down(),
             self._reverse_proxy.trouble,
             self._addresses.subnets,
-            cdi.offered(self._runtime.described_devices.read()),
+            disks.devices,
             self._network.listeners.closed_routed,
             _network_devices(),
             door_faults=self._reverse_proxy.faults,
@@ -243,10 +247,10 @@ class Enrolment:
             reach=self._reach(),
             bridge_subnets=self._bridges.held(),
             closed_published_ports=self._network.listeners.closed_published,
-            removed_volumes=self._runtime.volumes.identities.removed,
+            removed_volumes=disks.removed_volumes,
         )
         description.enforces_policy = self._network.enforces_policy
-        description.reboot_required, description.installs_packages = is_reboot_required(), installs_packages()
+        description.reboot_required, description.installs_packages = disks.reboot_required, disks.installs_packages
         description.system_reserve_bytes = system_reserve(
             description.resources.memory_bytes, is_manager=self.is_manager
         )
@@ -258,19 +262,11 @@ class Enrolment:
 
     def _is_outdated(self) -> bool:
         described = self.description.current
-        if (is_reboot_required(), installs_packages()) != (described.reboot_required, described.installs_packages):
-            return True
         if conditions.listed() != list(described.conditions):
             return True
         if self._reach() != described.reach or self._bridges.held() != list(described.bridge_subnets):
             return True
-        return self._runtime.volumes.directory_changed() or self._has_other_devices()
-
-    def _has_other_devices(self) -> bool:
-        """Whether the machine's devices differ from the current description."""
-        return self._runtime.described_devices.changed() or (
-            _network_devices() != list(self.description.current.network_devices)
-        )
+        return _network_devices() != list(described.network_devices)
 
     async def _dispatch_messages(self) -> None:
         """Apply the managers' data about this node: labels, confirmed keys, floating addresses, registries."""

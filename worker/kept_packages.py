@@ -8,12 +8,13 @@ installed files on the first request.
 
 import asyncio
 import os
+import secrets
 import shutil
-import tempfile
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 
+from flota.base.background import in_thread
 from flota.base.package_files import CHUNK_SIZE, MAX_SIZE, BadPackage, describe, file_name, pack_installed
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.upgrades_pb2 import Package, PackagePart
@@ -64,7 +65,7 @@ class KeptPackages:
             if version == self._running and await self.find(version) is None:
                 target = self.path(Package(version=version, architecture=architecture))
                 try:
-                    self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+                    await in_thread(self._directory.mkdir, mode=448, parents=True, exist_ok=True)
                     await asyncio.to_thread(pack_installed, version, target)
                 except (BadPackage, OSError) as error:
                     raise FailedPrecondition(f"cannot make the package of flota {version}: {error}") from None
@@ -74,7 +75,7 @@ class KeptPackages:
 
     async def read(self, package: Package) -> AsyncIterator[PackagePart]:
         """The package's description, then its content."""
-        with self.path(package).open("rb") as file:
+        with await in_thread(lambda: self.path(package).open("rb")) as file:
             yield PackagePart(package=package)
             while data := await asyncio.to_thread(file.read, CHUNK_SIZE):
                 yield PackagePart(data=data)
@@ -84,18 +85,23 @@ class KeptPackages:
         if not 0 < announced.size <= MAX_SIZE:
             raise InvalidArgument.of("package size", announced.size, f"1 to {MAX_SIZE} bytes are allowed")
         try:
-            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            free, needed = shutil.disk_usage(self._directory).free, _SPACE_FACTOR * announced.size
+            await in_thread(self._directory.mkdir, mode=448, parents=True, exist_ok=True)
+            free = (await in_thread(shutil.disk_usage, self._directory)).free
+            needed = _SPACE_FACTOR * announced.size
             if free < needed:
                 raise FailedPrecondition(f"its disk has {free >> 20} MiB free, the package needs {needed >> 20} MiB")
-            with tempfile.TemporaryDirectory(dir=self._directory, prefix=".") as scratch:
-                draft = Path(scratch, "draft")
+            scratch = self._directory / f".{secrets.token_hex(6)}"
+            try:
+                await in_thread(scratch.mkdir)
+                draft = scratch / "draft"
                 await _write(draft, parts, announced.size)
                 if await asyncio.to_thread(describe, draft) != announced:
                     raise InvalidArgument("the package that arrived is not the announced one: send it again")
                 await asyncio.to_thread(draft.replace, self.path(announced))
+            finally:
+                await in_thread(shutil.rmtree, scratch, ignore_errors=True)
             for old in [package for package in await self.all() if package.version != self._running][_MAX_OTHERS:]:
-                self.path(old).unlink(missing_ok=True)
+                await in_thread(self.path(old).unlink, missing_ok=True)
         except BadPackage as error:
             raise InvalidArgument(f"invalid package: {error}") from None
         except OSError as error:
@@ -108,10 +114,10 @@ class KeptPackages:
 
 
 async def _write(path: Path, parts: AsyncIterator[PackagePart], size: int) -> None:
-    with path.open("wb") as file:
+    with await in_thread(lambda: path.open("wb")) as file:
         async for part in parts:
             if file.tell() + len(part.data) > size:
                 raise InvalidArgument(f"the package is longer than the announced {size} bytes")
             await asyncio.to_thread(file.write, part.data)
-        file.flush()
+        await in_thread(file.flush)
         await asyncio.to_thread(os.fsync, file.fileno())

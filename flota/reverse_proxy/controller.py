@@ -316,7 +316,7 @@ class ReverseProxy:
         with suppress(OSError):
             if not logged and not self._log_is_clear:
                 await asyncio.to_thread(self.access_log.clear)
-            elif self.access_log.is_full:
+            elif bool(logged) and await asyncio.to_thread(lambda: self.access_log.is_full):
                 await asyncio.to_thread(self.access_log.rotate)
         self._log_is_clear = not logged
 

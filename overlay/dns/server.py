@@ -130,12 +130,12 @@ class Server:
             self._sockets.datagram.sendto(answer, asker)
 
     async def _forward(self, data: bytes, question: wire.Question, asker: Any) -> None:
-        self._send(await self._upstream.ask(data, question, self._servers(), stream=False), asker)
+        self._send(await self._upstream.ask(data, question, await self._servers(), stream=False), asker)
 
-    def _servers(self) -> Sequence[str]:
+    async def _servers(self) -> Sequence[str]:
         if self._nameservers:
             return self._nameservers
-        return self._host.read().nameservers if self.has_uplink else ()
+        return (await self._host.read()).nameservers if self.has_uplink else ()
 
     def _connectable(self) -> None:
         try:
@@ -173,7 +173,7 @@ class Server:
             return error.reply
         answer = self._resolver.answer(question, self._networks, None, self.links, self.task_id)
         if answer is None:
-            answer = await self._upstream.ask(data, question, self._servers(), stream=True)
+            answer = await self._upstream.ask(data, question, await self._servers(), stream=True)
         return answer
 
 

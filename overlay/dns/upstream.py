@@ -33,6 +33,9 @@ _CACHED = 4096
 _LARGEST_CACHED = 4096
 _IN_FLIGHT = 512
 _PORT = 53
+# Seconds between two checks of resolv.conf, and for which a query waits for a check.
+_RELOAD_INTERVAL = 0.01
+_RELOAD_TIMEOUT = 0.5
 
 # Opens a non-blocking socket of a family and type, in the namespace from which queries are sent.
 Open = Callable[[int, int], Awaitable[socket.socket]]
@@ -81,17 +84,29 @@ class HostConfiguration:
         self._path = path
         self._stamp: tuple[int, int] | None = None
         self._parsed = HostResolver()
+        self._reloading: asyncio.Future[None] | None = None
+        self._reloaded_at = 0.0
+        self._reload()
 
-    def read(self) -> HostResolver:
+    async def read(self) -> HostResolver:
+        """Return the current settings, or the last known ones while the disk is slow."""
+        loop = asyncio.get_running_loop()
+        if self._reloading is None or (self._reloading.done() and loop.time() >= self._reloaded_at + _RELOAD_INTERVAL):
+            self._reloading = loop.run_in_executor(None, self._reload)
+            self._reloaded_at = loop.time()
+        if not self._reloading.done():
+            await asyncio.wait([self._reloading], timeout=self._reloaded_at + _RELOAD_TIMEOUT - loop.time())
+        return self._parsed
+
+    def _reload(self) -> None:
         try:
             status = self._path.stat()
             stamp = (status.st_mtime_ns, status.st_ino)
             if stamp != self._stamp:
-                self._parsed = parse_resolv_conf(self._path.read_text())
+                self._parsed = parse_resolv_conf(self._path.read_text(errors="replace"))
                 self._stamp = stamp
         except OSError:
             self._parsed, self._stamp = HostResolver(), None
-        return self._parsed
 
 
 def _is_error(answer: bytes) -> bool:

@@ -1,7 +1,7 @@
 """The machine's resource usage, and the resources that are running out (pressures).
 
 A pressure clears at a higher threshold than the one that triggers it (hysteresis), so that a node at the threshold does
-not flap with each heartbeat. Measuring is cheap: a few files of /proc and one statvfs.
+not flap with each heartbeat. Measuring is cheap: a few files of /proc.
 """
 
 import os
@@ -30,16 +30,16 @@ class Gauge:
 
     def __init__(
         self,
-        directory: Path,
+        disk: Callable[[], os.statvfs_result | None],
         containers: Callable[[], int] = lambda: 0,
         proc: Path = Path("/proc"),
         containers_memory: Callable[[], tuple[int, int]] = lambda: (0, 0),
         task_memory: Callable[[], dict[str, int] | None] = lambda: None,
     ) -> None:
-        """`directory` selects the file system. `containers_memory` returns (available, limit) for all containers."""
+        """`disk` must not block. `containers_memory` returns (available, limit) for all containers."""
         self._containers_memory = containers_memory
         self._task_memory = task_memory
-        self._directory = directory
+        self._disk = disk
         self._containers = containers
         self._proc = proc
         self._cpu = (0, 0)
@@ -55,12 +55,9 @@ class Gauge:
         usage.memory_total, usage.memory_available = memory.get("MemTotal", 0), memory.get("MemAvailable", 0)
         if (sample := self._task_memory()) is not None:
             usage.task_memory.CopyFrom(TaskMemory(used=sample))
-        try:
-            disk = os.statvfs(self._directory)
+        if (disk := self._disk()) is not None:
             usage.disk_total, usage.disk_available = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
             usage.inodes_total, usage.inodes_available = disk.f_files, disk.f_favail
-        except OSError:
-            pass
         entities = self._text("loadavg").split()[3:4]
         usage.pids = int(entities[0].partition("/")[2]) if entities else 0
         limits = [int(self._number(f"sys/kernel/{name}", 0)) for name in ("pid_max", "threads-max")]

@@ -149,7 +149,8 @@ class Builder:
         """The size and the last use of cached steps and cache mounts."""
         size, used = self._images.steps_usage()
         answer = GetBuildCacheResponse(bytes=size + await self._mounts.size())
-        if used := max([used, *self._mounts.last_uses().values()]):
+        last_uses = await in_thread(self._mounts.last_uses)
+        if used := max([used, *last_uses.values()]):
             answer.used_at.FromMilliseconds(int(used * 1000))
         return answer
 
@@ -163,7 +164,8 @@ class Builder:
         Raises ResourceExhausted, Internal.
         """
         with as_api_errors():
-            return await self._mounts.remove(self._mounts.last_uses()) + await self._images.prune_steps()
+            unused = await in_thread(self._mounts.last_uses)
+            return await self._mounts.remove(unused) + await self._images.prune_steps()
 
     async def build(
         self, spec: BuildSpec, requests: AsyncIterator[BuildImageRequest]

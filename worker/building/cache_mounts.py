@@ -16,7 +16,7 @@ from itertools import count
 from pathlib import Path
 from weakref import WeakValueDictionary
 
-from flota.base.background import in_thread, to_the_end
+from flota.base.background import in_thread
 from flota.worker.images.unpack import total_size
 from flota.worker.runtime import mounts
 
@@ -50,8 +50,8 @@ class CacheMounts:
 
     async def empty(self, key: str) -> None:
         """Delete the content of a mount that the caller has pinned, unless another build has pinned it too."""
-        for place in list(self._directory.glob(f"{key}-*")):
-            if self._pinned[key] == 1 and not self._users[place.name] and place.exists():
+        for place in await asyncio.to_thread(lambda: list(self._directory.glob(f"{key}-*"))):
+            if self._pinned[key] == 1 and not self._users[place.name]:
                 await self._remove(place.name)
 
     @asynccontextmanager
@@ -64,7 +64,7 @@ class CacheMounts:
         self._users[name] += 1
         try:
             async with lock:
-                if not place.exists():
+                if not await asyncio.to_thread(place.exists):
                     await self._create(place, fill)
                 if sharing == "locked":
                     yield place / "data"
@@ -94,8 +94,8 @@ class CacheMounts:
     def last_uses(self) -> dict[str, float]:
         """Return when each mount that no running build needs was last used, in Unix time (0 if it is incomplete)."""
         found = {}
-        with suppress(FileNotFoundError):
-            for place in self._directory.iterdir():
+        for place in self._directory.glob("*"):
+            with suppress(FileNotFoundError):
                 if not self._is_needed(place.name):
                     found[place.name] = 0.0 if place.name.startswith(_ASIDE) else place.stat().st_mtime
         return found
@@ -108,7 +108,7 @@ class CacheMounts:
         """Delete these mounts, except those that a running build needs. Returns the bytes freed."""
         freed = 0
         for name in names:
-            if not self._is_needed(name) and (self._directory / name).exists():
+            if not self._is_needed(name):
                 freed += await self._remove(name)
         return freed
 
@@ -116,11 +116,16 @@ class CacheMounts:
         return bool(self._users[name] or self._pinned[name.rpartition("-")[0]])
 
     async def _remove(self, name: str) -> int:
-        # Rename first, so that no build finds a half-deleted mount. Renaming normally needs no free disk block.
-        aside = (self._directory / name).rename(self._aside())
+        aside = self._aside()
         self._users[aside.name] += 1
         try:
-            return await to_the_end(asyncio.to_thread(_delete, aside))
+            # Rename first, so that no build finds a half-deleted mount. Renaming normally needs no free disk block.
+            async with self._locks.setdefault(name, asyncio.Lock()):
+                try:
+                    await in_thread((self._directory / name).rename, aside)
+                except FileNotFoundError:
+                    return 0
+            return await in_thread(_delete, aside)
         finally:
             del self._users[aside.name]
 

@@ -237,7 +237,7 @@ class Executor:
         stacks = [*options.image_stacks, *filter(None, options.shared_images.get(image.id, "").split(","))]
         if reason := why_refused(name, image.id, image.config.labels, image.references, stacks):
             raise ValueError(reason)
-        return Draft.of(*self._build.layers.of_image(image.id))
+        return Draft.of(*await self._build.layers.of_image(image.id))
 
 
 @contextmanager

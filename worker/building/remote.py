@@ -127,7 +127,7 @@ async def clone(address: str, directory: Path, checksum: str, client: Client, *,
     else:
         await to_the_end(asyncio.to_thread(mounts.delete, directory / ".git"))
     found = resolve(directory, part or given.get("subdir", ""))
-    if not found.is_dir():
+    if not await in_thread(found.is_dir):
         raise ValueError(f"the repository has no directory {part or given['subdir']!r}")
     return found
 

@@ -201,7 +201,7 @@ async def _execute(
             sandbox = replace(sandbox, hosts=(*sandbox.hosts, f"127.0.0.1 {wanted.hostname}"))
         container = Container(task, image, draft.snapshot.directories, sandbox, wanted.hostname, tuple(files))
         status = await space.run(container, list(placed.values()), build.client.write)
-    if status and shutil.disk_usage(build.place).free < _MIN_FREE_BYTES:
+    if status and (await in_thread(shutil.disk_usage, build.place)).free < _MIN_FREE_BYTES:
         raise ResourceExhausted(f"exit status {status}, and no space is left on this node")
     if status == _KILLED and (limit := task.spec.resources.limits.memory_bytes):
         raise ValueError(f"exit status {status}: it was killed, and its memory limit is {limit >> 20} MiB")
@@ -232,13 +232,13 @@ async def _caches(
     for key, mount in sorted({key: mount for mount, key in keys.items()}.items()):
 
         async def fill(directory: Path, mount: RunMount = mount) -> None:
-            os.chown(directory, mount.uid, mount.gid)
-            directory.chmod(mount.mode)  # noqa: ASYNC240 - one system call
+            await in_thread(os.chown, directory, mount.uid, mount.gid)
+            await in_thread(directory.chmod, mount.mode)
             if mount.origin:
                 seed = await in_thread(sources.source, await space.readable(origins[mount.origin].tree), mount.source)
                 await in_thread(Copier(directory, None).copy, [seed], "/")
                 if not mount.uid and not mount.gid:
-                    os.chown(directory, seed.entries[0].status.st_uid, seed.entries[0].status.st_gid)
+                    await in_thread(os.chown, directory, seed.entries[0].status.st_uid, seed.entries[0].status.st_gid)
 
         if not build.use_cache and key not in build.emptied:
             build.emptied.add(key)
@@ -275,8 +275,8 @@ async def forwarded_agent(agent: str, directory: Path, mount: RunMount) -> Async
     try:
         server = await asyncio.start_unix_server(begin, f"/proc/self/fd/{short}/agent")
         try:
-            os.chown(directory / "agent", mount.uid, mount.gid)
-            os.chmod(directory / "agent", mount.mode)
+            await in_thread(os.chown, directory / "agent", mount.uid, mount.gid)
+            await in_thread(os.chmod, directory / "agent", mount.mode)
             yield directory / "agent"
         finally:
             server.close()

@@ -24,6 +24,7 @@ from typing import Any
 import structlog
 
 from flota.base import programs
+from flota.base.background import in_thread
 from flota.base.package_files import VERSION, running_version
 from flota.base.wall_time import age_of
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
@@ -152,18 +153,18 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
 
     async def _start(self, version: str, *file: str) -> None:
         """Have systemd run the installation, independent of this process."""
-        self._directory.mkdir(mode=0o700, exist_ok=True)
+        await in_thread(self._directory.mkdir, mode=448, exist_ok=True)
         for name in ("log", "outcome"):
-            (self._directory / name).unlink(missing_ok=True)
+            await in_thread((self._directory / name).unlink, missing_ok=True)
         asked = self._directory / "version"
-        asked.write_text(version)
+        await in_thread(asked.write_text, version)
         _log.info("another release is being installed", version=version, former=self._running)
         script = str(files("flota.worker") / "upgrade.sh")
         try:
             await _run("systemd-run", "--quiet", "--collect", "--unit=flota-upgrade", "--description=Upgrade of flota",
                        "/bin/sh", script, str(self._directory), version, *file)  # fmt: skip
         except FailedPrecondition:
-            asked.unlink()
+            await in_thread(asked.unlink)
             raise
 
     def _newest(self) -> Upgrade | None:

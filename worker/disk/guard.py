@@ -112,15 +112,15 @@ class DiskGuard:
 
     async def _shrink_archive(self) -> tuple[Space, Space]:
         """Delete archived logs while the node could be under disk pressure, and return the resulting free space."""
-        spaces = self._spaces()
+        spaces = await asyncio.to_thread(self._spaces)
         size, files = (math.ceil(space.reserve * RELIEF) - space.free for space in spaces)
-        if max(size, files) <= 0 or not self._shares_disk(self._archive.directory):
+        if max(size, files) <= 0 or not await asyncio.to_thread(self._shares_disk, self._archive.directory):
             return spaces
         try:
             await self._archive.give_way(size, files)
         except OSError as error:
             _log.warning("cannot delete archived logs on a disk that is nearly full", reason=str(error))
-        return self._spaces()
+        return await asyncio.to_thread(self._spaces)
 
     async def _keep_baselines(self, now: float, spaces: Sequence[Space]) -> None:
         for space in spaces:
@@ -144,7 +144,7 @@ class DiskGuard:
         except (OSError, FlotaError) as error:
             _log.warning("cannot collect caches on a disk that is nearly full", reason=repr(error))
         for seconds in (_QUICK_LIMIT, TIME_LIMIT):
-            if self._scarce() is None:
+            if await asyncio.to_thread(self._scarce) is None:
                 return True
             layers = await self._layers(seconds)
             if await self._evict_one(layers):
@@ -156,16 +156,16 @@ class DiskGuard:
 
     async def _evict_one(self, layers: Sequence[DiskItem]) -> bool:
         """Evict the task that fills the disk, if there is one; False if there is none."""
-        if (space := self._scarce()) is None:
+        if (space := await asyncio.to_thread(self._scarce)) is None:
             return False
         by_id = {layer.container_id: layer for layer in layers}
-        if (task_id := self._victim(by_id.values())) is None:
+        if (task_id := await self._victim(by_id.values())) is None:
             return False
         # Measure the layer again: its size may be many seconds old if another layer took long to measure.
         (fresh,) = await self._survey.layers([task_id], _QUICK_LIMIT)
         if not fresh.incomplete:
             by_id[task_id] = fresh
-        if self._victim(by_id.values()) != task_id:
+        if await self._victim(by_id.values()) != task_id:
             return True
         share = space.share_of(by_id[task_id])
         reason = f"evicted: the node's disk was nearly full, and the task's writable layer took {share}"
@@ -175,22 +175,24 @@ class DiskGuard:
                 await self._tasks.evict(task_id, reason)
         return True
 
-    def _victim(self, layers: Iterable[DiskItem]) -> str | None:
-        if (space := self._scarce()) is None:
+    async def _victim(self, layers: Iterable[DiskItem]) -> str | None:
+        if (space := await asyncio.to_thread(self._scarce)) is None:
             return None
         running = set(self._tasks.running_ids())
         now = space.measurement([layer for layer in layers if layer.container_id in running])
         return victim(now, self._baselines[space.unit], space.reserve)
 
     async def _report_causes(self) -> None:
-        items = [item for item in await self._survey.everything() if self._is_on_this_disk(item)]
-        found = causes(items, space) if (space := self._scarce()) is not None else {}
+        everything = await self._survey.everything()
+        items = await asyncio.to_thread(lambda: list(filter(self._is_on_this_disk, everything)))
+        found = causes(items, space) if (space := await asyncio.to_thread(self._scarce)) is not None else {}
         conditions.retain(Code.DISK_FULL, found)
         for subject, share in found.items():
             conditions.report(Code.DISK_FULL, subject, share, after=0)
 
     async def _layers(self, seconds: float) -> list[DiskItem]:
-        task_ids = self._tasks.running_ids() if self._is_on_this_disk(DiskItem(kind=LAYER)) else []
+        has_layers = await asyncio.to_thread(self._is_on_this_disk, DiskItem(kind=LAYER))
+        task_ids = self._tasks.running_ids() if has_layers else []
         return await self._survey.layers(task_ids, seconds) if task_ids else []
 
     def _is_on_this_disk(self, item: DiskItem) -> bool:

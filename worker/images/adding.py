@@ -67,7 +67,7 @@ class Adding:
 
         Raises ImageNotFound, InvalidArgument, BadImage, ResourceExhausted, Unavailable (the worker stops).
         """
-        wanted = Commit(options, self._index.configuration(image_id))
+        wanted = Commit(options, await self._index.configuration(image_id))
         chain = self._index.catalogue.index.images[image_id].layers
         with self._layers.pinned(chain), as_api_errors():
             file = await receive(data, self._layers.incoming, self._threads)

@@ -49,13 +49,13 @@ class BuildSteps:
         self._pins = ExitStack()
         self._used: dict[str, StepRecord] = {}
 
-    def of_image(self, image_id: str) -> tuple[Snapshot, bytes]:
+    async def of_image(self, image_id: str) -> tuple[Snapshot, bytes]:
         """The layers and the configuration of a stored image. Raises ImageNotFound, Internal."""
         snapshot = Snapshot()
         for chain_id in chain_ids(self._index.catalogue.find(image_id).image.config.diff_ids):
             snapshot = self._above(snapshot, chain_id)
         self._index.note_use(image_id)
-        return snapshot, self._index.configuration(image_id)
+        return snapshot, await self._index.configuration(image_id)
 
     def created(self, key: str) -> float:
         """Return the creation time of the step that an earlier build cached under this key; 0 if there is none."""

@@ -143,7 +143,7 @@ class ImageCalls(EventSource):
 
     async def InspectImage(self, request: InspectImageRequest, context: Any) -> InspectImageResponse:
         """Raises ImageNotFound."""
-        return self.image_store.inspect(request.reference)
+        return await self.image_store.inspect(request.reference)
 
     async def TagImage(self, request: TagImageRequest, context: Any) -> TagImageResponse:
         """Raises ImageNotFound, InvalidArgument."""

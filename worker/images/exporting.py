@@ -34,9 +34,12 @@ class Exporting:
         """Stream a tar of these images. Raises ImageNotFound, InvalidArgument (no references), FailedPrecondition."""
         if not references:
             raise InvalidArgument("references are missing: which images?")
-        images = self._saved(references)
-        self._saving.check(images)
-        chain = [chain_id for image in images for chain_id in self._index.catalogue.index.images[image.id].layers]
+        images = await self._saved(references)
+        await in_thread(self._threads, self._saving.check, images)
+        catalogue = self._index.catalogue
+        # An image may have been removed meanwhile.
+        ids = [catalogue.find(image.id).image.id for image in images]
+        chain = [chain_id for image_id in ids for chain_id in catalogue.index.images[image_id].layers]
         with self._layers.pinned(chain), as_api_errors():
             async for part in saving.parts(lambda write: self._saving.archive(images, write), self._threads):
                 yield part
@@ -50,7 +53,7 @@ class Exporting:
         if found.name is None or not found.name.tag:
             raise InvalidArgument.of("reference", reference, "NAME[:TAG] is needed: what it is to be called there")
         name = replace(found.name, digest="")
-        (image,) = self._saved([str(name)])
+        (image,) = await self._saved([str(name)])
         with self._layers.pinned(self._index.catalogue.index.images[image.id].layers), as_api_errors():
             index = self._index.catalogue.index
             known = await in_thread(self._threads, push.origins, index, self._index.manifest, image)
@@ -72,7 +75,7 @@ class Exporting:
             # Keep the manifest, so that the next push knows the layers' digests without recreating the layers.
             known = replace(known, manifest=pushed.digest)
             image = FoundImage(
-                self._index.configuration(image_id),
+                await self._index.configuration(image_id),
                 self._index.configs[image_id],
                 (),
                 digests=(pushed.digest,),
@@ -80,7 +83,7 @@ class Exporting:
             )
             await self._index.change(index.with_image(image_id, known, {}), image)
 
-    def _saved(self, references: Sequence[str]) -> list[SavedImage]:
+    async def _saved(self, references: Sequence[str]) -> list[SavedImage]:
         """Return the images to write, each once, with all of its requested names."""
         names: dict[str, list[ImageReference]] = {}
         for reference in references:
@@ -92,7 +95,7 @@ class Exporting:
         return [
             SavedImage(
                 image_id,
-                self._index.configuration(image_id),
+                await self._index.configuration(image_id),
                 tuple(dict.fromkeys(called)),
                 tuple(index.layers[chain_id] for chain_id in index.images[image_id].layers),
             )

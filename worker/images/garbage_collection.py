@@ -242,7 +242,7 @@ class ImageReferences:
             self._largest_step = max(self._largest_step, max(sizes, default=0))
         # Add 10 % for other writes in the meantime.
         expected = self._largest_step * _COPIES * 11 // 10 if for_build else 0
-        if self._disk(expected).surplus(rules):
+        if (await asyncio.to_thread(self._disk, expected)).surplus(rules):
             await self.collect(rules, expected=expected)
             await self._layers.until_deleted()
 
@@ -281,7 +281,7 @@ class ImageReferences:
     async def _unused_mounts(self, *, with_sizes: bool) -> dict[str, CacheMount]:
         if (there := self.cache_mounts) is None:
             return {}
-        uses = there.last_uses().items()
+        uses = (await asyncio.to_thread(there.last_uses)).items()
         return {name: CacheMount(used, await there.size(name) if with_sizes else 0) for name, used in uses}
 
     async def _needed(self) -> Needed | None:

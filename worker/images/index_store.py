@@ -89,9 +89,11 @@ class IndexStore:
         """The index with the latest uses."""
         return self.catalogue.index.with_uses(self._used)
 
-    def configuration(self, image_id: str) -> bytes:
-        """Return an image's configuration, byte for byte. Raises Internal."""
-        data = self._blobs.get(image_id)
+    async def configuration(self, image_id: str) -> bytes:
+        """Return an image's configuration, byte for byte. Raises ImageNotFound, Internal."""
+        data = await asyncio.to_thread(self._blobs.get, image_id)
+        # The image may have been removed meanwhile.
+        self.catalogue.find(image_id)
         if data is None:
             raise Internal(f"the configuration of image {image_id} is damaged on this node: pull or load it again")
         return data

@@ -147,7 +147,7 @@ class PullPolicy:
             if mine and (there is None or there.several_platforms):
                 raise ImageNotFound(f"{reference} was built or loaded by hand: each node has its own")
             if mine and not self._is_copy(mine):
-                answer = resolved(mine, self._index.configuration(mine))
+                answer = resolved(mine, await self._index.configuration(mine))
                 answer.named_at.FromMicroseconds(int(self._named_at(name, mine) * 1e6))
                 answer.built_for = self._index.catalogue.describe(mine).labels.get(BUILT_FOR, "")
                 answer.warning = await self._shadowing_warning(name, mine, auth)

@@ -10,8 +10,8 @@ image's original manifest is pushed, and the image keeps its digest.
 import asyncio
 import hashlib
 import json
+import secrets
 import shutil
-import tempfile
 import threading
 import zlib
 from collections.abc import Callable, Collection, Sequence
@@ -99,11 +99,12 @@ class Pusher:
         self, image: SavedImage, name: ImageReference, auth: str, origins: Sequence[Origin], report: Report
     ) -> Pushed:
         """Raises FailedPrecondition, InvalidArgument (auth), PullRefused, RegistryUnavailable, Unavailable, OSError."""
-        self._images.check([image])
+        await asyncio.to_thread(self._images.check, [image])
         known = stored_layers(image, name.host, origins)
         sources = sorted({path for found in known.values() for one in found for path in one.paths} - {name.path})
-        place = Path(tempfile.mkdtemp(dir=self._incoming, prefix="push-"))
+        place = self._incoming / f"push-{secrets.token_hex(6)}"
         try:
+            await to_the_end(asyncio.to_thread(place.mkdir, 0o700))
             async with self._registries.destination(name, auth, sources[:_MAX_SOURCES]) as there:
                 report(Progress(f"Pushing to {name.familiar_name}"))
                 push = _Push(self._images, self._threads, there, place, report)
@@ -174,7 +175,7 @@ class _Push:
             self._transfer.sizes[layer.diff_id] = made.size
             await self._there.send(_blob(made.digest, made.size, file), partial(self._transfer.note, layer.diff_id))
             say("Pushed")
-        file.unlink()
+        await asyncio.to_thread(file.unlink)
         return made
 
     async def _packed(self, layer: LayerRecord) -> _Stored:

@@ -387,12 +387,12 @@ class ImageStore:
     async def _date_tags(self, tags: Collection[str]) -> dict[str, float]:
         return await next_dates(tags, self._index.catalogue.index, self.nodes)
 
-    def inspect(self, reference: str) -> InspectImageResponse:
+    async def inspect(self, reference: str) -> InspectImageResponse:
         """The details of an image. Raises ImageNotFound, Internal (its configuration is damaged)."""
         image = self._index.catalogue.find(reference).image
         answer = InspectImageResponse(
             image=self._index.catalogue.describe(image.id),
-            configuration=self._index.configuration(image.id),
+            configuration=await self._index.configuration(image.id),
             task_ids=self._references.users_of(image.id),
             layer_directories=[str(self.layers_directory / name) for name in image.layers],
         )

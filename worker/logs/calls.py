@@ -1,5 +1,6 @@
 """The call of the Agent service that deletes archived logs (proto/flota/v1/local.proto)."""
 
+import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -17,8 +18,8 @@ class LogCalls:
     async def PurgeLogs(self, request: PurgeNodeLogsRequest, context: Any) -> PurgeLogsResponse:
         """Raises OSError."""
         # Count live logs first. A task that is archived meanwhile is then counted, deleted, or both, but never missed.
-        named = (log for log in self.live_logs() if log.origin is not None and log.origin.is_named_by(request.selector))
-        live = sum(log.path.exists() for log in named)
+        named = [log for log in self.live_logs() if log.origin is not None and log.origin.is_named_by(request.selector)]
+        live = await asyncio.to_thread(lambda: sum(log.path.exists() for log in named))
         stacks = frozenset(request.only_stacks)
         deleted, refused = await self.log_archive.purge(request.selector, lambda stack: not stacks or stack in stacks)
         return PurgeLogsResponse(

@@ -214,7 +214,7 @@ class _Subscription:
         caught_up = False
         while True:
             self.tasks_changed.clear()
-            goes_on = self._sync_readers()
+            goes_on = await self._sync_readers()
             while await self._send_next():
                 pass
             if not self._follows or not (goes_on or self._unfinished()):
@@ -230,11 +230,11 @@ class _Subscription:
                 for reader in self._readers.values():
                     reader.end()
 
-    def _sync_readers(self) -> bool:
+    async def _sync_readers(self) -> bool:
         """Create a reader for each current task, and return whether more tasks or lines may appear."""
         there = {one.task_id: one for one in self._logs() if self._wants(one) and one.task_id not in self._archived_ids}
         for task_id, log in there.items():
-            if task_id not in self._readers and log.path.exists():
+            if task_id not in self._readers and await asyncio.to_thread(log.path.exists):
                 self._has_logs = True
                 reader = Reader(log, self._options, is_new=not self._first, after=self._positions.get(task_id))
                 self._readers[task_id] = reader

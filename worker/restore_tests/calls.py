@@ -96,7 +96,7 @@ class RestoreTestServicer:
     ) -> dict[str, Path]:
         """Restore the backups into `scratch`, and return their directories by volume. Records corruption in `last`."""
         sizes = [await restored.needed_bytes(Repository(one.repository), one.snapshot) for one in backups]
-        space.require(scratch, _WHAT, sum(sizes))
+        await asyncio.to_thread(space.require, scratch, _WHAT, sum(sizes))
         data = {}
         for number, backup in enumerate(backups):
             # Bypass restic's cache, which may still hold files that the backup repository has lost.
@@ -114,7 +114,9 @@ class RestoreTestServicer:
     async def _duplicate(self, names: Sequence[str], scratch: Path) -> dict[str, Path]:
         for name in names:
             check_name(name)
-            if (volume := self._runtime.volumes.get(copy_name(name))) is None or not volume.copy_of:
+            if (
+                volume := await asyncio.to_thread(self._runtime.volumes.get, copy_name(name))
+            ) is None or not volume.copy_of:
                 raise VolumeNotFound(f"it has no copy of volume {name}")
         pairs = [(self._directory / copy_name(name), scratch / str(number)) for number, name in enumerate(names)]
         helper = Helper("flota.worker.restore_tests.copy_program")

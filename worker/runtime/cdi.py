@@ -52,10 +52,6 @@ class Reader:
         self._seen: tuple[object, ...] = ()
         self._known: Catalogue = {}
 
-    def changed(self) -> bool:
-        """Whether a file has changed since it was read."""
-        return self._state() != self._seen
-
     def read(self) -> Catalogue:
         """All devices. A file that cannot be read is skipped, and the reason logged."""
         state = self._state()

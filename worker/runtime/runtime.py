@@ -296,7 +296,8 @@ class Runtime:
         """
         if not _ID.fullmatch(container.id):
             raise BadContainer(f"invalid container id {container.id!r}: letters, digits, _ . and -")
-        self.volumes.check_existing(container.task)
+        if container.task.existing_volumes:
+            await self._in_thread(self.volumes.check_existing, container.task)
         if container.task.one_off.target_id:
             await self._create_beside(container, container.task.one_off.target_id)
             return False
@@ -322,7 +323,7 @@ class Runtime:
     async def _create(self, container: Container) -> bool:
         async with self._containers.locked(container.id):
             if container.id in self._containers or (
-                not container.again and self._directories.paths(container.id).state.exists()
+                not container.again and await self._in_thread(self._directories.paths(container.id).state.exists)
             ):
                 raise ContainerError(f"container {container.id} exists already")
             await self._ensure_profile()

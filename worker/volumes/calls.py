@@ -35,7 +35,7 @@ class VolumeCalls(EventSource):
 
     async def CreateVolume(self, request: CreateVolumeRequest, context: Any) -> CreateVolumeResponse:
         """Raises InvalidArgument, Internal."""
-        before = {volume.name for volume in self.volumes.all()}
+        before = {volume.name for volume in await asyncio.to_thread(self.volumes.all)}
         try:
             accept = partial(self.volumes.accept, only_if_changed=request.only_if_changed)
             create = accept if request.accept else self.volumes.create

@@ -86,8 +86,9 @@ class Copies:
             return (self.volumes.directory / name / _SENT).read_text() == str(epoch)
         return False
 
-    def _holders(self, name: str) -> set[str]:
-        return {user for user in self.volumes.users(name) if not self._only_reads(user, name)}
+    async def _holders(self, name: str) -> set[str]:
+        users = await asyncio.to_thread(self.volumes.users, name)
+        return {user for user in users if not self._only_reads(user, name)}
 
     @asynccontextmanager
     async def unused(self, name: str) -> AsyncIterator[None]:
@@ -95,7 +96,7 @@ class Copies:
         deadline = asyncio.get_running_loop().time() + _RELEASE_LIMIT
         while True:
             async with self.volumes.lock(name):
-                if not (users := self._holders(name)):
+                if not (users := await self._holders(name)):
                     yield
                     return
             if asyncio.get_running_loop().time() > deadline:
@@ -129,10 +130,11 @@ class Copies:
 
     async def _prepare(self, request: ReceiveVolumeRequest) -> None:
         name = copy_name(request.name)
-        copy = self._plain(name, as_copy=True)
-        if copy is not None and self._is_irreplaceable(copy, request):
+        copy = await asyncio.to_thread(self._plain, name, as_copy=True)
+        if copy is not None and await asyncio.to_thread(self._is_irreplaceable, copy, request):
             await sessions.replay(self.volumes.directory / name)
-            await self._rename(copy, self._free_name(request.name, copy.epoch), copy_of="")
+            free_name = await asyncio.to_thread(self._free_name, request.name, copy.epoch)
+            await self._rename(copy, free_name, copy_of="")
             copy = None
         created = request.created or datetime.now(UTC).isoformat()
         wanted = replace(copy or Volume(name, created), labels=dict(request.labels), copy_of=request.home_id)
@@ -153,25 +155,26 @@ class Copies:
         check_name(name)
         new_state = (request.new_epoch or request.epoch + 1, request.serial)
         is_promotion = bool(request.new_epoch)
-        there = self.volumes.get(name)
+        there = await asyncio.to_thread(self.volumes.get, name)
         if is_promotion and there is not None and (there.copy_of or there.serial > MOVE_SERIALS):
             # Undo an adoption that was interrupted, or that belonged to a failed move.
             undo = RetireVolumeRequest(name=name, home_id=request.home_id, epoch=request.new_epoch - 1, undo=True)
             await self.retire(undo)
         async with self._copy_locked(name), self.volumes.lock(name):
             await asyncio.to_thread(space.release_for_promotion, self.volumes.directory / copy_name(name))
-            there, copy = self._plain(name), self._plain(copy_name(name), as_copy=True)
+            there = await asyncio.to_thread(self._plain, name)
+            copy = await asyncio.to_thread(self._plain, copy_name(name), as_copy=True)
             if copy is None and there is not None and (there.epoch, there.serial) in (state, new_state):
                 copy, there = there, None
             elif copy is not None and (
                 await self._release(copy.name, request.serial)
-                or (is_promotion and fallback.exists(self.volumes.directory / copy.name))
+                or (is_promotion and await asyncio.to_thread(fallback.exists, self.volumes.directory / copy.name))
             ):
                 await sessions.replay(self.volumes.directory / copy.name)
-                copy = self._plain(copy.name, as_copy=True)
+                copy = await asyncio.to_thread(self._plain, copy.name, as_copy=True)
             if copy is None or not copy.serial:
                 raise FailedPrecondition(f"this node has no whole copy of volume {name}")
-            if fault := storage_markers.fault(self.volumes.directory / copy.name):
+            if fault := await asyncio.to_thread(storage_markers.fault, self.volumes.directory / copy.name):
                 raise FailedPrecondition(f"the storage of the copy of volume {name} {fault}")
             # The copy may have received a later sync cycle than the one that the managers know.
             is_later = state < (copy.epoch, copy.serial) < (new_state[0], 0) and is_promotion
@@ -189,13 +192,13 @@ class Copies:
         """Turn the volume into a copy, replacing any older copy."""
         name = request.name
         check_name(name)
-        if not self._may_retire(request):
+        if not await asyncio.to_thread(self._may_retire, request):
             return
         async with self._copy_locked(name), self.unused(name):
-            volume = self._plain(name)
-            if volume is None or not self._may_retire(request):
+            volume = await asyncio.to_thread(self._plain, name)
+            if volume is None or not await asyncio.to_thread(self._may_retire, request):
                 return
-            if (older := self._plain(copy_name(name), as_copy=True)) is not None:
+            if (older := await asyncio.to_thread(self._plain, copy_name(name), as_copy=True)) is not None:
                 await asyncio.to_thread(mounts.delete, self.volumes.directory / older.name)
             if request.undo:
                 # After a promotion that was not committed, the managers still rely on this serial.
@@ -203,7 +206,7 @@ class Copies:
             else:
                 serial = request.serial
                 await self.discard_fallback(name)
-            for reader in self.volumes.users(name):
+            for reader in await asyncio.to_thread(self.volumes.users, name):
                 # Release readers now. Their own release would wait for the copy's lock, which a receiver holds.
                 await in_thread((self.volumes.directory / name / "users" / reader).unlink)
             # Write the record first, so that no container can mount the volume from now on.
@@ -237,18 +240,18 @@ class Copies:
         """
         check_name(name)
         async with self.volumes.lock(name):
-            volume = self._plain(name)
+            volume = await asyncio.to_thread(self._plain, name)
             is_former = volume is not None and volume.epoch <= epoch and not volume.copy_of
             return await self._set_aside(volume) if volume is not None and is_former else ""
 
     async def _set_aside(self, volume: Volume) -> str:
-        if users := self._holders(volume.name):
+        if users := await self._holders(volume.name):
             raise VolumeInUse(f"this node has another volume {volume.name}, used by {', '.join(sorted(users))}")
         if not await asyncio.to_thread(_has_files, self.volumes.mountpoint(volume.name)):
             await asyncio.to_thread(mounts.delete, self.volumes.directory / volume.name)
             self.volumes.changed()
             return ""
-        name = self._free_name(volume.name, volume.epoch)
+        name = await asyncio.to_thread(self._free_name, volume.name, volume.epoch)
         await self._rename(volume, name, copy_of="")
         _log.warning("a volume was set aside", volume=volume.name, new_name=name)
         return name

@@ -4,6 +4,7 @@ That work never uses the disk's reserve, which is left for the tasks. Call `requ
 writers use the same disk meanwhile, so also charge each write to a `Meter`, or run the work inside `watching`.
 """
 
+import asyncio
 import os
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
@@ -42,7 +43,7 @@ def watching(place: Path, what: str, interval: float = _POLL_INTERVAL) -> Abstra
     """Cancel the block and raise NoSpace when only the reserve is left, regardless of which process used the space."""
 
     async def has_space() -> bool:
-        return all(room(place))
+        return all(await asyncio.to_thread(room, place))
 
     return while_space_remains(has_space, interval, NoSpace(_nearly_full(what)))
 

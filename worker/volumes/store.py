@@ -59,7 +59,7 @@ class VolumeNotFound(NotFound):
 
 
 class Volumes:
-    """The volumes in `directory`. `changed` is called when a volume is created, changed or removed."""
+    """The volumes in `directory`. `changed` is called, on any thread, when one is created, changed or removed."""
 
     def __init__(self, directory: Path) -> None:
         self.changed: Callable[[], None] = lambda: None
@@ -111,7 +111,8 @@ class Volumes:
         try:
             await driver_mounts.mount(volume.name, volume.options, self.mountpoint(volume.name))
         except ContainerError as error:
-            was_used = storage_markers.recorded(self.directory / volume.name) != storage_markers.Mark()
+            recorded = await asyncio.to_thread(storage_markers.recorded, self.directory / volume.name)
+            was_used = recorded != storage_markers.Mark()
             if was_used and mount.volume_on_loss != OnLoss.ON_LOSS_EMPTY:
                 raise WrongStorage(str(error)) from None
             raise
@@ -123,7 +124,7 @@ class Volumes:
         """
         name, directory = mount.source, self.directory / mount.source
         async with self.lock(name):
-            volume = self.get(name)
+            volume = await asyncio.to_thread(self.get, name)
             # Skip read-only mounts of external storage: users may replace such a directory, for example to update a web
             # site.
             if volume is None or not is_marked(volume) or (volume.options and mount.read_only):
@@ -156,8 +157,8 @@ class Volumes:
         with suppress(TimeoutError):
             async with asyncio.timeout(_MARKING_TIMEOUT):
                 for volume in await asyncio.to_thread(self.all):
-                    is_unmarked = storage_markers.recorded(self.directory / volume.name) == storage_markers.Mark()
-                    if is_marked(volume) and is_unmarked and not volume.copy_of:
+                    recorded = await asyncio.to_thread(storage_markers.recorded, self.directory / volume.name)
+                    if is_marked(volume) and recorded == storage_markers.Mark() and not volume.copy_of:
                         await network_shares.call(self.mountpoint(volume.name), partial(mark, volume))
 
     async def accept(
@@ -203,7 +204,7 @@ class Volumes:
         """Like `hold`, but never creates the volume, which may be moved or removed while this waits for its lock."""
         check_name(name)
         async with self.lock(name):
-            if (volume := self.get(name)) is not None:
+            if (volume := await asyncio.to_thread(self.get, name)) is not None:
                 await in_thread(self._add_user, name, user)
             return volume
 
@@ -221,14 +222,12 @@ class Volumes:
 
     async def release(self, user: str) -> None:
         """Release all volumes of `user`, and unmount the ones that have no users left. Raises OSError."""
-        if self._is_empty():
-            return
         for held in await asyncio.to_thread(self._used_by, user):
             async with self.lock(held.name):
                 await in_thread((held / "users" / user).unlink, missing_ok=True)
-                volume = self.get(held.name)
+                volume = await asyncio.to_thread(self.get, held.name)
                 # Do not unmount a disk that an operator has mounted at a volume without driver options.
-                if volume is not None and volume.options and not self.users(held.name):
+                if volume is not None and volume.options and not await asyncio.to_thread(self.users, held.name):
                     await network_shares.call(("unmount", held.name), partial(mounts.unmount, held / "_data"))
 
     async def create(self, name: str, driver: Driver, labels: Mapping[str, str], user: str = "") -> Volume:
@@ -284,7 +283,7 @@ class Volumes:
 
         Raises VolumeNotFound, VolumeInUse, OSError.
         """
-        self._check_unused(name)
+        await asyncio.to_thread(self._check_unused, name)
         if services := (await self.service_users([name])).services.get(name):
             raise VolumeInUse(
                 f"volume {name} is used by service {', '.join(sorted(services))}: remove the service or its mount first"
@@ -324,11 +323,13 @@ class Volumes:
             raise BadContainer(f"volume {name} is a copy that is being received")
 
     async def _delete(self, name: str) -> None:
-        self._check_unused(name)
+        await asyncio.to_thread(self._check_unused, name)
         async with self.lock(name):
-            self._check_unused(name)
-            volume = self.get(name)
-            lineage = self.identities.lineage(volume) if volume and is_marked(volume) and not volume.copy_of else None
+            await asyncio.to_thread(self._check_unused, name)
+            volume = await asyncio.to_thread(self.get, name)
+            lineage = None
+            if volume and is_marked(volume) and not volume.copy_of:
+                lineage = await asyncio.to_thread(self.identities.lineage, volume)
             await network_shares.call(("unmount", name), partial(mounts.unmount_below, self.directory / name))
             await asyncio.to_thread(mounts.delete, self.directory / name)
             if lineage is not None:
@@ -344,7 +345,7 @@ class Volumes:
         check_name(name)
         wanted = _options(name, mount.volume_driver)
         async with self.lock(name):
-            known = self.get(name)
+            known = await asyncio.to_thread(self.get, name)
             if known is None or not known.options or not wanted or wanted == known.options:
                 return
             trial = self.directory / name / "trial"
@@ -364,13 +365,6 @@ class Volumes:
         users.mkdir(exist_ok=True)
         (users / user).touch()
 
-    def _is_empty(self) -> bool:
-        try:
-            with os.scandir(self.directory) as volumes:
-                return next(volumes, None) is None
-        except FileNotFoundError:
-            return True
-
     def _used_by(self, user: str) -> list[Path]:
         return [file.parent.parent for file in self.directory.glob(f"*/users/{user}")]
 
@@ -380,7 +374,7 @@ class Volumes:
         Raises BadContainer, OSError.
         """
         wanted = _options(name, driver or Driver())
-        known = self.get(name)
+        known = await asyncio.to_thread(self.get, name)
         if isinstance(known, BrokenVolume):
             raise BadContainer(f"volume {name} is here, but cannot be used: {known.trouble}")
         if known is not None and known.copy_of:

@@ -5,6 +5,7 @@ half updated is therefore never reused.
 """
 
 import asyncio
+import secrets
 import tempfile
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -14,7 +15,7 @@ from pathlib import Path
 import structlog
 
 from flota.base import deep_trees
-from flota.base.background import until_any_set
+from flota.base.background import in_thread, until_any_set
 from flota.base.disk_reserve import beyond_reserve
 from flota.manager.store import Store
 
@@ -69,9 +70,11 @@ class WorkingTrees:
         """Yield the stack's tree of that repository, or an empty folder. Raises OSError."""
         kept_url, tree = self._kept.pop(stack_id, ("", None))
         if tree is None or kept_url != url:
-            tree = WorkingTree(make_folder(self._parent))
+            tree = WorkingTree(self._parent / secrets.token_hex(8))
         self._in_use.add(tree.folder)
         try:
+            await in_thread(self._parent.mkdir, 0o700, exist_ok=True)
+            await in_thread(tree.folder.mkdir, 0o700, exist_ok=True)
             yield tree
         finally:
             try:
@@ -103,7 +106,7 @@ class WorkingTrees:
 
     async def _delete(self, folder: Path) -> None:
         try:
-            if not remove_if_empty(folder):
+            if not await in_thread(remove_if_empty, folder):
                 await deep_trees.delete(folder)
         except OSError as error:
             if folder not in self._undeleted:
@@ -118,7 +121,7 @@ def make_folder(parent: Path) -> Path:
 
 
 def remove_if_empty(folder: Path) -> bool:
-    """Remove the folder if it is empty, which needs no thread or process."""
+    """Remove the folder if it is empty, which needs no process."""
     try:
         folder.rmdir()
     except OSError:

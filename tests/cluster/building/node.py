@@ -156,7 +156,8 @@ class Node:
         messages = [message async for message in self.builder.build(BuildSpec.of(options), requests())]
         image = messages[-1].image.id
         output = b"".join(message.output for message in messages).decode()
-        return Built(image, output, json.loads(self.images.inspect(image).configuration), await self._files(image))
+        inspected = await self.images.inspect(image)
+        return Built(image, output, json.loads(inspected.configuration), await self._files(image))
 
     async def _files(self, image: str) -> dict[str, str]:
         layers = (await self.images.find(image)).layers

@@ -27,41 +27,40 @@ configs: {settings: {file: Dockerfile}}
 """
 
 
-# A worker reads metadata and small records. A frozen file system allows that, and caches usually answer.
-READS = {"os.stat", "os.lstat", "os.statvfs", "os.access", "os.read", "os.listdir", "os.scandir", "os.getxattr"}
-# No other pull or build may take the file between the decision to delete it and this rename.
-RENAMERS = ("worker.images.registry.partial_blobs:_set_aside", "worker.building.cache_mounts:_remove")
-
-
-def is_allowed(call, callers):
-    if call in READS:
-        return "manager." not in callers
-    return call == "os.rename" and callers.startswith(RENAMERS)
-
-
-def test_event_loops_leave_disk_writes_to_threads(make_lab, tmp_path):
+def test_event_loops_leave_disks_to_threads(make_lab, tmp_path):
     calls = tmp_path / "calls"
     project = tmp_path / "project"
     project.mkdir()
-    (project / "Dockerfile").write_text("FROM busybox\nCOPY Dockerfile /\nRUN touch /built\n")
+    calls.touch()
+    (project / "Dockerfile").write_text(
+        "FROM busybox\nCOPY Dockerfile /\nRUN --mount=type=cache,target=/cache touch /built\n"
+    )
     (project / "stack.yml").write_text(STACK)
     hooks = Path(__file__).with_name("disk_calls")
     with patch.dict(os.environ, PYTHONPATH=str(hooks), DISK_CALLS=str(calls), PATH=f"{os.environ['PATH']}:{HAPROXY}"):
         lab = make_lab(1, 1, forked=False)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
-    # A process that is starting has no heartbeats to send yet.
-    calls.touch()
+    # A process that is starting reads its state, and has no heartbeats to send yet.
+    assert calls.read_text(), "nothing was recorded"
+    calls.write_text("")
 
     for command in (
         f"image build -t app {project}",
         f"stack deploy --detach=false -c {project}/stack.yml shop",
-        "service update --route-add shop.test --env-add V=2 shop_web",
+        "service update --route-add shop.test,access-log --env-add V=2 shop_web",
         "exec shop_web true",
         "logs shop_web",
         "service create --name job --mode replicated-job --restart-condition none busybox echo done",
+        "service create --name db --mount source=rows,target=/rows,copies=2,every=1s,on-loss=copy "
+        "--constraint node.role==manager --stop-grace-period 0s busybox sleep 1d",
+        "service update --constraint-rm node.role==manager --update-monitor 1s db",
+        "volume move rows w1",
+        "volume create spare",
+        "image inspect app",
+        f"image save -o {tmp_path}/app.tar app",
         "system df",
         "stack rm --detach=false shop",
-        "service rm job",
+        "service rm job db",
     ):
         m1.flota(*command.split())
     wait_until(
@@ -69,6 +68,4 @@ def test_event_loops_leave_disk_writes_to_threads(make_lab, tmp_path):
     )
     w1.flota("image", "prune", "--all", "--force")
 
-    found = calls.read_text().splitlines()
-    assert found, "nothing was recorded"
-    assert [line for line in found if not is_allowed(*line.split(" ", 1))] == []
+    assert calls.read_text().splitlines() == []

@@ -19,7 +19,7 @@ from flota.rpc.errors import FlotaError, Unavailable, error_from
 from flota.v1.images_pb2 import ClaimLayerRequest, RelayLayerRequest
 from flota.worker.images.incoming_layer import ArrivingLayer
 from flota.worker.images.peer_transfer.fetching import Holder, OtherNodes
-from flota.worker.images.registry.partial_blobs import Blob, PartialBlobs
+from flota.worker.images.registry.partial_blobs import PartialBlobs
 
 if TYPE_CHECKING:
     from flota.worker.images.registry.fetching import Note
@@ -88,11 +88,11 @@ class Relay:
         """Raises AioRpcError, Unavailable, OSError."""
         window = _FIRST_WINDOW
         while (gained := await self._while_fast(source, layer, note, window)) is not None:
-            before = _size(layer.packed)
+            before = await self._partial_blobs.size(layer.packed)
             failed = not await self._try_origin(layer, note)
             if layer.is_verified:
                 return
-            tried = _size(layer.packed) - before
+            tried = await self._partial_blobs.size(layer.packed) - before
             # `tried` is negative if an origin that cannot resume has restarted the download.
             is_faster = tried < 0 or (tried >= _NOTHING and tried / _TRIAL > _FASTER * gained / window)
             if is_faster or (gained < _NOTHING and (failed or window >= _MAX_IDLE_TIME)):
@@ -137,8 +137,8 @@ class Relay:
             reference=self._reference,
             digest=layer.packed.digest,
             manifests=self._manifests,
-            offset=_size(layer.packed),
-            plain_offset=_size(layer.tar),
+            offset=await self._partial_blobs.size(layer.packed),
+            plain_offset=await self._partial_blobs.size(layer.tar),
         )
         call = self._peers.stub(source).RelayLayer(request)
         try:
@@ -169,10 +169,3 @@ class Relay:
                 self._partial_blobs.prove(blob.digest)
         finally:
             call.cancel()
-
-
-def _size(blob: Blob) -> int:
-    try:
-        return blob.path.stat().st_size
-    except FileNotFoundError:
-        return 0

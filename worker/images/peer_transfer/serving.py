@@ -98,16 +98,16 @@ class SharedImages:
                 found.append(held)
         return found
 
-    def describe(self, image_id: str) -> GetHeldImageResponse:
+    async def describe(self, image_id: str) -> GetHeldImageResponse:
         """Raises ImageNotFound, Internal (the image is corrupt)."""
         index = self._index.catalogue.index
         if image_id not in index.images:
             raise ImageNotFound(f"no such image: {image_id}")
         record = index.images[image_id]
         return GetHeldImageResponse(
-            configuration=self._index.configuration(image_id),
+            configuration=await self._index.configuration(image_id),
             layer_sizes=[index.layers[one].tar_size for one in record.layers],
-            manifests=[self._index.manifest(one) for one in record.manifests if record.pulled],
+            manifests=[await asyncio.to_thread(self._index.manifest, one) for one in record.manifests if record.pulled],
         )
 
     def has(self, image_id: str, diff_id: str) -> bool:
@@ -175,7 +175,7 @@ class NodeImages(images_pb2_grpc.NodeImagesServicer):
     async def GetHeldImage(self, request: GetHeldImageRequest, context: Any) -> GetHeldImageResponse:
         """Raises PermissionDenied, ImageNotFound, Internal, and the errors of `access`."""
         await self._check(image_id=request.id)
-        return self._fetches.describe(request.id)
+        return await self._fetches.describe(request.id)
 
     async def ReadLayer(self, request: ReadLayerRequest, context: Any) -> AsyncGenerator[LayerPart, None]:
         """Raises like GetHeldImage, and FailedPrecondition, ResourceExhausted (busy with other nodes)."""

@@ -118,6 +118,7 @@ class PartialBlobs:
         self._directory = directory
         self._threads = threads
         self._held: dict[Path, Blob] = {}
+        self._renaming = asyncio.Lock()
         self._prefix = ""
 
     def private(self) -> "PartialBlobs":
@@ -152,13 +153,14 @@ class PartialBlobs:
             if held.users == 0:
                 del self._held[self.path(digest)]
                 if not keep:
-                    gone += self._set_aside(self.path(digest))
+                    gone.append(self.path(digest))
         if gone:
-            await to_the_end(_in_thread(self._threads, lambda: _delete(gone)))
+            await to_the_end(self._remove(gone))
 
     @asynccontextmanager
     async def writing(self, digest: str) -> AsyncIterator[Part]:
         """The file of a held blob, with the data of earlier pulls; one writer at a time. Raises OSError."""
+        await self._until_renamed()
         async with self._held[self.path(digest)].writing:
             part = Part(self._held[self.path(digest)], self._threads)
             try:
@@ -166,6 +168,14 @@ class PartialBlobs:
                 yield part
             finally:
                 part.close()
+
+    async def size(self, blob: Blob) -> int:
+        """Return the bytes of a held blob that have arrived. Raises OSError."""
+        await self._until_renamed()
+        try:
+            return (await asyncio.to_thread(blob.path.stat)).st_size
+        except FileNotFoundError:
+            return 0
 
     def proved(self, digest: str) -> bool:
         """Whether a held blob is complete and verified."""
@@ -189,20 +199,30 @@ class PartialBlobs:
             return found
 
         found = await to_the_end(_in_thread(self._threads, old))
-        # Another pull may have taken a reference meanwhile.
-        held = {path.name for path in self._held}
-        found = [(path, size) for path, size in found if path.name not in held]
-        gone = [aside for path, _ in found for aside in self._set_aside(path)]
-        await to_the_end(_in_thread(self._threads, lambda: _delete(gone)))
-        return sum(size for _, size in found)
+        removed = await to_the_end(self._remove([path for path, _ in found]))
+        return sum(size for path, size in found if path in removed)
 
-    def _set_aside(self, path: Path) -> list[Path]:
-        """Rename the file, so that a new pull need not wait: deleting a large file takes a while."""
-        aside = path.with_name(f"gone-{secrets.token_hex(6)}")
+    async def _remove(self, paths: Sequence[Path]) -> set[Path]:
+        """Delete these files, except those that a pull has referenced meanwhile. Return the deleted ones."""
+        async with self._renaming:
+            unused = set(paths) - self._held.keys()
+            renamed = await asyncio.to_thread(_rename_for_deletion, unused)
+        await _in_thread(self._threads, lambda: _delete(renamed))
+        return unused
+
+    async def _until_renamed(self) -> None:
+        """Wait for a removal that began before the caller took its reference."""
+        async with self._renaming:
+            pass
+
+
+def _rename_for_deletion(paths: Collection[Path]) -> list[Path]:
+    """Rename the files, so that a new pull need not wait: deleting a large file takes a while."""
+    renamed = []
+    for path in paths:
         with suppress(OSError):
-            path.rename(aside)
-            return [aside]
-        return []
+            renamed.append(path.rename(path.with_name(f"gone-{secrets.token_hex(6)}")))
+    return renamed
 
 
 async def _in_thread(threads: Executor, function: Callable[[], T]) -> T:

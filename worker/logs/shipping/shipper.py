@@ -45,10 +45,13 @@ class Shipper:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._inside: _ShippingLoop | None = None
         self._thread: threading.Thread | None = None
+        # The ids of the containers whose logs are shipped.
+        self._shipped: set[str] = set()
 
     async def start(self) -> None:
         """Resume sending the logs of removed containers that earlier workers did not finish."""
         await asyncio.to_thread(self._remove_leftovers)
+        self._shipped |= await asyncio.to_thread(lambda: {path.name for path in self._directory.glob("*")})
         if left := await asyncio.to_thread(_left, self._directory):
             await self._call(lambda inside: inside.resume(left))
 
@@ -68,11 +71,12 @@ class Shipper:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             order.write(directory)
 
+        self._shipped.add(container_id)
         await asyncio.to_thread(write)
 
     def follow(self, container_id: str, log: Path, exit: "asyncio.Future[Any]") -> None:
         """Ship a container's log, if it is configured for shipping, until `exit` is done and all lines are sent."""
-        if not (self._directory / container_id).exists():
+        if container_id not in self._shipped:
             return
         self._post(lambda inside: inside.follow(container_id, log))
 
@@ -84,8 +88,9 @@ class Shipper:
 
     async def detach(self, container_id: str, log: Path) -> None:
         """Move the unsent log of a container that is being removed into the shipping directory."""
-        if (self._directory / container_id).exists():
+        if container_id in self._shipped:
             await self._call(lambda inside: inside.detach(container_id, log))
+            self._shipped.discard(container_id)
 
     def _remove_leftovers(self) -> None:
         """Delete the configurations left behind by a worker that crashed while removing a container."""

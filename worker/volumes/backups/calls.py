@@ -136,7 +136,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             raise VolumeNotFound(f"no such volume on {self._hostname}: {name}")
         # `use` also mounts the storage of a volume with driver options.
         data = await self._volumes.use(work.name, Mount(source=name, volume_nocopy=True), work)
-        repository = self._open(request.repository)
+        repository = await self._open(request.repository)
         snapshot = BackupSnapshot(cluster_id=request.cluster_id, node=self._hostname, origin=_origin(volume))
         snapshot.former_origins.extend(await network_shares.call(data, partial(origins.recorded, data.parent, volume)))
         if request.HasField("users"):
@@ -170,8 +170,8 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             # before this backup.
             await self._volumes.check_storage(Mount(source=job.volume))
             made = job.made
-            if (volume := self._volumes.get(job.volume)) is not None:
-                lineage = self._volumes.identities.lineage(volume)
+            if (volume := await asyncio.to_thread(self._volumes.get, job.volume)) is not None:
+                lineage = await asyncio.to_thread(self._volumes.identities.lineage, volume)
                 made.snapshot.epoch, made.snapshot.generation = lineage.epoch, lineage.generation
             made.snapshot.time.FromDatetime(now)
             if job.request.plan.live:
@@ -183,27 +183,29 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         async with disk_reserve.kept_free(job.repository, request.repository.url, self._directory):
             return await job.repository.save(job.source, job.made.snapshot, request.scheduled_by, request.plan.live)
 
-    def _open(self, access: BackupRepository) -> Repository:
-        return Repository(access, disk_reserve.usable_cache(self._cache))
+    async def _open(self, access: BackupRepository) -> Repository:
+        return Repository(access, await asyncio.to_thread(disk_reserve.usable_cache, self._cache))
 
     async def ListSnapshots(self, request: BackupRepository, context: Any) -> ListBackupsResponse:
         """List a repository's snapshots; empty if the target has no such repository."""
         with self._explained():
-            return ListBackupsResponse(snapshots=await self._open(request).snapshots())
+            repository = await self._open(request)
+            return ListBackupsResponse(snapshots=await repository.snapshots())
 
     async def ForgetSnapshots(self, request: ForgetSnapshotsRequest, context: Any) -> Empty:
         """Delete snapshots, together with the data that only they use."""
         with self._explained():
-            await self._open(request.repository).forget(request.ids)
+            repository = await self._open(request.repository)
+            await repository.forget(request.ids)
         return Empty()
 
     async def RestoreSnapshot(self, request: RestoreSnapshotRequest, context: Any) -> Empty:
         """Restore into a new volume, which appears only when all its data is on disk. Also raises AlreadyExists."""
         name, snapshot = request.name, request.snapshot
-        download = partial(restored.download, self._open(request.repository), snapshot)
+        download = partial(restored.download, await self._open(request.repository), snapshot)
         with self._explained():
             check_name(name)
-            self._check_free(name)
+            await asyncio.to_thread(self._check_free, name)
             async with self._workspace() as work:
                 if snapshot.options:
                     await external.fill(name, snapshot.options, self._mounts / work.name, download)
@@ -235,7 +237,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         labels = {key: value for key, value in snapshot.labels.items() if key != ANONYMOUS}
         volume = Volume(name, datetime.now(UTC).isoformat(), labels, dict(snapshot.options))
         async with volumes.lock(name):
-            self._check_free(name)
+            await asyncio.to_thread(self._check_free, name)
             await in_thread(place.parent.mkdir, exist_ok=True)
             await asyncio.to_thread(data.rename, place)
             if has_own_name:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from flota.base.background import to_the_end
+from flota.base.background import in_thread, to_the_end
 from flota.base.durable_files import write_durably
 from flota.v1.backups_pb2 import BackUpResponse
 from flota.v1.specs_pb2 import BackupPlan
@@ -45,15 +45,16 @@ async def commands_around(
     finally:
         if failure := await to_the_end(_run(runtime, task_id, plan.after, _AFTER_TIMEOUT)):
             made.error = f"the backup is complete, but the command after it {failure}"
-        (work / _OWED).unlink(missing_ok=True)
+        await in_thread((work / _OWED).unlink, missing_ok=True)
 
 
 async def run_owed_command(runtime: Runtime, work: Path) -> str:
     """Run the pending `after` command of a killed job, if any. Returns a failure text, or "" on success."""
     try:
-        task_id, _, command = (work / _OWED).read_bytes().decode(errors="replace").partition("\n")
+        owed = await in_thread((work / _OWED).read_bytes)
     except OSError:
         return ""
+    task_id, _, command = owed.decode(errors="replace").partition("\n")
     return await _run(runtime, task_id, command, _AFTER_TIMEOUT)
 
 

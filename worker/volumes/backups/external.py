@@ -59,7 +59,7 @@ async def require_files(name: str, options: Mapping[str, str], root: Path) -> No
 
 async def _mount(name: str, options: Mapping[str, str], root: Path) -> set[str]:
     """Mount the storage at `root`, and return the names in it."""
-    private_directories.directory(root.parent)
+    await asyncio.to_thread(private_directories.directory, root.parent)
     await asyncio.to_thread(root.mkdir)
     await driver_mounts.mount(name, options, root)
     return set(await network_shares.call(root, partial(os.listdir, root)))
@@ -67,7 +67,7 @@ async def _mount(name: str, options: Mapping[str, str], root: Path) -> set[str]:
 
 async def unmount(root: Path) -> None:
     """Unmount the storage and remove its mount point, if there is one. Raises OSError."""
-    if root.parent.exists() and root.name in os.listdir(root.parent):
+    if await asyncio.to_thread(root.parent.exists) and root.name in await asyncio.to_thread(os.listdir, root.parent):
         await network_shares.call(("unmount", root.name), partial(mounts.unmount, root))
         await asyncio.to_thread(root.rmdir)
 

@@ -6,6 +6,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
+from flota.base.background import in_thread
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import Repository
 from flota.v1.backups_pb2 import BackupSnapshot
@@ -42,7 +43,7 @@ async def needed_bytes(repository: Repository, snapshot: BackupSnapshot) -> int:
 
 async def download(repository: Repository, snapshot: BackupSnapshot, work: Path) -> Path:
     """Restore into the empty directory `work`, and return the volume's root. Raises ResticError, NoSpace, OSError."""
-    space.require(work, "the restore", await needed_bytes(repository, snapshot))
+    await asyncio.to_thread(space.require, work, "the restore", await needed_bytes(repository, snapshot))
     sparse = await repository.restores_holes()
     async with space.watching(work, "the restore"):
         await repository.restore(snapshot.id, work, sparse)
@@ -70,7 +71,7 @@ async def _dig_holes(data: Path) -> None:
         batch = files[start : start + _BATCH_SIZE]
         await processes.run(["sh", "-c", _DIG, "sh", *(path for path, _ in batch)], limit=_TIMEOUT)
         for path, status in batch:
-            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+            await in_thread(os.utime, path, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 def _large_files(data: Path) -> list[tuple[str, os.stat_result]]:

@@ -32,12 +32,12 @@ async def swap(copies: Copies, swaps: Sequence[VolumeSwap]) -> None:
             for name in sorted({name for one in swaps for name in (one.name, one.restored, one.kept)}):
                 check_name(name)
                 await stack.enter_async_context(copies.unused(name))
-            for one in () if has_begun() else swaps:
-                _check(copies, one)
+            for one in () if await asyncio.to_thread(has_begun) else swaps:
+                await asyncio.to_thread(_check, copies, one)
             for one in swaps:
                 await asyncio.to_thread(_swap_one, volumes, one)
     except (FlotaError, BadContainer, OSError) as error:
-        raise (Unavailable if has_begun() else FailedPrecondition)(str(error)) from None
+        raise (Unavailable if await asyncio.to_thread(has_begun) else FailedPrecondition)(str(error)) from None
     finally:
         volumes.changed()
 

@@ -53,7 +53,7 @@ class RoundCalls:
             raise InvalidArgument("a round needs volumes, and each target a peer for each of them")
         with as_api_errors():
             for volume in request.volumes:
-                self._copies.source(volume.name, volume.epoch)
+                await asyncio.to_thread(self._copies.source, volume.name, volume.epoch)
                 await self._copies.discard_fallback(volume.name)
             for peer in (peer for target in request.targets for peer in target.peers):
                 peer.host = self._way_to(peer.node_id, peer.host)
@@ -90,8 +90,8 @@ class RoundCalls:
         """Record the sync cycle in volume.json before sending it, to detect an empty or restored directory later."""
         volumes = self._copies.volumes
         async with volumes.lock(asked.name):
-            self._copies.source(asked.name, asked.epoch)
-            volume = volumes.get(asked.name)
+            await asyncio.to_thread(self._copies.source, asked.name, asked.epoch)
+            volume = await asyncio.to_thread(volumes.get, asked.name)
             assert volume is not None
             if why := why_not_sent(volume.epoch, volume.serial, asked):
                 raise FailedPrecondition(why)

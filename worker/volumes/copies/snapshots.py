@@ -165,7 +165,9 @@ class Snapshots:
             for name in sorted(snapshot.names):
                 await stack.enter_async_context(self._volumes.lock(name))
             await stack.enter_async_context(self._freezing)
-            users = ((user, name) for name in snapshot.names for user in self._volumes.users(name))
+            users = await asyncio.to_thread(
+                lambda: [(user, name) for name in snapshot.names for user in self._volumes.users(name)]
+            )
             writers = sorted({user for user, name in users if not self._only_reads(user, name)})
             stack.enter_context(containers.resting(writers))
             frozen = []

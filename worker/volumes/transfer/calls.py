@@ -94,7 +94,7 @@ class TransferCalls:
             return
         with as_api_errors():
             async with AsyncExitStack() as stack:
-                source = self._copies.source(first.name, first.epoch)
+                source = await asyncio.to_thread(self._copies.source, first.name, first.epoch)
                 await self._copies.mark_as_sent(first.name, first.epoch)
                 first.peer.host = self._way_to(first.peer.node_id, first.peer.host)
                 sending = sessions.sending(self._membership()[0], source, first.peer, first.bytes_per_second)
@@ -104,7 +104,8 @@ class TransferCalls:
                     if request.serial:
                         await stack.enter_async_context(self._copies.unused(first.name))
                     async for progress in sender.send_pass(first.epoch, request.serial, settle=not request.serial):
-                        progress.users.extend(sorted(self._volumes.users(first.name)) if progress.done else ())
+                        if progress.done:
+                            progress.users.extend(sorted(await asyncio.to_thread(self._volumes.users, first.name)))
                         yield progress
                     request = await anext(requests, None)
 

@@ -1,6 +1,6 @@
 """Records the calls with which an event loop of a worker or a manager touches its node's disk.
 
-Python imports this file from PYTHONPATH. Calls are appended to the file $DISK_CALLS, once that exists.
+Python imports this file from PYTHONPATH. Calls are appended to the file $DISK_CALLS.
 """
 
 import asyncio
@@ -10,12 +10,11 @@ import sys
 import traceback
 from contextlib import suppress
 
-_DISKS = "/var/lib/flota-lab/"
+_DISKS = ("/var/", "/etc/")
 _PROCESSES = {"worker.__main__:main", "manager.__main__:main"}
 _OUTPUT = os.environ.get("DISK_CALLS", "")
 # The functions of `os` that raise no audit event.
 _UNAUDITED = "stat lstat statvfs access read pread write pwrite writev fsync fdatasync posix_fallocate mkfifo mknod"
-_recorded = set()
 
 
 def _record(call, arguments):
@@ -30,13 +29,10 @@ def _record(call, arguments):
             (frame.f_globals.get("__name__", ""), frame.f_code) for frame, _ in traceback.walk_stack(sys._getframe())
         )
         callers = [f"{module[6:]}:{code.co_name}" for module, code in frames if module.startswith("flota.")]
-        if call == "open" and arguments[2] & os.O_ACCMODE == os.O_RDONLY:
-            call = "os.read"
-        line = f"{call} {' < '.join(callers[:5])}\n"
-        if _PROCESSES.intersection(callers) and line not in _recorded:
+        line = f"{call} {path} {' < '.join(callers[:5])}\n"
+        if _PROCESSES.intersection(callers):
             with open(os.open(_OUTPUT, os.O_WRONLY | os.O_APPEND), "w") as output:
                 output.write(line)
-            _recorded.add(line)
 
 
 def _audit(event, arguments):

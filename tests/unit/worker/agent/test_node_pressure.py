@@ -1,5 +1,6 @@
 """Measuring a machine's resource usage, and deriving node pressure from it."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -59,7 +60,7 @@ def test_the_gauge_reads_usage_from_proc_and_the_disk(tmp_path: Path) -> None:
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    gauge = Gauge(tmp_path, lambda: 7, tmp_path)
+    gauge = Gauge(lambda: os.statvfs(tmp_path), lambda: 7, tmp_path)
     first = gauge.poll()
     assert (first.cpu, first.load, first.pids, first.pids_limit, first.containers) == (0, 1.5, 456, 460, 7)
     assert (first.memory_total, first.memory_available) == (1000 << 10, 40 << 10)
@@ -72,7 +73,7 @@ def test_the_gauge_reads_usage_from_proc_and_the_disk(tmp_path: Path) -> None:
 async def test_the_description_is_updated_when_the_pressures_change(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    gauge = Gauge(tmp_path)
+    gauge = Gauge(lambda: os.statvfs(tmp_path))
     gauge.poll()
     description = Description(lambda: NodeDescription(hostname="one", pressures=gauge.pressures), gauge)
     before = description.current

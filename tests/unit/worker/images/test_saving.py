@@ -99,12 +99,12 @@ async def test_saving_a_layer_without_a_recipe_asks_to_pull_it_again(store: Imag
 
 async def test_inspect_returns_the_configuration_tasks_layers_and_last_use(store: ImageStore) -> None:
     store.hold("task", TWO.id)
-    found = store.inspect("web:2")
+    found = await store.inspect("web:2")
     assert json.loads(found.configuration) == json.loads(TWO.configuration)
     assert (found.image.id, list(found.task_ids), len(found.layer_directories)) == (TWO.id, ["task"], 2)
     assert time.time() - found.last_used_at.ToSeconds() < 100
     with pytest.raises(ImageNotFound):
-        store.inspect("none")
+        await store.inspect("none")
 
 
 async def test_prune_keeps_images_that_tasks_use(store: ImageStore) -> None:
@@ -131,8 +131,8 @@ async def test_an_images_last_use_survives_a_restart(store: ImageStore, monkeypa
     again = ImageStore(store.layers_directory.parent)
     await again.start()
     try:
-        assert again.inspect("web:1").last_used_at.ToSeconds() > time.time() + 4000
-        assert again.inspect("web:2").last_used_at.ToSeconds() < time.time() + 1000
+        assert (await again.inspect("web:1")).last_used_at.ToSeconds() > time.time() + 4000
+        assert (await again.inspect("web:2")).last_used_at.ToSeconds() < time.time() + 1000
     finally:
         await again.stop()
 

@@ -95,13 +95,11 @@ def test_manually_configured_resources_need_no_cdi_file(reader: cdi.Reader) -> N
 
 def test_changed_files_are_reloaded_and_invalid_ones_are_skipped(reader: cdi.Reader, tmp_path: Path) -> None:
     assert len(reader.read()) == 4
-    assert not reader.changed()
     device = {"name": "x", "containerEdits": {"netDevices": [{"hostInterfaceName": "a", "name": "b"}]}}
     (tmp_path / "other.json").write_text(json.dumps({"kind": "example.com/nic", "devices": [device]}))
     (tmp_path / "bad.json").write_text('{"kind": "nic", "devices": []}')
     (tmp_path / "worse.yaml").write_text("kind: [")
     (tmp_path / "worst.json").write_text("[]")
-    assert reader.changed()
     catalogue = reader.read()
     assert len(catalogue) == 5
     with pytest.raises(BadContainer, match="netDevices is not supported"):
