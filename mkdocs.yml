@@ -91,6 +91,7 @@ nav:
           - reference/host.md
           - reference/compose.md
           - reference/releases.md
+          - reference/findings.md
           - reference/stack-releases.md
           - reference/git.md
           - reference/project-files.md

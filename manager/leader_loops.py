@@ -156,7 +156,7 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
             )
         ),
         _alone(lambda: Prefetcher(store, clock, node_calls, dispatcher.credentials)),
-        after_restore(_alone(lambda: StackController(operations, parts.control.warnings))),
+        after_restore(_alone(lambda: StackController(operations))),
         external(_alone(lambda: FollowedImages(operations))),
         _alone(lambda: Features(store, lambda: raft.members, parts.level_of, parts.node_id)),
         _alone(lambda: UnjoinedNodeReaper(store, raft, clock, lambda: raft.members)),

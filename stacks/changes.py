@@ -10,9 +10,9 @@ from typing import Any
 
 from flota.specs.rollout.slots import GOALS, Goal
 from flota.stacks.fingerprint import LABEL, fingerprint
-from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState
+from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState, storable
 from flota.stacks.plan import Plan, Step
-from flota.stacks.records import MAX_BYTES, pack, without_credentials
+from flota.stacks.records import MAX_BYTES, pack, unpack, without_credentials
 from flota.stacks.versions import is_generated
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
@@ -47,7 +47,7 @@ def deploy_changes(
     revision = StackRevision(stack=plan.stack, source=source, deployed_by=deployed_by, networks=stack.networks)
     revision.services.extend(without_credentials(step.declared for step in services if step.declared is not None))
     revision.objects.extend(plan.objects)
-    revision.warnings.extend(stack.stored_warnings)
+    revision.warnings.extend(storable(stack.warnings))
     revision.lists_warnings = True
     record = StackChange(action=StackChange.ACTION_RECORD_REVISION, revision=pack(revision))
     if len(record.revision) + _REVISION_HEAD >= MAX_BYTES:
@@ -82,6 +82,15 @@ def removal_changes(there: StackState, detach: bool) -> list[StackChange]:
         for name in generated
     ]
     return [*changes, StackChange(action=StackChange.ACTION_REMOVE_HISTORY)]
+
+
+def add_findings(changes: Iterable[StackChange], findings: Sequence[str]) -> None:
+    """Add the leader's findings to the revision that the changes record, if it has room for them. Slow."""
+    for change in changes:
+        if change.revision and (revision := unpack(change.revision)) is not None:
+            revision.warnings[:] = storable([*findings, *revision.warnings])
+            if len(packed := pack(revision)) + _REVISION_HEAD < MAX_BYTES:
+                change.revision = packed
 
 
 def add_fingerprints(changes: Iterable[StackChange]) -> None:

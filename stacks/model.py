@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from flota.specs.findings import Finding, Severity, at_least, by_severity
 from flota.stacks.errors import one_line
+from flota.v1.findings_pb2 import FileLocation
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackSource, StackSpec
@@ -22,6 +24,12 @@ MAX_BYTES = 15 << 20
 # A Compose source above this size is not stored.
 MAX_SOURCE_BYTES = 256 << 10
 _MAX_WARNINGS, _MAX_WARNING = 50, 500
+
+
+def storable(warnings: Iterable[str]) -> list[Finding]:
+    """The findings as a revision keeps them: single lines, limited in number and length, and without hints."""
+    kept = by_severity(warnings)[:_MAX_WARNINGS]
+    return [finding.edited(lambda text: one_line(text[:_MAX_WARNING])) for finding in kept]
 
 
 @dataclass
@@ -49,6 +57,8 @@ class Stack:
     shipments: list[Shipment] = field(default_factory=list)
     # The data folders that have data on the deploying machine, by volume name.
     local_data: dict[str, str] = field(default_factory=dict)
+    # As in StackSpec.
+    locations: dict[str, FileLocation] = field(default_factory=dict)
 
     @property
     def specs(self) -> list[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]:
@@ -61,9 +71,16 @@ class Stack:
         return len(self.specs) > MAX_OBJECTS or sum(spec.ByteSize() for spec in self.specs) > MAX_BYTES
 
     @property
-    def stored_warnings(self) -> list[str]:
-        """The warnings as a revision keeps them: single lines, limited in number and length."""
-        return [one_line(text[:_MAX_WARNING]) for text in self.warnings[:_MAX_WARNINGS]]
+    def notes(self) -> list[Finding]:
+        """The harmless findings from reading the files."""
+        return storable(text for text in self.warnings if Finding.of(text).severity == Severity.NOTE)
+
+    def located(self, finding: Finding) -> Finding:
+        """Return a finding of the leader with the line of its key, or else with that of its service."""
+        location = self.locations.get(f"{finding.service}/{finding.key}") or self.locations.get(finding.service)
+        if location is None or finding.file:
+            return finding
+        return finding.but(file=one_line(location.file[:_MAX_WARNING]), line=location.line)
 
     def build_of(self, spec: ServiceSpec) -> Build | None:
         """Return the build that makes a service's image, if there is one."""
@@ -75,7 +92,8 @@ class Stack:
         """The stack that a client has sent."""
         external = [(each.kind, each.name) for each in spec.external]
         stack = cls(name, list(spec.services), list(spec.networks), list(spec.secrets), list(spec.configs), external)
-        stack.warnings += spec.warnings
+        stack.warnings += [*spec.warnings, *map(Finding.from_message, spec.notes)]
+        stack.locations = dict(spec.locations)
         stack.source = spec.compose if spec.HasField("compose") else None
         return stack
 
@@ -88,7 +106,9 @@ class Stack:
             secrets=self.secrets,
             configs=self.configs,
             external=external,
-            warnings=self.stored_warnings,
+            warnings=storable(at_least(Severity.WARNING, self.warnings)),
+            notes=[note.to_message() for note in self.notes],
+            locations=self.locations,
             compose=self.source,
         )
 

@@ -192,6 +192,8 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
             hidden = "the decrypted text is invalid here; `flota stack config` on a decrypted copy says why"
             raise ComposeError(hidden, error.file, error.line, error.key) from None
     stack.warnings = [Finding.of(text).edited(public) for text in (*warnings, *stack.warnings)]
+    for location in stack.locations.values():
+        location.file = public(location.file)
     if not stack.services:
         raise ComposeError("it has no services; to remove the stack: flota stack rm", paths[0])
     own = (str(checkout.folder), request.private_folder)

@@ -21,8 +21,12 @@ _MANY = 100
 
 
 def warn(text: str) -> None:
-    """Print a warning on standard error."""
-    click.echo(f"Warning: {text}", err=True)
+    """Print a warning or another finding on standard error."""
+    from flota.specs.findings import Finding, Severity
+
+    severity = Finding.of(text).severity
+    label = "Warning:" if severity >= Severity.WARNING else "Note:"
+    click.echo(f"{label} {text}", err=True)
 
 
 def _warn_stale(reason: str) -> None:

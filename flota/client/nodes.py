@@ -1,4 +1,4 @@
-"""Changes nodes."""
+"""Changes nodes. The findings of a change go to `warn`, or else to that of the session."""
 
 from __future__ import annotations
 
@@ -13,10 +13,14 @@ if TYPE_CHECKING:
     from flota.v1.specs_pb2 import NodeSpec
 
 
-async def change(session: Session, wanted: str, apply: Callable[[NodeSpec], None]) -> bool:
+async def change(
+    session: Session, wanted: str, apply: Callable[[NodeSpec], None], warn: Callable[[str], None] | None = None
+) -> bool:
     """Update a node's spec; False when `apply` changed nothing."""
+    from flota.client.findings import report
     from flota.v1.control_pb2 import UpdateNodeRequest
     from flota.v1.specs_pb2 import NodeSpec
+    from flota.v1.types_pb2 import NodeAvailability
 
     async def once() -> bool:
         found = await lookup.node(session, wanted)
@@ -25,8 +29,21 @@ async def change(session: Session, wanted: str, apply: Callable[[NodeSpec], None
         if found.spec == before:
             return False
         request = UpdateNodeRequest(node_id=found.id, version=found.meta.version, spec=found.spec)
-        await session.control.UpdateNode(request)
+        is_drain = before.availability != found.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
+        report(await session.control.UpdateNode(request), warn or session.warn, "the drain" if is_drain else "")
         return True
 
     with session.typed_errors():
         return await retry_on_conflict(once)
+
+
+async def remove(
+    session: Session, node_id: str, force: bool = False, warn: Callable[[str], None] | None = None
+) -> None:
+    """Remove a node that is down, or with `force` any worker."""
+    from flota.client.findings import report
+    from flota.v1.control_pb2 import RemoveNodeRequest
+
+    with session.typed_errors():
+        response = await session.control.RemoveNode(RemoveNodeRequest(node_id=node_id, force=force))
+    report(response, warn or session.warn, "the removal")

@@ -1,4 +1,7 @@
-"""Creates, changes and removes services. The messages are imported on first use, as in session.py."""
+"""Creates, changes and removes services. The messages are imported on first use, as in session.py.
+
+The findings of a change go to `warn`, or else to that of the session.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from flota.client.retry import retry_on_conflict
 
 if TYPE_CHECKING:
     from flota.client.session import Session
+    from flota.specs.findings import Finding
     from flota.v1.control_pb2 import UpdateServiceRequest, UpdateServiceResponse
     from flota.v1.objects_pb2 import Service, ServiceRevision
     from flota.v1.specs_pb2 import ServiceSpec
@@ -20,20 +24,29 @@ T = TypeVar("T")
 
 async def create(session: Session, spec: ServiceSpec) -> Service:
     """Create a service, pinning the image in `spec` to a digest. A failure to pin is a session warning."""
+    from flota.client.findings import report
     from flota.client.image_pins import pin
     from flota.v1.control_pb2 import CreateServiceRequest
 
     with session.typed_errors():
         for warning in await pin(session, spec):
             session.warn(warning)
-        return (await session.control.CreateService(CreateServiceRequest(spec=spec))).service
+        response = await session.control.CreateService(CreateServiceRequest(spec=spec))
+    report(response, session.warn)
+    return response.service
 
 
-async def change(session: Session, wanted: str, apply: Callable[[ServiceSpec], bool | None]) -> Service:
+async def change(
+    session: Session,
+    wanted: str,
+    apply: Callable[[ServiceSpec], bool | None],
+    warn: Callable[[str], None] | None = None,
+) -> Service:
     """Let `apply` edit a service's spec, and store it unless `apply` returns False. Returns the service.
 
     After a concurrent change, `apply` is called again with the new spec.
     """
+    from flota.client.findings import report
     from flota.v1.control_pb2 import UpdateServiceRequest
 
     async def once() -> Service:
@@ -41,18 +54,28 @@ async def change(session: Session, wanted: str, apply: Callable[[ServiceSpec], b
         if apply(service.spec) is False:
             return service
         request = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
-        return (await session.control.UpdateService(request)).service
+        response = await session.control.UpdateService(request)
+        report(response, warn or session.warn)
+        return response.service
 
     with session.typed_errors():
         return await retry_on_conflict(once)
 
 
-async def send_update(session: Session, read: Service, request: UpdateServiceRequest) -> UpdateServiceResponse:
+async def send_update(
+    session: Session, read: Service, request: UpdateServiceRequest, warn: Callable[[str], None] | None = None
+) -> UpdateServiceResponse:
     """Send an update of the service `read`. It fails if the fields in `_preconditions` have changed since the read."""
-    return await _send(session, read, request, session.control.UpdateService)
+    from flota.client.findings import report
+
+    response: UpdateServiceResponse = await _send(session, read, request, session.control.UpdateService)
+    report(response, warn or session.warn)
+    return response
 
 
-async def set_spec(session: Session, read: Service, spec: ServiceSpec) -> Service:
+async def set_spec(
+    session: Session, read: Service, spec: ServiceSpec, warn: Callable[[str], None] | None = None
+) -> Service:
     """Like `send_update`, but an unchanged spec does not resume a paused update. Returns the service."""
     from flota.client.compat.calls import unless_unimplemented
     from flota.specs.rollout import updates
@@ -60,21 +83,22 @@ async def set_spec(session: Session, read: Service, spec: ServiceSpec) -> Servic
 
     request = UpdateServiceRequest(spec=spec)
     if spec != read.spec or not updates.is_paused(read):
-        return (await send_update(session, read, request)).service
+        return (await send_update(session, read, request, warn)).service
     # Nothing is written, but still check the update: the caller may lack permission, or `read` may be stale.
     await unless_unimplemented(check_update(session, read, request), None)
     return read
 
 
-async def check_update(session: Session, read: Service, request: UpdateServiceRequest) -> None:
-    """Raise the error that `send_update` would raise, and change nothing."""
+async def check_update(session: Session, read: Service, request: UpdateServiceRequest) -> list[Finding]:
+    """Return the findings of `send_update`, or raise its error, and change nothing."""
+    from flota.client.findings import findings_of
     from flota.v1.control_pb2 import CheckChangesRequest
 
-    async def check(update: UpdateServiceRequest) -> None:
+    async def check(update: UpdateServiceRequest) -> list[Finding]:
         change = CheckChangesRequest.Change(update_service=update)
-        await session.control.CheckChanges(CheckChangesRequest(changes=[change]))
+        return findings_of(await session.control.CheckChanges(CheckChangesRequest(changes=[change])), "the update")
 
-    await _send(session, read, request, check)
+    return await _send(session, read, request, check)
 
 
 async def _send(
@@ -109,13 +133,14 @@ def _preconditions(service: Service, request: UpdateServiceRequest) -> tuple[obj
     return *common, service.gate.stage, service.gate.attempt, updates.is_unfinished(service)
 
 
-async def remove(session: Session, wanted: str) -> None:
+async def remove(session: Session, wanted: str, warn: Callable[[str], None] | None = None) -> None:
     """Remove a service; its tasks stop afterwards."""
+    from flota.client.findings import report
     from flota.v1.control_pb2 import RemoveServiceRequest
 
     with session.typed_errors():
         service = await lookup.service(session, wanted)
-        await session.control.RemoveService(RemoveServiceRequest(service_id=service.id))
+        report(await session.control.RemoveService(RemoveServiceRequest(service_id=service.id)), warn or session.warn)
 
 
 async def revisions_of(session: Session, wanted: str) -> tuple[Service, list[ServiceRevision], dict[str, str]]:

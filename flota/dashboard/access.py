@@ -25,6 +25,7 @@ IDLE_SECONDS = 24 * 3600.0
 _MAX_SESSIONS = 32
 _MAX_LINKS = 8
 _MAX_PAGES = 8
+_MAX_NOTES = 100
 
 
 @dataclass
@@ -48,8 +49,8 @@ class BrowserSession:
     session: Session | None = None
 
     def tell(self, text: str, tone: str = "good") -> None:
-        """Add a message for the next page. Only the newest few are kept."""
-        self.notes = [*self.notes[-4:], (tone, text)]
+        """Add a message for the next page. Only the newest are kept."""
+        self.notes = [*self.notes, (tone, text)][-_MAX_NOTES:]
 
     def new_page(self) -> str:
         """Return an id for a page that is about to be rendered, and evict the oldest entries of `pages`."""

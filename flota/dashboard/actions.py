@@ -14,6 +14,7 @@ from flota.client.errors import ClientError
 from flota.client.formatting import capital
 from flota.client.session import failure_of
 from flota.dashboard.pages import CLUSTER, browser_session_of
+from flota.specs.findings import Finding, Severity
 
 _MAX_JOBS = 32
 _MAX_LINES = 200
@@ -44,6 +45,15 @@ async def done(request: web.Request, text: str, back: str = "", *, tone: str = "
     return web.Response(status=303, headers={"Location": own_path(back or await field_of(request, "back"))})
 
 
+def warner(request: web.Request) -> Callable[[str], None]:
+    """Return a function that shows a finding on the next page. A warning stays there until it is closed."""
+
+    def warn(text: str) -> None:
+        browser_session_of(request).tell(text, "bad" if Finding.of(text).severity >= Severity.WARNING else "good")
+
+    return warn
+
+
 def own_path(where: str) -> str:
     """Return `where` if it is a path on this server, otherwise "/".
 
@@ -66,7 +76,8 @@ class Job:
 
     def warn(self, text: str) -> None:
         """Add a warning."""
-        self.say(text, "busy")
+        tones = {Severity.NOTE: "", Severity.DATA_LOSS: "bad"}
+        self.say(text, tones.get(Finding.of(text).severity, "busy"))
 
 
 class Jobs:

@@ -208,8 +208,7 @@ async def _planned(request: web.Request) -> tuple[Draft, Stack | None]:
         deployed, _ = await _deployed(request, name)
         draft.stored, draft.current = deployed.source.text, _version(deployed)
         if (stack := await _read(draft, deployed)) is not None:
-            draft.plan, warnings = await actions.plan(session, stack, Options(prune=draft.prune))
-            draft.warnings = [*stack.warnings, *warnings]
+            draft.plan, draft.warnings = await actions.plan(session, stack, Options(prune=draft.prune))
             if draft.new and deployed.there:
                 draft.warnings.insert(0, f"A stack called {name} exists already: this file replaces its file.")
             elif draft.opened not in ("", draft.current):

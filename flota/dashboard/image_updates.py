@@ -17,6 +17,7 @@ from aiohttp import web
 
 from flota.client import lookup
 from flota.client.errors import ClientError
+from flota.client.findings import findings_of
 from flota.client.image_pins import pin
 from flota.client.retry import retry_on_conflict
 from flota.client.session import Session
@@ -54,9 +55,10 @@ async def take_newest(session: Session, wanted: str) -> tuple[bool, list[str]]:
         if (warnings and "@" not in after) or after == before:
             # Leave the service unchanged if the registry did not answer, or if the image is already the newest.
             return False
-        await session.control.UpdateService(
+        response = await session.control.UpdateService(
             UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
         )
+        warnings.extend(findings_of(response))
         return True
 
     return await retry_on_conflict(once), warnings

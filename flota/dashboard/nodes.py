@@ -9,16 +9,21 @@ from aiohttp import web
 
 from flota.base.wall_time import wall_time
 from flota.client import lookup
+from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import ClientError
+from flota.client.findings import findings_of
 from flota.client.nodes import change
-from flota.dashboard.actions import done, field_of
+from flota.client.nodes import remove as remove_node
+from flota.dashboard.actions import done, field_of, warner
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
 from flota.dashboard.services import unreachable_waits
 from flota.dashboard.view_models import NodeView
 from flota.specs.errors import BadValue
+from flota.specs.findings import Severity, at_least
 from flota.specs.syntax.pairs import key_value
-from flota.v1.control_pb2 import GetJoinTokensRequest, RemoveNodeRequest
+from flota.v1.control_pb2 import GetJoinTokensRequest
+from flota.v1.reboots_pb2 import MaintenancePlan, PlanMaintenanceRequest
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole
 
@@ -73,16 +78,25 @@ async def node(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/nodes/{name}/availability")
 async def availability(request: web.Request) -> web.StreamResponse:
-    """Change the availability."""
+    """Change the availability. A drain that leaves data behind is shown first, and needs a confirmation."""
     wanted = await field_of(request, "availability")
     if wanted not in _AVAILABILITIES:
         raise ClientError(f"invalid availability {wanted!r}: active, pause or drain is needed")
     found = find(request)
+    if wanted == "drain" and not await field_of(request, "confirmed"):
+        call = session_of(request).control.PlanMaintenance(PlanMaintenanceRequest(node_id=found.id, drain=True))
+        findings = findings_of(await unless_unimplemented(call, MaintenancePlan()))
+
+        async def make() -> Mapping[str, Any]:
+            return {"name": found.name, "url": f"/nodes/{found.id}", "findings": findings}
+
+        if at_least(Severity.DATA_LOSS, findings):
+            return await show(request, "drain.html", make, live=False)
 
     def apply(spec: NodeSpec) -> None:
         spec.availability = NodeAvailability.Value(f"NODE_AVAILABILITY_{wanted.upper()}")
 
-    await change(session_of(request), found.id, apply)
+    await change(session_of(request), found.id, apply, warner(request))
     return await done(request, f"{found.name} {_AVAILABILITIES[wanted]}")
 
 
@@ -97,7 +111,7 @@ async def role(request: web.Request) -> web.StreamResponse:
     def apply(spec: NodeSpec) -> None:
         spec.desired_role = NodeRole.Value(f"NODE_ROLE_{wanted.upper()}")
 
-    await change(session_of(request), found.id, apply)
+    await change(session_of(request), found.id, apply, warner(request))
     return await done(request, f"{found.name} becomes a {wanted}")
 
 
@@ -116,7 +130,7 @@ async def label(request: web.Request) -> web.StreamResponse:
         else:
             spec.annotations.labels[key] = value
 
-    await change(session_of(request), found.id, apply)
+    await change(session_of(request), found.id, apply, warner(request))
     return await done(request, f"{found.name} has {'no label' if gone else 'the label'} {key}")
 
 
@@ -125,7 +139,7 @@ async def remove(request: web.Request) -> web.StreamResponse:
     """Remove a node from the cluster. The node must be down."""
     found = find(request)
     await lookup.node(session_of(request), found.id)
-    await session_of(request).control.RemoveNode(RemoveNodeRequest(node_id=found.id))
+    await remove_node(session_of(request), found.id, warn=warner(request))
     return await done(request, f"{found.name} is removed", "/nodes")
 
 

@@ -16,7 +16,7 @@ from flota.client.errors import ClientError, InvalidInput
 from flota.client.formatting import capital
 from flota.client.image_pins import pin
 from flota.client.services import check_update, send_update
-from flota.dashboard.actions import done, field_of, reason_of
+from flota.dashboard.actions import done, field_of, reason_of, warner
 from flota.dashboard.pages import CLUSTER, browser_session_of, require, session_of, show
 from flota.dashboard.services import find
 from flota.specs.errors import BadValue
@@ -156,9 +156,9 @@ async def change(request: web.Request) -> web.StreamResponse:
         found = differences(stored, spec, {})
         update = UpdateServiceRequest(spec=spec)
         if found and await field_of(request, "shown") == _digest(found):
-            await send_update(session, service, update)
+            await send_update(session, service, update, warner(request))
             return await done(request, f"The update of {name} has begun", f"/services/{name}")
-        await check_update(session, service, update)
+        warnings += await check_update(session, service, update)
     except (ClientError, grpc.aio.AioRpcError) as error:
         return await _page(request, stored, form, before=before, error=capital(reason_of(request, error)))
     if await field_of(request, "shown"):

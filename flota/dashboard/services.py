@@ -13,6 +13,7 @@ from aiohttp import web
 from flota.base.wall_time import wall_time
 from flota.client import lookup
 from flota.client.errors import ClientError
+from flota.client.findings import report
 from flota.client.formatting import natural, seconds_of, short_image
 from flota.client.services import (
     change,
@@ -25,7 +26,7 @@ from flota.client.services import (
     stop_tasks,
 )
 from flota.client.summaries import display_name
-from flota.dashboard.actions import done, field_of
+from flota.dashboard.actions import done, field_of, warner
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, session_of, show
 from flota.dashboard.view_models import Cell, ServiceView
@@ -353,7 +354,7 @@ async def scale(request: web.Request) -> web.StreamResponse:
     service = await lookup.service(session_of(request), name)
     spec = copy.deepcopy(service.spec)
     set_replicas(spec, int(wanted))
-    await set_spec(session_of(request), service, spec)
+    await set_spec(session_of(request), service, spec, warner(request))
     return await done(request, f"{name} is scaled to {wanted}")
 
 
@@ -367,7 +368,7 @@ async def run(request: web.Request) -> web.StreamResponse:
         "start": (start_tasks, f"{name} is started"),
     }
     apply, text = verbs[request.match_info["verb"]]
-    await change(session_of(request), name, apply)
+    await change(session_of(request), name, apply, warner(request))
     return await done(request, text)
 
 
@@ -383,7 +384,9 @@ async def end_canary(request: web.Request) -> web.StreamResponse:
     if request.match_info["verb"] == "promote":
         await session.control.PromoteUpdate(PromoteUpdateRequest(service_id=service.id))
         return await done(request, f"The update of {name} begins")
-    await send_update(session, service, UpdateServiceRequest(rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS))
+    await send_update(
+        session, service, UpdateServiceRequest(rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS), warner(request)
+    )
     return await done(request, f"{name} keeps its old version")
 
 
@@ -396,7 +399,12 @@ async def rollback(request: web.Request) -> web.StreamResponse:
     session = session_of(request)
     service = await lookup.service(session, name)
     back = UpdateServiceRequest.ROLLBACK_PREVIOUS
-    await send_update(session, service, UpdateServiceRequest(spec=service.spec, rollback=back, rollback_to=int(number)))
+    await send_update(
+        session,
+        service,
+        UpdateServiceRequest(spec=service.spec, rollback=back, rollback_to=int(number)),
+        warner(request),
+    )
     return await done(request, f"{name} goes back to revision {number}", f"/services/{name}")
 
 
@@ -407,5 +415,5 @@ async def remove(request: web.Request) -> web.StreamResponse:
     if await field_of(request, "name") != name:
         raise ClientError(f"nothing was removed: type {name} to remove it")
     control, service = session_of(request).control, await lookup.service(session_of(request), name)
-    await control.RemoveService(RemoveServiceRequest(service_id=service.id))
+    report(await control.RemoveService(RemoveServiceRequest(service_id=service.id)), warner(request))
     return await done(request, f"{name} is removed", "/services")

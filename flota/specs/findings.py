@@ -69,7 +69,7 @@ class Finding(str):
     @classmethod
     def from_message(cls, message: api.Finding) -> Finding:
         """Read a message. An unknown severity counts as a warning."""
-        severity = next((known for known in Severity if known == message.severity), Severity.WARNING)
+        severity = next((known for known in Severity if known == int(message.severity)), Severity.WARNING)
         file, line = message.location.file, message.location.line
         return cls(message.text, severity, remedy=message.remedy, file=file, line=line, service=message.service)
 
@@ -87,3 +87,13 @@ class Finding(str):
 def at_least(severity: Severity, warnings: Iterable[str]) -> list[Finding]:
     """Return the distinct findings that have this severity or a higher one."""
     return [finding for finding in map(Finding.of, dict.fromkeys(warnings)) if finding.severity >= severity]
+
+
+def by_severity(warnings: Iterable[str]) -> list[Finding]:
+    """Return the distinct findings that a change shows, the most severe first."""
+    return sorted(at_least(Severity.NOTE, warnings), key=lambda finding: -finding.severity)
+
+
+def to_message(findings: Iterable[Finding]) -> api.Findings:
+    """Return the message for a response."""
+    return api.Findings(items=[finding.to_message() for finding in findings])

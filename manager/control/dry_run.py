@@ -5,11 +5,14 @@ from functools import partial
 from typing import Any
 
 from flota.manager.control.base import ControlBase, spec_of
-from flota.manager.control.services import update_as_requested
+from flota.manager.control.services import findings_of, update_as_requested
+from flota.manager.findings.change import changes_in
+from flota.manager.findings.services import of_changes
 from flota.manager.operations import Operation, networks, secrets_and_configs, services
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied
+from flota.specs.findings import to_message
 from flota.v1.control_pb2 import CheckChangesRequest, CheckChangesResponse
 
 
@@ -34,7 +37,14 @@ class Checking(ControlBase):
                 # Yield, because a stack may be large and this event loop also sends Raft heartbeats. Later iterations
                 # may therefore see concurrent writes.
                 await asyncio.sleep(0)
-        return CheckChangesResponse()
+            if request.only_asks:
+                return CheckChangesResponse()
+            changes = changes_in(tx)
+            if len(changes) == len(request.changes) == 1:
+                findings = await findings_of(tx, op, changes[0], request.changes[0].update_service)
+            else:
+                findings = (await of_changes(tx, op, changes)).findings
+        return CheckChangesResponse(findings=to_message(findings))
 
 
 def _try(op: Operation, word: str, call: Any, tx: Transaction) -> None:

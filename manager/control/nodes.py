@@ -12,12 +12,15 @@ from flota.manager.access.audit import describing
 from flota.manager.availability import is_restarting, set_spec
 from flota.manager.ca.service import refusing
 from flota.manager.control.base import ControlBase
+from flota.manager.controllers.reboots.checks import Facts
+from flota.manager.findings import nodes as node_findings
 from flota.manager.operations.lookup import find, matching, name_of
 from flota.manager.operations.operation import check_version
 from flota.manager.operations.rules import check_annotations
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.specs.findings import Finding, to_message
 from flota.v1 import features
 from flota.v1.control_pb2 import (
     GetNodeRequest,
@@ -88,8 +91,12 @@ class Nodes(ControlBase):
                 tx.update(changed)
             return stored.id
 
+        # Check first, because tasks begin to leave with the commit.
+        store, facts = await self._fresh(), Facts(self._members(), self._open_calls)
+        node = find(store.nodes, "node", request.node_id)
+        findings = await node_findings.of_update(store, self._clock, node, request.spec, facts)
         id = await self._commit(describing(change))
-        return UpdateNodeResponse(node=self._shown_node(find(self._store.nodes, "node", id)))
+        return UpdateNodeResponse(node=self._shown_node(find(store.nodes, "node", id)), findings=to_message(findings))
 
     async def RemoveNode(self, request: RemoveNodeRequest, context: Any) -> RemoveNodeResponse:
         """Remove a node and revoke its certificate.
@@ -97,20 +104,20 @@ class Nodes(ControlBase):
         Raises NotFound, FailedPrecondition (still a manager, or still up).
         """
 
-        def change(tx: Transaction) -> None:
+        def change(tx: Transaction) -> list[Finding]:
             if request.node_id and any(node.replaced_node_id == request.node_id for node in tx.nodes):
                 # The node was already replaced when its machine rejoined. Report success, because scripts remove the
                 # old node after a rejoin.
-                return
+                return []
             node = find(tx.nodes, "node", request.node_id)
             check_removal(node, self._members(), request.force)
             cluster = next(iter(tx.clusters), None)
             if cluster is not None:
                 tx.update(refusing(cluster, node, self._clock.now()))
             tx.remove(node)
+            return node_findings.of_removal(self._store, node)
 
-        await self._commit(change)
-        return RemoveNodeResponse()
+        return RemoveNodeResponse(findings=to_message(await self._commit(change)))
 
     def _shown_node(self, node: Node) -> Node:
         return self._with_clones(with_member(node, self._members()))

@@ -5,9 +5,11 @@ from typing import Any
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.reboots import checks, queue
 from flota.manager.controllers.reboots.plan import plan_drain, plan_reboot
+from flota.manager.findings import nodes as node_findings
 from flota.manager.operations.lookup import find
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.specs.findings import to_message
 from flota.specs.node_names import node_name
 from flota.specs.reboots import DEFAULT_TIMEOUT, is_expected_back, is_pending
 from flota.specs.recovery import is_isolated
@@ -39,7 +41,9 @@ class RebootCalls(ControlBase):
         store = await self._fresh()
         node = find(store.nodes, "node", request.node_id)
         if request.drain:
-            return await plan_drain(store, self._clock, node, self.reboot_facts())
+            plan = await plan_drain(store, self._clock, node, self.reboot_facts())
+            plan.findings.CopyFrom(to_message(node_findings.of_drain(store, node, plan)))
+            return plan
         plan = await plan_reboot(store, self._clock, node, self.reboot_facts(), unattended=False)
         plan.refusal = self._why_stopped(store.trial(), {node.id}) or plan.refusal
         return plan

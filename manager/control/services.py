@@ -6,26 +6,19 @@ from typing import Any
 from flota.manager.access.permissions import may_change, stack_of
 from flota.manager.access.redaction import shown_service
 from flota.manager.control.base import ControlBase, spec_of
+from flota.manager.findings.change import Change, changes_in
+from flota.manager.findings.services import of_changes
 from flota.manager.operations import Operation, runs, services
-from flota.manager.operations.address_capacity import too_small
 from flota.manager.operations.git_sync import note_service_rollback
 from flota.manager.operations.lookup import candidates, find, matching
 from flota.manager.operations.registry_logins import stored_login
 from flota.manager.operations.revisions import rollback_warnings
-from flota.manager.operations.routes import on_proxy_ports, resolution_warnings, route_warnings
 from flota.manager.operations.statuses import status_of
-from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
-from flota.manager.volumes.forecast import empty_copies, other_volumes
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.constraints import node_fits
-from flota.specs.networks.policy import policy_warnings
-from flota.specs.rules.task import OVER_NODES, unknown_keys
-from flota.specs.schedules import schedule_warnings
+from flota.specs.findings import Finding, Severity, at_least, by_severity, to_message
 from flota.specs.services.replicas import replicas_of, scale_refusal
-from flota.specs.services.secret_variables import unexpanded_reference
-from flota.specs.services.task_images import platform_warnings
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
     CreateServiceResponse,
@@ -49,7 +42,7 @@ from flota.v1.control_pb2 import (
     UpdateServiceResponse,
 )
 from flota.v1.local_pb2 import ResolveImageRequest, ResolveImageResponse
-from flota.v1.objects_pb2 import Node, Service
+from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
 # Tasks to count before yielding to the event loop: a few milliseconds of work.
@@ -79,7 +72,10 @@ class Services(ControlBase):
         spec, id = spec_of("service", request), self._id_for(request)
         made = await self._operate(lambda tx, op: services.create_service(tx, op, spec, id, request.as_given))
         created = self._store.services.get(id) or made
-        return CreateServiceResponse(service=shown_service(created), warnings=self._all_warnings(created))
+        findings = await self._findings(Change(None, created))
+        return CreateServiceResponse(
+            service=shown_service(created), warnings=at_least(Severity.WARNING, findings), findings=to_message(findings)
+        )
 
     async def UpdateService(self, request: UpdateServiceRequest, context: Any) -> UpdateServiceResponse:
         """Update a service's spec, or roll it back.
@@ -87,19 +83,19 @@ class Services(ControlBase):
         Raises OutOfSequence, NotFound, InvalidArgument, Unsupported (a changed name or mode), AlreadyExists (a port),
         FailedPrecondition.
         """
-        before = self._store.services.get(request.service_id)
-        changed = await self._operate(lambda tx, op: update_as_requested(tx, op, request))
+
+        def update(tx: Transaction, op: Operation) -> tuple[Service, Service]:
+            changed = update_as_requested(tx, op, request)
+            return next((change.before for change in changes_in(tx) if change.before), changed), changed
+
+        before, changed = await self._operate(update)
         after = self._store.services.get(changed.id)
         if after is None:
             raise FailedPrecondition(f"service {request.service_id} was removed in the meantime")
-        warnings = self._all_warnings(after)
-        if before is not None:
-            found = empty_copies(after.spec, before.spec, {}, self._store, self._operations.measure_volumes)
-            warnings += [text async for text in found]
-            warnings += other_volumes(after.spec, before, self._store)
-        if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS and not request.rollback_to:
-            warnings += rollback_warnings(self._store, changed)
-        return UpdateServiceResponse(service=shown_service(after), warnings=warnings)
+        findings = await self._findings(Change(before, changed), request)
+        return UpdateServiceResponse(
+            service=shown_service(after), warnings=at_least(Severity.WARNING, findings), findings=to_message(findings)
+        )
 
     async def PauseUpdate(self, request: PauseUpdateRequest, context: Any) -> PauseUpdateResponse:
         """Pause a service's update. Raises NotFound, FailedPrecondition (no update in progress)."""
@@ -133,8 +129,12 @@ class Services(ControlBase):
 
     async def RemoveService(self, request: RemoveServiceRequest, context: Any) -> RemoveServiceResponse:
         """Remove a service. The orchestrators then stop and delete its tasks."""
-        await self._operate(lambda tx, op: services.remove_service(tx, op, request.service_id))
-        return RemoveServiceResponse()
+
+        def remove(tx: Transaction, op: Operation) -> Change:
+            services.remove_service(tx, op, request.service_id)
+            return next(change for change in changes_in(tx) if change.after is None)
+
+        return RemoveServiceResponse(findings=to_message(await self._findings(await self._operate(remove))))
 
     async def ListServiceStatuses(
         self, request: ListServiceStatusesRequest, context: Any
@@ -154,30 +154,20 @@ class Services(ControlBase):
                 checked_at = 0
         return answer
 
-    def warnings(self, service: Service) -> list[str]:
-        """Warnings for the user about a service that is stored."""
-        return [
-            *_warnings(service.spec),
-            *schedule_warnings(service),
-            *too_small(self._store, service),
-            *platform_warnings(service.spec, self._store.nodes),
-            *route_warnings(self._proxy_nodes(), on_proxy_ports(self._store), service.spec),
-        ]
+    async def _findings(self, change: Change, request: UpdateServiceRequest | None = None) -> list[Finding]:
+        """Check a change that has just been committed, so that a slow node cannot make its version outdated."""
+        with self._operations.begin(current_caller()) as op:
+            return await findings_of(self._store.trial(), op, change, request)
 
-    def _all_warnings(self, service: Service) -> list[str]:
-        """Return `warnings` plus route and policy warnings.
 
-        A stack gets route warnings only after all its services exist, because routes may name them.
-        """
-        store = self._store
-        resolution = (line for _, line in resolution_warnings(store, [service]))
-        return [*self.warnings(service), *resolution, *policy_warnings(service.spec, store.services, store.nodes)]
-
-    def _proxy_nodes(self) -> list[Node]:
-        """Return the nodes that should run the reverse proxy."""
-        cluster = self._store.cluster
-        constraints = cluster.spec.front_door_constraints if cluster is not None else ()
-        return [node for node in self._store.nodes if node_fits(constraints, node)]
+async def findings_of(
+    tx: Transaction, op: Operation, change: Change, request: UpdateServiceRequest | None
+) -> list[Finding]:
+    """The findings for a request about one service, which they do not name. `tx` contains the change."""
+    findings = [finding.but(service="") for finding in (await of_changes(tx, op, [change])).findings]
+    if change.after is not None and request is not None and request.rollback and not request.rollback_to:
+        findings += map(Finding, rollback_warnings(tx, change.after))
+    return by_severity(findings)
 
 
 def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRequest) -> Service:
@@ -204,21 +194,3 @@ def _keep_replicas(stored: Service, spec: ServiceSpec) -> None:
         spec.replicated.CopyFrom(stored.spec.replicated)
     elif spec.replicated.replicas != stored.spec.replicated.replicas:
         raise FailedPrecondition(scale_refusal(stored))
-
-
-def _warnings(spec: ServiceSpec) -> list[str]:
-    """Warnings that follow from the spec alone."""
-    warnings = [
-        f"constraint {expression!r} has a key that no node has: no task will ever be scheduled"
-        for expression in unknown_keys(spec.task.placement)
-    ]
-    warnings += [
-        f"placement preference {one.spread.descriptor} is ignored: tasks are dealt evenly over nodes anyway"
-        for one in spec.task.placement.preferences
-        if one.spread.descriptor in OVER_NODES
-    ]
-    if spec.task.placement.strategy == BINPACK and not fills_nodes(spec.task):
-        warnings.append("strategy binpack: nothing is reserved, so no node is ever full; the tasks are spread")
-    if why := unexpanded_reference(spec):
-        warnings.append(why)
-    return warnings

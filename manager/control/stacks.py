@@ -11,14 +11,17 @@ from flota.manager.access.permissions import check_stack
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.stacks import history, lock, members, release
 from flota.manager.controllers.stacks.admission import Submission
+from flota.manager.controllers.stacks.findings import of_deploy
 from flota.manager.controllers.stacks.planning import Refusal, first_refusal, make_plan
 from flota.manager.store import WatchClosed, Watcher
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from flota.specs.findings import by_severity, to_message
 from flota.stacks.changes import deploy_changes
 from flota.v1 import stack_pb2 as api
 
 _Request = api.ApplyStackRequest | api.RollbackStackRequest | api.RemoveStackRequest
+_UNCHECKED = "could not check the effects on data and placement, because the deploy would be refused"
 
 
 class _RunStream:
@@ -60,17 +63,25 @@ class Stacks(ControlBase):
         """Return the plan of a deploy or rollback by this caller, or the reason why it would be refused."""
         with self._operations.begin(current_caller()) as op:
             planned = await make_plan(self._store, op, request.name, request.input)
+            tx = await op.trial()
             try:
-                check_stack(op.caller_in(self._store.trial()), request.name)
+                check_stack(op.caller_in(tx), request.name)
             except PermissionDenied as error:
                 refusal: Refusal | None = Refusal("stack", request.name, error)
             else:
-                refusal = await first_refusal(op, await asyncio.to_thread(deploy_changes, planned.plan, planned.stack))
+                refusal = await first_refusal(
+                    tx, op, await asyncio.to_thread(deploy_changes, planned.plan, planned.stack)
+                )
+            if refusal is None:
+                findings = (await of_deploy(tx, op, planned)).findings
+            else:
+                findings = by_severity([*planned.warnings, _UNCHECKED])
         plan = planned.plan
         shown = (
             plan if refusal is None else plan.with_refusal(refusal.kind, refusal.name, refusal.reason)
         ).to_message()
-        shown.warnings.extend(planned.warnings)
+        shown.warnings.extend(findings)
+        shown.findings.CopyFrom(to_message(findings))
         return api.PlanStackResponse(plan=shown)
 
     async def ApplyStack(self, request: api.ApplyStackRequest, context: Any) -> api.ApplyStackResponse:

@@ -62,6 +62,11 @@ def too_small(tables: ReadTables, service: Service) -> Iterator[str]:
     cluster = next(iter(tables.clusters), None)
     for network in filter(None, networks):
         use = use_of(tables, network)
+        if not network.ipam:
+            # The same deploy creates the network, so its subnets are not allocated yet.
+            configs = [config for config in network.spec.ipam if "." in config.subnet]
+            default_gateways = sum(not config.gateway for config in configs)
+            use.size = max(0, sum(map(capacity, configs)) - default_gateways)
         needed = max_replicas(spec)
         if spec.endpoint.mode == EndpointSpec.MODE_VIP and not (network.spec.ingress or is_in_lan(network.spec)):
             needed += 1

@@ -8,6 +8,7 @@ from flota.manager.access.permissions import check_stack, may_read_secret
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import FailedPrecondition, NotFound, PermissionDenied
+from flota.specs.findings import Finding, Severity
 from flota.specs.git_sync import secrets_of
 from flota.specs.ownership import STACK
 from flota.stacks.difference import Fields, by_names, differing_fields
@@ -23,7 +24,7 @@ from flota.v1.following_pb2 import (
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import FieldPaths
 
-_MAX_PLAN_WARNINGS = 20
+_MAX_WARNINGS = 200
 
 
 def secret_data(tx: Transaction, op: Operation, name: str) -> bytes:
@@ -114,13 +115,29 @@ def declared_form(tables: Store | Transaction, stored: ServiceSpec) -> ServiceSp
     return by_names(stored, {network.id: network.spec.annotations.name for network in networks})
 
 
-def note_commit(tx: Transaction, name: str, fields: Fields, warnings: Sequence[str] = ()) -> None:
-    """Remember the fields that a commit's run is about to write, by service, and the warnings of its plan."""
+def note_commit(tx: Transaction, name: str, fields: Fields, findings: Sequence[Finding] = ()) -> None:
+    """Remember the fields that a commit's run is about to write, by service, and the findings of its plan."""
     if (stored := tx.followed_stacks.by_name(name)) is not None:
         stack = copy.deepcopy(stored)
         _add(stack.status.unfinished, fields)
-        stack.status.warnings.extend(warnings[:_MAX_PLAN_WARNINGS])
         tx.update(stack)
+        note_findings(tx, name, findings)
+
+
+def note_findings(tx: Transaction, name: str, findings: Sequence[Finding]) -> None:
+    """Add the findings of a plan to the status of a followed stack."""
+    if (stored := tx.followed_stacks.by_name(name)) is None:
+        return
+    stack = copy.deepcopy(stored)
+    status = stack.status
+    status.ClearField("notes")
+    for finding in findings:
+        if finding.severity == Severity.NOTE and features.supports(tx.cluster, features.SHOWN_NOTES):
+            status.notes.append(finding.to_message())
+        elif finding not in status.warnings:
+            status.warnings.append(finding)
+    del status.warnings[:-_MAX_WARNINGS]
+    tx.update(stack)
 
 
 def note_rollback(tx: Transaction, name: str, fields: Fields) -> None:

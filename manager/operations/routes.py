@@ -91,7 +91,7 @@ def route_warnings(nodes: Iterable[Node], services: Iterable[Service], spec: Ser
     for problem, names in problems.items():
         yield f"the reverse proxy does not answer on {', '.join(sorted(names))}: {problem}"
     for service in services:
-        for port in filter(takes_proxy_port, service.endpoint.ports):
+        for port in filter(takes_proxy_port, service.endpoint.ports or service.spec.endpoint.ports):
             name = service.spec.annotations.name
             yield f"port {port.published_port} is published by service {name}, which answers there, not routes"
 
@@ -108,7 +108,7 @@ def takes_proxy_port(port: PortConfig) -> bool:
     return in_mesh and port.published_port in PORTS
 
 
-def resolution_warnings(store: Store, services: Iterable[Service]) -> Iterator[tuple[Service, str]]:
+def resolution_warnings(store: Store | Transaction, services: Iterable[Service]) -> Iterator[tuple[Service, str]]:
     """Yield a warning for each route that rejects all requests, and for each setting that a route ignores."""
     naming = [one for one in services if any(route.HasField("router") or route.auth for route in one.spec.routes)]
     catalog = catalog_of(store) if naming else Catalog()
@@ -116,6 +116,6 @@ def resolution_warnings(store: Store, services: Iterable[Service]) -> Iterator[t
         yield from ((service, line) for line in warnings_of_resolved(service, resolve(service, catalog), catalog))
 
 
-def catalog_of(store: Store) -> Catalog:
+def catalog_of(store: Store | Transaction) -> Catalog:
     """Return a catalog of the objects that routes can currently name."""
     return Catalog.of(store.clusters, store.services, (*store.secrets, *store.configs))

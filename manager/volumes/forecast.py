@@ -7,6 +7,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes import lineages
 from flota.rpc.errors import FlotaError
 from flota.specs.constraints import service_fits
+from flota.specs.findings import Finding, Severity
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.services.replicas import max_replicas
@@ -85,7 +86,7 @@ def _unbound(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> set[str
 
 async def empty_copies(
     spec: ServiceSpec, before: ServiceSpec | None, changes: Changes, tables: ReadTables, measure: Measure | None
-) -> AsyncIterator[str]:
+) -> AsyncIterator[Finding]:
     """Yield a warning for each non-empty volume that would be empty for some replicas once `spec` replaces `before`."""
     for name in sorted(_unbound(spec, changes, tables)) if max_replicas(spec) else ():
         nodes = [node for node in tables.nodes if service_fits(spec, node)]
@@ -99,11 +100,14 @@ async def empty_copies(
         if nodes and not holders and measure is not None:
             holders = await _just_filled(name, tables, measure)
         if holders and {node.id for node in nodes} - {node.id for node in holders}:
-            yield (
-                f"volume {name} has data on {listed(holders)}, and replicas on other nodes get an empty one. "
-                f"To keep them with the data, add the constraint node.hostname=={min(map(node_name, holders))}, or "
+            yield Finding(
+                f"volume {name} has data on {listed(holders)}, and replicas on other nodes get an empty one",
+                Severity.DATA_LOSS,
+                key="deploy.replicas",
+                remedy="to keep them with the data, add the constraint "
+                f"node.hostname=={min(map(node_name, holders))}, or "
                 "give a named volume's mount `volume: {x-affinity: node}`; to spread them, use shared storage; "
-                "for a cache, use a named volume with `volume: {x-on-loss: empty}`"
+                "for a cache, use a named volume with `volume: {x-on-loss: empty}`",
             )
 
 
@@ -137,9 +141,10 @@ def separate_homes(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> I
     found = [tables.volume_homes.by("name", one.source) for one in _local(spec, tables) if one not in unbound]
     homes = [home for some in found if len(some) == 1 for home in some]
     if apart := next((home for home in homes if home.node_id != homes[0].node_id), None):
-        yield (
+        yield Finding(
             f"volume {homes[0].name} is on {homes[0].hostname} and volume {apart.name} on {apart.hostname}, so its "
-            f"task waits until you run: flota volume move {apart.name} {homes[0].hostname}"
+            f"task waits until you run: flota volume move {apart.name} {homes[0].hostname}",
+            key="volumes",
         )
 
 
@@ -152,9 +157,10 @@ def separate_folders(spec: ServiceSpec, changes: Changes, tables: ReadTables) ->
         if not one.read_only and not nodes_with_files(one.source, tables)
     }
     if new and sum(service_fits(spec, node) for node in tables.nodes) > 1:
-        yield (
-            f"replicas on different nodes do not share {', '.join(sorted(new))}: constrain the service to one node, "
-            "or use shared storage"
+        yield Finding(
+            f"replicas on different nodes do not share {', '.join(sorted(new))}",
+            remedy="constrain the service to one node, or use shared storage",
+            key="volumes",
         )
 
 
@@ -166,7 +172,8 @@ def missing_external(spec: ServiceSpec, tables: ReadTables) -> Iterator[str]:
     mounts = lasting_volumes(spec.task.container.mounts)
     for name in sorted({one.source for one in mounts if STACK not in one.volume_labels and "{{" not in one.source}):
         if not tables.nodes.by("volume", name) and not tables.volume_homes.by("name", name):
-            yield (
-                f"no node has the external volume {name}, so it will be created empty: check its name with "
-                "`flota volume ls`, or remove `external: true`"
+            yield Finding(
+                f"no node has the external volume {name}, so it will be created empty",
+                remedy="check its name with `flota volume ls`, or remove `external: true`",
+                key="volumes",
             )

@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from flota.specs.errors import did_you_mean
+from flota.specs.findings import Severity
 from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.dotenv import read_raw, read_variables
 from flota.stacks.compose.files import is_to_be_read, read_text
 from flota.stacks.compose.tree import Items, Map, Place, Spot
+from flota.stacks.compose.value_warnings import finding_at
 from flota.stacks.fields import GENERATE
 
 # A service's key, and its equivalent under deploy:.
@@ -217,7 +219,7 @@ def _check_dependencies(
         if name in written:
             here.fail(f"no profile enables {name!r}: choose one with --profile ({', '.join(sorted(disabled))})")
         hint = did_you_mean(name, services)
-        yield str(here.error(f"there is no service {name!r} in this file, so nothing waits for it{hint}"))
+        yield finding_at(here, f"there is no service {name!r} in this file, so nothing waits for it{hint}")
         wanted.drop(name)
     if not wanted:
         service.drop("depends_on")
@@ -258,7 +260,9 @@ def _check_object(section: str, entry: Map, spot: Spot) -> Iterator[str]:
         unknown = [key for key in entry if key.startswith("x-") and key != GENERATE]
         for key in [key for key in entry if key not in ("external", "name", *unknown)]:
             here = spot.of(entry, key)
-            yield str(here.error(f"it is ignored: an external {section.removesuffix('s')} is made elsewhere"))
+            yield finding_at(
+                here, f"it is ignored: an external {section.removesuffix('s')} is made elsewhere", Severity.HINT
+            )
             entry.drop(key)
         return
     if section not in ("secrets", "configs"):

@@ -8,9 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from flota.specs.findings import Finding, Severity
 from flota.specs.networks.shared_mode import is_shared
 from flota.specs.syntax.security_options import security_options
+from flota.stacks.compose.tree import Map
 from flota.stacks.translation.gpus import is_gpu, overridden_gpus
+from flota.stacks.translation.locations import place_of
 from flota.stacks.translation.scheduling import SPREAD_OVER_NODES
 from flota.v1.network_options import NONE
 
@@ -61,16 +64,53 @@ _ATTACHMENT_KEYS: dict[str, str] = {
     "mac_address": "the swarm allocates addresses",
     "priority": "networks are attached in the order of their names",
 }
+# Without these keys, the application does the same.
+_HINTS = {
+    "annotations",
+    "attach",
+    "cpu_count",
+    "cpu_percent",
+    "credential_spec",
+    "deploy.placement.preferences",
+    "develop",
+    "expose",
+    "isolation",
+    "ports.app_protocol",
+    "volumes.consistency",
+}
+# Without these, it differs in ways that rarely matter.
+_NOTES = {
+    "blkio_config",
+    "cgroup_parent",
+    "cpu_shares",
+    "depends_on.restart",
+    "domainname",
+    "ipam.options",
+    "networks.priority",
+    "oom_kill_disable",
+    "pull_policy",
+    "pull_refresh_after",
+    "volumes.bind.selinux",
+}
+_SEVERITIES = dict.fromkeys(_HINTS, Severity.HINT) | dict.fromkeys(_NOTES, Severity.NOTE)
 
 
-def ignored_keys(tree: Mapping[str, Any]) -> list[str]:
-    """Return a warning for each valid key that has no effect in a swarm."""
+def ignored_keys(tree: Map) -> list[Finding]:
+    """Return a finding for each valid key that has no effect in a swarm, at the line of its first use."""
     users: dict[str, list[str]] = {}
     reasons: dict[str, str] = {}
     for where, key, reason in _found(tree):
         users.setdefault(key, []).append(where)
         reasons[key] = reason
-    return [f"{key} ({_listed(users[key])}) is ignored: {reasons[key]}" for key in sorted(users)]
+    findings = []
+    for key in sorted(users):
+        path = key.partition(":")[0]
+        kind, _, name = users[key][0].rpartition(" ")
+        section = tree.get(f"{kind or 'service'}s")
+        place = tree.place_of(path) if section is None else place_of(section, name, path)
+        text = f"{key} ({_listed(users[key])}) is ignored: {reasons[key]}"
+        findings.append(Finding(text, _SEVERITIES.get(path, Severity.WARNING), file=place.file, line=place.line))
+    return findings
 
 
 def _found(tree: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from flota.specs.findings import Severity
 from flota.specs.rules.files import DEFAULT_GENERATED, check_file_head, check_file_spec
 from flota.specs.rules.network import check_network
 from flota.stacks.compose.files import read_bytes
@@ -66,7 +67,11 @@ def _replace_bridge(spec: NetworkSpec, entry: Map, spot: Spot) -> None:
                 "this option needs a bridge on one machine: leave it out to get an overlay network"
             )
     spec.driver.name = "overlay"
-    note(spot.of(entry, "driver"), "a bridge is limited to one machine, so an overlay network is created instead")
+    note(
+        spot.of(entry, "driver"),
+        "a bridge is limited to one machine, so an overlay network is created instead",
+        Severity.HINT,
+    )
 
 
 def secret_spec(stack: str, name: str, entry: Map, spot: Spot, environment: Mapping[str, str]) -> SecretSpec:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 
 from flota.specs.errors import within
+from flota.specs.findings import Finding, Severity
 from flota.specs.networks import shared_mode
 from flota.specs.rules.container import check_files
 from flota.specs.rules.service import check_service
@@ -27,6 +28,7 @@ from flota.stacks.model import Stack
 from flota.stacks.translation.builds import ambiguous_images, take_builds
 from flota.stacks.translation.containers import Containers, platform_of, set_health_test
 from flota.stacks.translation.ignored import ignored_keys
+from flota.stacks.translation.locations import located, locations
 from flota.stacks.translation.names import IMAGE, labels, object_name, scoped
 from flota.stacks.translation.objects import config_spec, network_spec, secret_spec
 from flota.stacks.translation.ordering import CONDITIONS, Cycle, in_order
@@ -46,7 +48,8 @@ def translate(project: Project, name: str, *, building: bool = False, preview: b
         project, builds = take_builds(project, name, building=building, preview=preview)
         with collecting() as notes:
             stack = _translate(project, name)
-        stack.warnings += notes
+        stack.warnings = [located(text, project.tree["services"]) for text in (*stack.warnings, *notes)]
+        stack.locations = locations(name, project.tree["services"])
         stack.builds, stack.ambiguous_images = builds, ambiguous
         return stack
     except ComposeError as error:
@@ -73,11 +76,13 @@ def _translate(project: Project, name: str) -> Stack:
     for key, service in services.items():
         _check(specs[scoped(name, key)], service, spot.of(services, key))
         if is_made_to_stop_first(specs[scoped(name, key)]):
-            stack.warnings.append(f"service {key}: it {STOPS_FIRST}")
+            stack.warnings.append(Finding(f"it {STOPS_FIRST}", Severity.NOTE, service=key, key="deploy.update_config"))
         if shared_mode.is_shared(mode := service.get("network_mode", "")):
-            stack.warnings.append(f"service {key}: {shared_mode.consequence(mode)}; a new service with it is refused")
+            text = f"{shared_mode.consequence(mode)}; a new service with it is refused"
+            stack.warnings.append(Finding(text, service=key, key="network_mode"))
         if why := unexpanded_reference(specs[scoped(name, key)]):
-            stack.warnings.append(f"service {key}: {why}")
+            # In a deploy, the leader warns of this.
+            stack.warnings.append(Finding(why, Severity.HINT, service=key))
     _add_objects(stack, project, top)
     return stack
 
@@ -160,7 +165,7 @@ def _add_labelled_routes(services: Map, specs: dict[str, ServiceSpec], name: str
                 warnings.append(f"service {key}: {left_to(proxy)}")
                 continue
             spec.routes.extend(found.routes)
-            warnings += [f"service {key}: {warning}" for warning in found.warnings]
+            warnings += [Finding(warning, service=key, key="deploy.labels") for warning in found.warnings]
     _attach_auth_services(specs.values())
 
 

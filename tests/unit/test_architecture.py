@@ -62,7 +62,8 @@ LAYERS = {
         orchestrator.decision_log orchestrator.update.update_status orchestrator.rollout.gate_status
         allocator.addresses allocator.networks
         controllers.acme.dns_command controllers.acme.certificate_info controllers.acme.settings
-        operations changes allocator orchestrator dispatcher nodecalls logbroker volumes recovery controllers
+        operations changes allocator orchestrator dispatcher nodecalls logbroker volumes recovery
+        controllers.reboots findings controllers
         problems controllers.notifications control metrics
         stored_times clock_steps leader_loops leadership process __main__
     """.split(),  # noqa: SIM905

@@ -27,9 +27,7 @@ async def replace(session: Session, old: str, new: str | None) -> None:
     Without NEW, OLD must be a hostname that both nodes share. Volumes are not copied: a task whose volume was on OLD
     waits, unless NEW has the same hostname and the volume.
     """
-    from flota.cli.commands.node_rm import warn_of_homes
-    from flota.client.nodes import change
-    from flota.v1.control_pb2 import RemoveNodeRequest
+    from flota.client.nodes import change, remove
     from flota.v1.types_pb2 import NodeRole, NodeState
 
     if new is None:
@@ -49,10 +47,8 @@ async def replace(session: Session, old: str, new: str | None) -> None:
 
     # Remove the old node last, so that the command can be repeated after a failure.
     await change(session, node.id, inherit)
-    await session.control.RemoveNode(RemoveNodeRequest(node_id=former.id))
+    await remove(session, former.id)
     click.echo(f"Node {node.id} replaces {former.id}.")
-    same = former.description.hostname == node.description.hostname
-    await warn_of_homes(session, former.id, old, [volume.name for volume in node.description.volumes if same])
 
 
 async def _pair(session: Session, hostname: str) -> tuple[Node, Node]:

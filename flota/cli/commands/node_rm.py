@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 import click
 
 from flota.cli import completion
@@ -13,6 +11,7 @@ from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 from flota.client import lookup
 from flota.client.errors import Missing
+from flota.client.nodes import remove as remove_node
 
 
 @click.command(cls=Command, examples=["flota node rm w3", "flota node rm --force w3", "flota node rm --uninstall w3"])
@@ -42,7 +41,7 @@ async def rm(session: Session, nodes: tuple[str, ...], force: bool, uninstall: b
     With --uninstall the node may be up: its tasks and volumes move to other nodes, and flota's package, images and
     state are removed from the machine. The data of named volumes is never deleted.
     """
-    from flota.v1.control_pb2 import ListNodesRequest, RemoveNodeRequest
+    from flota.v1.control_pb2 import ListNodesRequest
 
     if destination and (not uninstall or len(nodes) > 1):
         raise BadFlag("--ssh goes with --uninstall and one node only")
@@ -62,26 +61,6 @@ async def rm(session: Session, nodes: tuple[str, ...], force: bool, uninstall: b
             if wanted and any(node.replaced_node_id == wanted for node in others):
                 return
             raise
-        await session.control.RemoveNode(RemoveNodeRequest(node_id=found.id, force=force))
-        await warn_of_homes(session, found.id, wanted)
+        await remove_node(session, found.id, force)
 
     await remove_each(session, nodes, remove)
-
-
-async def warn_of_homes(session: Session, node_id: str, name: str, taken_over: Collection[str] = ()) -> None:
-    """Warn about the volumes that remain on a removed node."""
-    if names := [volume for volume in await _homes_on(session, node_id) if volume not in taken_over]:
-        session.warn(f"volume {', '.join(names)} stays on {name}; `flota service ps` shows which tasks wait for it")
-
-
-async def _homes_on(session: Session, node_id: str) -> list[str]:
-    """Return the volumes that are stored on the node. Errors are ignored, because the node's removal has succeeded."""
-    import grpc
-
-    from flota.v1.volume_copies_pb2 import ListHomesRequest
-
-    try:
-        answer = await session.volume_copies.ListHomes(ListHomesRequest())
-    except grpc.aio.AioRpcError:
-        return []
-    return sorted(home.name for home in answer.homes if home.node_id == node_id)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import click
@@ -104,33 +103,21 @@ async def update(
         for key, value in added:
             spec.annotations.labels[key] = value
 
-    staying = await _paths_in_use(session, node) if availability == "drain" else {}
-    warnings, service_ids = list[str](), set[str]()
-    if availability == "drain" and not plan:
-        from flota.cli.swarm.draining import services_on, tasks_without_room
-
-        found = await lookup.node(session, node)
-        warnings, service_ids = await tasks_without_room(session, found), await services_on(session, found)
-    if added or label_rm:
-        warnings += await _swapped_volumes(session, node, apply)
-    if not plan:
-        await change(session, node, apply)
-    for warning in warnings:
-        session.warn(warning)
-    for name, path in sorted(staying.items()):
-        session.warn(
-            f"volume {name} does not move: unless {path} is shared, its tasks go on without the data on {node}"
-        )
     if plan:
         from flota.cli.swarm.maintenance import print_plans
 
         await print_plans(session, [await lookup.node(session, node)], drain=True, form=form)
         return
-    click.echo(node)
-    if wait:
-        from flota.cli.swarm.draining import wait_until_empty
+    if not wait:
+        await change(session, node, apply)
+        click.echo(node)
+        return
+    from flota.cli.swarm.draining import services_on, wait_until_empty
 
-        await wait_until_empty(session, await lookup.node(session, node), service_ids, limit)
+    service_ids = await services_on(session, await lookup.node(session, node))
+    await change(session, node, apply)
+    click.echo(node)
+    await wait_until_empty(session, await lookup.node(session, node), service_ids, limit)
 
 
 def _time_limit(timeout: str | None, wait_timeout: str | None) -> float | None:
@@ -143,47 +130,6 @@ def _time_limit(timeout: str | None, wait_timeout: str | None) -> float | None:
     if wait_timeout is not None:
         raise BadFlag("--timeout and --wait-timeout cannot be combined: choose one")
     return read_flag("timeout", parse_duration, timeout) / NANO or None
-
-
-async def _swapped_volumes(session: Session, wanted: str, apply: Callable[[NodeSpec], None]) -> list[str]:
-    """Return warnings about the volumes whose names depend on the labels that `apply` changes."""
-    import copy
-
-    from flota.specs.volumes.swaps import summarized, swapped_volumes
-    from flota.v1.control_pb2 import ListFilters, ListTasksRequest
-    from flota.v1.task_states import is_wanted
-
-    node = await lookup.node(session, wanted)
-    changed = copy.deepcopy(node)
-    apply(changed.spec)
-    response = await session.control.ListTasks(ListTasksRequest(filters=ListFilters(node_ids=[node.id])))
-    return summarized(
-        f"service {task.service_annotations.name}: {swap}"
-        for task in filter(is_wanted, response.tasks)
-        for swap in swapped_volumes(task, node, task, changed)
-    )
-
-
-async def _paths_in_use(session: Session, wanted: str) -> dict[str, str]:
-    """Return the host paths, by volume name, of the node's bind and disk volumes that replicas write to."""
-    from flota.specs.services.task_templates import expand
-    from flota.specs.volumes.writers import lasting_volumes, may_be_local
-    from flota.v1.control_pb2 import ListFilters, ListTasksRequest
-    from flota.v1.types_pb2 import TaskState
-
-    node = await lookup.node(session, wanted)
-    paths = {one.name: one.options["device"] for one in node.description.volumes if may_be_local(one.options)}
-    if not paths:
-        return {}
-    answer = await session.control.ListTasks(ListTasksRequest(filters=ListFilters(node_ids=[node.id])))
-    written = {
-        expand(mount.source, task, node)
-        for task in answer.tasks
-        if task.slot and task.desired_state <= TaskState.TASK_STATE_RUNNING
-        for mount in lasting_volumes(task.spec.container.mounts)
-        if not mount.read_only
-    }
-    return {name: path for name, path in paths.items() if name in written}
 
 
 @click.command(cls=Command, examples=["flota node promote w1 w2"])

@@ -33,6 +33,7 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
     from flota.cli.service.flags import spec_of_flags
     from flota.cli.service.outcome import FollowOptions
     from flota.cli.service.references import fill_in
+    from flota.client.findings import findings_of
     from flota.client.image_pins import pin
     from flota.v1.control_pb2 import CreateServiceRequest
 
@@ -55,7 +56,7 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
     if not flags["no_resolve_image"]:
         warnings += await pin(session, spec)
     answer = await session.control.CreateService(CreateServiceRequest(spec=spec))
-    warnings += answer.warnings
+    warnings += findings_of(answer)
     if spec.routes:
         from flota.client import route_hosts
 

@@ -16,10 +16,12 @@ from flota.client import lookup
 @talks
 async def rm(session: Session, services: tuple[str, ...]) -> None:
     """Remove services and their tasks."""
+    from flota.client.findings import findings_of
     from flota.v1.control_pb2 import RemoveServiceRequest
 
     async def remove(wanted: str) -> None:
         found = await lookup.service(session, wanted)
-        await session.control.RemoveService(RemoveServiceRequest(service_id=found.id))
+        for finding in findings_of(await session.control.RemoveService(RemoveServiceRequest(service_id=found.id))):
+            session.warn(finding.but(service=found.spec.annotations.name))
 
     await remove_each(session, services, remove)

@@ -73,13 +73,13 @@ async def deploy(
 
     You can omit STACK when a file has a top-level name:.
     """
+    from flota.cli.stack.planning import show_plan, warn_of_files
     from flota.cli.stack.reporting import printing
     from flota.client.stacks import actions
     from flota.client.stacks.reporting import Options
 
     stack = load_stack(files, env_files, profiles, name, building=building, preview=plan, shipping=shipping)
-    for warning in stack.warnings:
-        click.echo(f"Warning: {warning}", err=True)
+    shown = warn_of_files(stack.warnings)
     if shipping:
         from flota.cli.stack.shipping import ship_files
 
@@ -89,9 +89,7 @@ async def deploy(
         prune, resolve_image, with_registry_auth, detach, stall_timeout, source, on_failure=on_failure or ""
     )
     if plan:
-        from flota.cli.stack.planning import show_plan
-
-        show_plan(*await actions.plan(session, stack, options), form)
+        show_plan(*await actions.plan(session, stack, options), form, shown)
         return
     if form is not None:
         raise BadFlag("--format goes with --plan")
@@ -100,4 +98,5 @@ async def deploy(
 
         await build_stack(session, stack, quiet=quiet)
     with printing(stack.name, quiet) as printer:
+        printer.warned.update(shown)
         await actions.deploy(session, stack, options, printer)

@@ -38,15 +38,14 @@ async def diff(
 
     The exit status is 0 without changes, 2 with changes, 1 when the command fails.
     """
-    from flota.cli.stack.planning import show_plan
+    from flota.cli.stack.planning import show_plan, warn_of_files
     from flota.client.stacks.actions import plan
     from flota.client.stacks.reporting import Options
 
     stack = load_stack(files, env_files, profiles, name, preview=True, shipping=shipping)
-    for warning in stack.warnings:
-        click.echo(f"Warning: {warning}", err=True)
+    shown = warn_of_files(stack.warnings)
     if shipping:
         from flota.cli.stack.shipping import ship_files
 
         await ship_files(session, stack, preview=True)
-    show_plan(*await plan(session, stack, Options(prune=prune)), form)
+    show_plan(*await plan(session, stack, Options(prune=prune)), form, shown)

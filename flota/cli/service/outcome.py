@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from flota.cli.failures import CommandFailed
-from flota.cli.session import Session
+from flota.cli.session import Session, warn
 from flota.client.services import send_update, set_spec
 from flota.client.session import failure_of
 
@@ -35,7 +35,7 @@ class FollowOptions(NamedTuple):
     def tell(self, service: Service, shown: str, warnings: Sequence[str] = ()) -> None:
         """Print the warnings, then the service name as the user typed it, or the result formatted with the template."""
         for warning in warnings:
-            click.echo(f"Warning: {warning}", err=True)
+            warn(warning)
         if self.form:
             from flota.cli.output.objects import print_object
 
@@ -106,8 +106,9 @@ async def change(
         await preview(session, service, request, options.form, warnings)
         return
     history = await options.history(session, service.id)
-    answer = await send_update(session, service, request)
-    options.tell(answer.service, shown, [*warnings, *answer.warnings])
+    findings = list(warnings)
+    answer = await send_update(session, service, request, findings.append)
+    options.tell(answer.service, shown, findings)
     # A rollback to a version that must still pass its pre-update stages (`gate`), such as a canary, counts as an
     # update. It can itself be rolled back.
     await options.wait(session, [answer.service], history, rollback_wanted and not answer.service.gate.stage)
@@ -123,17 +124,22 @@ async def change_each(
     """
     import grpc
 
+    from flota.specs.findings import Finding
+
     history = await options.history(session, *(service.id for service, _, _ in changes))
     changed, failed = [], ""
     for service, spec, shown in changes:
+        findings: list[str] = []
         if spec is not None:
             try:
-                service = await set_spec(session, service, spec)
+                service = await set_spec(session, service, spec, findings.append)
             except grpc.aio.AioRpcError as error:
                 failed = f"{service.spec.annotations.name}: {failure_of(error, session.host)}"
                 break
             changed.append(service)
-        options.tell(service, shown)
+        if len(changes) > 1:
+            findings = [Finding.of(text).but(service=service.spec.annotations.name) for text in findings]
+        options.tell(service, shown, findings)
     await options.wait(session, changed, history)
     if failed:
         raise CommandFailed(failed)

@@ -19,7 +19,7 @@ async def preview(
 ) -> None:
     """Print what the request would change. Raises the error with which the leader would refuse it."""
     control = session.control
-    await check_update(session, service, request)
+    findings = await check_update(session, service, request)
     networks = (await control.ListNetworks(ListNetworksRequest())).networks
     statuses = (await control.ListServiceStatuses(ListServiceStatusesRequest(service_ids=[service.id]))).statuses
     step = plan_update(
@@ -28,7 +28,7 @@ async def preview(
         {network.id: network.spec.annotations.name for network in networks},
         sum(status.desired_tasks for status in statuses),
     )
-    for warning in warnings:
+    for warning in (*warnings, *findings):
         session.warn(warning)
     if form:
         print_object(step_data(step), form)

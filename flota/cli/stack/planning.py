@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 import click
 
 from flota.cli.output.colours import wanted
 from flota.cli.output.objects import print_data
+from flota.cli.session import warn
+from flota.specs.findings import Finding, Severity, at_least
 
 if TYPE_CHECKING:
     from flota.stacks.plan import Action, Change, Plan, Step
@@ -20,10 +22,19 @@ _COLOURS = {"create": "green", "change": "yellow", "remove": "red", "refuse": "r
 _LONGEST = 200
 
 
-def show_plan(made: Plan, warnings: Iterable[str], form: str | None) -> None:
-    """Print a plan. Raises click's Exit with status 2 if it has changes."""
+def warn_of_files(warnings: Iterable[str]) -> list[Finding]:
+    """Print and return the warnings from reading the files. They come first, as they may explain a failed build."""
+    findings = at_least(Severity.WARNING, warnings)
+    for finding in findings:
+        warn(finding)
+    return findings
+
+
+def show_plan(made: Plan, warnings: Collection[str], form: str | None, shown: Collection[str] = ()) -> None:
+    """Print a plan, and the warnings that are not `shown` yet. Raises click's Exit with status 2 if it has changes."""
     for warning in warnings:
-        click.echo(f"Warning: {warning}", err=True)
+        if warning not in shown:
+            warn(warning)
     if form is not None:
         print_data(as_data(made), form)
     else:

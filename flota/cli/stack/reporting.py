@@ -10,6 +10,7 @@ import click
 
 from flota.cli.interrupts import continue_in_background
 from flota.cli.progress import new_display
+from flota.cli.session import warn
 from flota.client.compat.deploy_lock import LockLost
 from flota.client.stacks.reporting import Reporter
 from flota.client.waiting import Display
@@ -27,7 +28,7 @@ class Printer(Reporter):
         click.echo(text)
 
     def warn(self, text: str) -> None:
-        click.echo(f"Warning: {text}", err=True)
+        warn(text)
 
     def display(self, several: bool) -> Display | None:
         return None if self._quiet else new_display(several)

@@ -28,7 +28,6 @@ from flota.specs.services.service_tasks import is_job, reason
 from flota.specs.services.task_warnings import about_killed, was_killed
 from flota.v1.control_pb2 import ListFilters, ListTasksRequest
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.reboots_pb2 import PlanMaintenanceRequest, PlannedTask
 from flota.v1.task_states import is_wanted
 
 if TYPE_CHECKING:
@@ -41,16 +40,6 @@ _POLL = 0.5
 _EXPLAIN_AFTER, _MAX_EXPLAINED = 1.0, 5
 # Seconds for which the replacement tasks are watched after the node is empty.
 _MAX_VERIFY = 15.0
-
-
-async def tasks_without_room(session: Session, node: Node) -> list[str]:
-    """Return a warning for each task that fits on no other node. Empty if the managers cannot plan a drain."""
-    try:
-        plan = await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=True))
-    except grpc.aio.AioRpcError:
-        return []
-    unplaced = (one for one in plan.tasks if one.outcome == PlannedTask.OUTCOME_NO_ROOM)
-    return [f"no other node can take task {one.name}: {one.reason}" for one in unplaced]
 
 
 async def services_on(session: Session, node: Node) -> set[str]:

@@ -12,6 +12,7 @@ from flota.cli.failures import CommandFailed
 from flota.cli.output.objects import print_data
 from flota.cli.output.tables import Column, print_rows
 from flota.client.errors import status_of
+from flota.client.findings import report
 from flota.client.watch import Selector, View, watch_until
 from flota.specs.node_names import node_name
 from flota.specs.reboots import is_pending, phase_word
@@ -36,6 +37,8 @@ async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool, f
         (node, await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=drain)))
         for node in nodes
     ]
+    for _, plan in plans if drain else ():
+        report(plan, session.warn, "the drain on data")
     if form:
         print_data([_plan_data(node, plan) for node, plan in plans], form)
     else:

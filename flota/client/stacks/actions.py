@@ -15,18 +15,22 @@ from flota.client import lookup, route_hosts
 from flota.client.compat import deploy as client_side
 from flota.client.compat.deploy_lock import who
 from flota.client.errors import Missing, Refused
+from flota.client.findings import findings_of
 from flota.client.image_pins import keep_mounts_pinned, pin_all
 from flota.client.registry_auth import credentials_for
 from flota.client.stacks.git_sync import deploy_warning, followed
 from flota.client.stacks.inventory import inventory, leader_deploys, services_of
 from flota.client.stacks.progress import RunWatcher, submit
 from flota.client.stacks.releases import check_supported
-from flota.client.stacks.reporting import Options, Reporter
+from flota.client.stacks.reporting import Options, Reporter, SessionReporter
+from flota.specs.findings import Finding, Severity, at_least
 from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
 from flota.stacks.plan import Plan
 from flota.stacks.records import stack_of
 from flota.stacks.translation.names import IMAGE
+from flota.v1 import features
 from flota.v1 import stack_pb2 as api
+from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.network_options import PREDEFINED
 
 if TYPE_CHECKING:
@@ -37,12 +41,15 @@ _ON_FAILURE = {"": api.ON_FAILURE_UNSPECIFIED, "rollback": api.ON_FAILURE_ROLLBA
 
 
 async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[Plan, list[str]]:
-    """Return the plan for deploying `stack`, and warnings."""
+    """Return the plan for deploying `stack`, and its findings."""
     stack, warnings = await _with_digests(session, stack, options)
+    warnings[:0] = await _of_files(session, stack)
+    if stack.is_too_large_for_leader:
+        warnings.append("could not check the effects on data and placement: the stack is too large for the leader")
     if stack.is_too_large_for_leader or not await leader_deploys(session):
         return await client_side.plan(session, stack, options), warnings
     made, more = await _ask_for_plan(session, stack.name, _input(stack, options))
-    return made, warnings + more
+    return made, list(dict.fromkeys(warnings + more))
 
 
 async def plan_rollback(session: Session, name: str, revision: api.StackRevision) -> tuple[Plan, list[str]]:
@@ -59,7 +66,9 @@ async def deploy(
     session: Session, stack: Stack, options: Options = _DEFAULTS, reporter: Reporter | None = None
 ) -> None:
     """Deploy `stack`, and wait until it has converged unless detached."""
-    reporter = reporter or Reporter()
+    reporter = reporter or SessionReporter(session)
+    for finding in await _of_files(session, stack):
+        reporter.warn_once(finding)
     await _check_external(session, stack, "is declared as external")
     if options.on_failure:
         await check_supported(session, "--on-failure")
@@ -92,7 +101,7 @@ async def roll_back(
     reporter: Reporter | None = None,
 ) -> None:
     """Restore the services of `revision`, and remove the others."""
-    reporter = reporter or Reporter()
+    reporter = reporter or SessionReporter(session)
     options = replace(options, prune=True, resolve_image="always", source=f"rollback to {revision.revision}")
     stack = stack_of(name, revision)
     await _check_external(session, stack, "is needed")
@@ -117,7 +126,7 @@ async def remove(
     session: Session, name: str, detach: bool = False, reporter: Reporter | None = None
 ) -> list[str] | None:
     """Remove a stack. Returns a line for each object that could not be removed; None if there is no such stack."""
-    reporter = reporter or Reporter()
+    reporter = reporter or SessionReporter(session)
     if not name:
         # An empty name, used as a filter, would select every stack.
         return None
@@ -180,16 +189,23 @@ async def _run(
         reporter.say(f"Nothing changed: stack {stack.name} is what the files say")
 
 
+async def _of_files(session: Session, stack: Stack) -> list[Finding]:
+    """The findings from reading the files. The notes are left to a leader that knows which of them are new."""
+    warnings = at_least(Severity.WARNING, stack.warnings)
+    if stack.notes and not stack.is_too_large_for_leader:
+        cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+        if features.supports(cluster, features.SHOWN_NOTES):
+            return warnings
+    return [*warnings, *stack.notes]
+
+
 def _preparer(session: Session, stack: Stack, options: Options, reporter: Reporter) -> Callable[[], Awaitable[Stack]]:
     """Return a function that adds digests and credentials to the stack. Call it when the deploy is ready to start."""
-    warned: set[str] = set()
 
     async def prepare() -> Stack:
         pinned, warnings = await _with_digests(session, stack, options)
         for warning in warnings:
-            if warning not in warned:
-                warned.add(warning)
-                reporter.warn(warning)
+            reporter.warn_once(warning)
         for spec in pinned.services if options.with_registry_auth else ():
             spec.task.container.registry_auth = credentials_for(spec.task.container.image, session.warn)
         return pinned
@@ -238,7 +254,7 @@ async def _check_external(session: Session, stack: Stack, why: str) -> None:
 
 async def _ask_for_plan(session: Session, name: str, given: api.DeployInput) -> tuple[Plan, list[str]]:
     answer = await session.control.PlanStack(api.PlanStackRequest(name=name, input=given))
-    return Plan.from_message(name, answer.plan), list(answer.plan.warnings)
+    return Plan.from_message(name, answer.plan), list(findings_of(answer.plan))
 
 
 def _input(stack: Stack, options: Options) -> api.DeployInput:

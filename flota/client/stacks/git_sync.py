@@ -10,6 +10,7 @@ from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import Missing, NotConverged, Unavailable
 from flota.client.formatting import since
 from flota.client.reconnect import until_answered
+from flota.specs.findings import Finding
 from flota.specs.git_sync import preparation_of, short, state_of, stored_state_of
 from flota.specs.stack_releases import command_to_end_hold
 from flota.v1.following_pb2 import (
@@ -76,7 +77,7 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
     warned: set[str] = set()
 
     def warn_of(status: FollowStatus) -> None:
-        for warning in status.warnings:
+        for warning in (*status.warnings, *map(Finding.from_message, status.notes)):
             if warning not in warned:
                 warned.add(warning)
                 session.warn(warning)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from flota.client.stacks.inventory import tasks_of
 from flota.client.waiting import Display, Waiter
+from flota.specs.findings import Finding
 from flota.stacks.changes import goal_of
 from flota.v1.stack_pb2 import StackEvent
 
@@ -48,12 +49,20 @@ class Reporter:
         self.changed = False
         # A line for each object that could not be removed.
         self.not_removed: list[str] = []
+        # The warnings that the user has seen.
+        self.warned: set[str] = set()
 
     def say(self, text: str) -> None:
         """Report a change."""
 
     def warn(self, text: str) -> None:
         """Report a warning."""
+
+    def warn_once(self, text: str) -> None:
+        """Report a warning, unless the user has seen it."""
+        if text not in self.warned:
+            self.warned.add(text)
+            self.warn(text)
 
     def display(self, several: bool) -> Display | None:
         """A display for the tasks' progress during a wait, for one or several services; None for a quiet wait."""
@@ -64,7 +73,7 @@ class Reporter:
         self.changed = self.changed or bool(event.counts_as)
         match event.kind:
             case StackEvent.KIND_WARNING:
-                self.warn(event.text)
+                self.warn_once(Finding.from_message(event.finding) if event.HasField("finding") else event.text)
             case StackEvent.KIND_NOT_REMOVED:
                 self.not_removed.append(event.text)
             case StackEvent.KIND_WAIT_FOR_DEPENDENCIES:
@@ -77,6 +86,17 @@ class Reporter:
             case _:
                 self.say(event.text)
         return None
+
+
+class SessionReporter(Reporter):
+    """Passes warnings to the session, and shows nothing else."""
+
+    def __init__(self, session: Session) -> None:
+        super().__init__()
+        self._session = session
+
+    def warn(self, text: str) -> None:
+        self._session.warn(text)
 
 
 async def wait_for(

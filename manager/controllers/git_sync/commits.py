@@ -24,8 +24,9 @@ from flota.v1.stack_pb2 import StoredRevision
 def content_of(read: ReadCommitResponse) -> str:
     """A digest that is equal for two commits that describe the same stack with the same built images."""
     content = copy.deepcopy(read.stack)
-    # Exclude warnings: they contain line numbers, which even a new comment changes.
-    content.ClearField("warnings")
+    # These fields contain line numbers, which even a new comment changes.
+    for field in ("warnings", "notes", "locations"):
+        content.ClearField(field)
     for spec in content.services:
         spec.task.container.registry_auth = ""
     images = repr(sorted(read.built.items())).encode()
@@ -64,6 +65,7 @@ def after_reading(status: FollowStatus, read: ReadCommitResponse) -> FollowStatu
     changed.checks_variables = True
     changed.ClearField("unset_variables")
     changed.unset_variables.update(read.unset_variables)
+    changed.ClearField("notes")
     changed.warnings[:] = read.stack.warnings
     return changed
 

@@ -14,17 +14,21 @@ from functools import partial
 from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
 from flota.manager.controllers.stacks import lock, members, release
+from flota.manager.controllers.stacks.findings import limited, of_deploy, remember_notes
 from flota.manager.controllers.stacks.order import in_release_order
 from flota.manager.controllers.stacks.planning import Planned, first_refusal, make_plan, state_of, versions_of
 from flota.manager.controllers.stacks.verdict import Observation
 from flota.manager.controllers.stacks.writes import add_proofs
+from flota.manager.findings.change import changes_in
+from flota.manager.findings.services import of_changes
 from flota.manager.operations import Operation, git_sync
 from flota.manager.operations.operation import commit
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, OutOfSequence, Unavailable
+from flota.specs.findings import Finding
 from flota.specs.stack_releases import Event, yields_to_commit
 from flota.stacks import records
-from flota.stacks.changes import add_fingerprints, deploy_changes, removal_changes, service_names
+from flota.stacks.changes import add_findings, add_fingerprints, deploy_changes, removal_changes, service_names
 from flota.stacks.difference import Baseline, differing_fields
 from flota.stacks.errors import one_line
 from flota.stacks.model import StackState
@@ -88,11 +92,6 @@ class Submission:
         # Rolling back a failed rollback would return to the rejected version.
         run.release.on_failure = ON_FAILURE_HOLD if goes_back else self.options.on_failure
         run.detach, run.unattended = self.options.detach, bool(self.followed_id)
-        if run.unattended and not goes_back and features.supports(self.store.cluster, features.HELD_COMMITS):
-            # Nobody reads the warnings of a deploy from git. If a service would start on empty volumes, hold the
-            # release until a user promotes it.
-            run.release.awaits_promotion = bool(planned.empty_copies)
-            run.release.reason = _text("; ".join(planned.empty_copies))
         needs_verdict = not run.detach or run.release.on_failure == ON_FAILURE_ROLLBACK
 
         def work() -> list[StackChange]:
@@ -109,20 +108,29 @@ class Submission:
             add_fingerprints(made)
             return made
 
-        run.events.extend(StackEvent(kind=StackEvent.KIND_WARNING, text=text) for text in planned.warnings)
         changes = await asyncio.to_thread(work)
-        await self._accept(run, planned.state, changes, await self._note_for_following(planned))
+        findings, empty_copies = await of_deploy(await self._try(planned.state, changes), self.op, planned)
+        if run.unattended and not goes_back and features.supports(self.store.cluster, features.HELD_COMMITS):
+            # Nobody reads the warnings of a deploy from git. If a service would start on empty volumes, hold the
+            # release until a user promotes it.
+            run.release.awaits_promotion = bool(empty_copies)
+            run.release.reason = _text("; ".join(empty_copies))
+        if findings:
+            await asyncio.to_thread(add_findings, changes, findings)
+        await self._accept(run, planned.state, changes, findings, await self._note_for_following(planned, findings))
 
-    async def _note_for_following(self, planned: Planned) -> _Note | None:
+    async def _note_for_following(self, planned: Planned, findings: list[Finding]) -> _Note | None:
         """Return a callback that records a commit's changes, or a user's rollback, in the followed stack's status."""
         is_commit = self.since is not None and not self.since.restores
         is_rollback = self.call == "RollbackStack" and not self.followed_id
+        if self.followed_id and not is_commit:
+            return partial(git_sync.note_findings, findings=findings) if findings else None
         if not (is_commit or is_rollback) or self.store.followed_stacks.by_name(self.name) is None:
             return None
         steps = [step for step in planned.plan.steps if step.kind == "service"]
         if is_commit:
             written = {one.name: one.fields or () for one in steps if one.spec is not None or one.action == "remove"}
-            return partial(git_sync.note_commit, fields=written, warnings=planned.storage_warnings)
+            return partial(git_sync.note_commit, fields=written, findings=findings)
         live = {name: git_sync.declared_form(self.store, one.spec) for name, one in planned.state.services.items()}
 
         def fields_of(step: Step) -> Collection[str]:
@@ -141,7 +149,10 @@ class Submission:
         run = await self._new_run()
         if run is not None:
             state = state_of(self.store, self.name)
-            await self._accept(run, state, removal_changes(state, self.options.detach))
+            changes = removal_changes(state, self.options.detach)
+            tx = await self._try(state, changes)
+            forecast = await of_changes(tx, self.op, changes_in(tx))
+            await self._accept(run, state, changes, limited(forecast.findings))
 
     @property
     def _nothing_changed(self) -> str:
@@ -169,12 +180,24 @@ class Submission:
         if self.followed_id and newest is not None and not yields_to_commit(release.newest(tx, self.name)):
             raise OutOfSequence(f"{newest.started_by} is deploying stack {self.name}")
 
-    async def _accept(
-        self, run: StackRun, state: StackState, changes: Sequence[StackChange], note: _Note | None = None
-    ) -> None:
-        if (refusal := await first_refusal(self.op, changes)) is not None:
+    async def _try(self, state: StackState, changes: Sequence[StackChange]) -> Transaction:
+        """Return a trial transaction with the changes. Raises the first refusal."""
+        tx = await self.op.trial()
+        if (refusal := await first_refusal(tx, self.op, changes)) is not None:
             self._check_unchanged(await self.op.trial(), state)
             raise type(refusal.error)(f"{refusal.kind} {refusal.name}: {refusal.reason}; {self._nothing_changed}")
+        return tx
+
+    async def _accept(
+        self,
+        run: StackRun,
+        state: StackState,
+        changes: Sequence[StackChange],
+        findings: Sequence[Finding],
+        note: _Note | None = None,
+    ) -> None:
+        for finding in findings:
+            run.events.add(kind=StackEvent.KIND_WARNING, text=finding, finding=finding.to_message())
         add_proofs(changes, self.op.proofs)
         run.pending_services.extend(service_names(changes))
         try:
@@ -234,6 +257,8 @@ class Submission:
         lock.hold(tx, run, self.op.now())
         if run.release.awaits_promotion:
             release.observe(tx, run, Observation(Event.HOLD, run.release.reason), self.op.now())
+        if features.supports(tx.cluster, features.SHOWN_NOTES):
+            remember_notes(stack, (Finding.from_message(event.finding) for event in run.events))
         stack.run_id = run.id
         stack.release.CopyFrom(run.release)
         (tx.create if stored is None else tx.update)(stack)

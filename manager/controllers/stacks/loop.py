@@ -1,6 +1,6 @@
 """The leader's loop for stacks: starts a runner for each unfinished run, adopts old revisions, removes leftovers."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 
 from flota.manager.clock import seconds
@@ -12,7 +12,7 @@ from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, Transaction
 from flota.stacks.records import OUTCOME, REVISION, from_config
 from flota.v1 import features
 from flota.v1.ids import new_id
-from flota.v1.objects_pb2 import Cluster, Config, Service
+from flota.v1.objects_pb2 import Cluster, Config
 from flota.v1.stack_pb2 import StackBatch, StackRun
 from flota.v1.stack_records import RECORD
 
@@ -24,14 +24,14 @@ _CLEANUP = "cleanup"
 
 
 class StackController(KeyedController[str]):
-    """Reconciles stack runs, keyed by run id. `warnings` returns the warnings for a stored service."""
+    """Reconciles stack runs, keyed by run id."""
 
     name = "stacks"
     kinds = ("stack_run", "stack_batch", "config", "cluster")
 
-    def __init__(self, operations: Operations, warnings: Callable[[Service], list[str]]) -> None:
+    def __init__(self, operations: Operations) -> None:
         super().__init__(operations.store, operations.clock)
-        self._operations, self._warnings = operations, warnings
+        self._operations = operations
         self._next_expiry: float | None = None
 
     def _all_keys(self) -> list[str]:
@@ -49,7 +49,7 @@ class StackController(KeyedController[str]):
 
     async def _reconcile(self, key: str) -> float | None:
         if key != _CLEANUP:
-            await Runner(self._operations, self._warnings, key).run()
+            await Runner(self._operations, key).run()
             return None
         self._next_expiry = None
         await self._adopt()

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
-from flota.manager.access.permissions import is_admin, may_read_secret
+from flota.manager.access.permissions import may_read_secret
 from flota.manager.controllers.stacks import network_modes
 from flota.manager.controllers.stacks.data_guard import check_data_kept
 from flota.manager.controllers.stacks.history import revisions
@@ -17,10 +17,10 @@ from flota.manager.operations import Operation
 from flota.manager.operations.rules import check_network, check_service
 from flota.manager.store import Reader, Store, Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
-from flota.manager.volumes import bind_sources, forecast
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.errors import BadValue
+from flota.specs.findings import Finding, Severity
 from flota.specs.rollout.slots import has_failed_for_good
 from flota.specs.services.service_tasks import is_scheduled
 from flota.stacks.changes import WRITES, with_hint
@@ -33,7 +33,7 @@ from flota.stacks.records import CONVERGED, stack_of, unpack
 from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
 from flota.v1 import features
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
-from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
+from flota.v1.specs_pb2 import SecretSpec
 from flota.v1.stack_pb2 import DeployInput, StackChange
 from flota.v1.stack_records import is_record
 from flota.v1.task_states import is_replica, is_wanted
@@ -50,10 +50,6 @@ class Planned:
     state: StackState
     plan: Plan
     warnings: list[str]
-    # `empty_copies` is the subset of `storage_warnings` about replicas that would start on empty volumes. Such a
-    # warning holds a deploy from git until a user promotes it.
-    storage_warnings: Sequence[str] = ()
-    empty_copies: Sequence[str] = ()
     # Whether this is a rollback to a revision that was deployed completely. See StackChange.has_run.
     has_run: bool = False
 
@@ -174,39 +170,9 @@ async def make_plan(
 
     made = await asyncio.to_thread(work)
     switched = await check_data_kept(store, made, state, is_rollback=rollback)
-    empty_copies, others = await _storage_warnings(store, op, made, state)
-    storage = [*empty_copies, *switched, *others]
-    stack.warnings[:0] = storage
+    warnings += [Finding(text, Severity.DATA_LOSS) for text in switched]
     has_run = leaves_jobs and given.revision in completed
-    return Planned(stack, state, made, [*warnings, *storage], storage, empty_copies, has_run)
-
-
-async def _storage_warnings(store: Store, op: Operation, made: Plan, state: StackState) -> tuple[list[str], list[str]]:
-    """Return the warnings about replicas that get empty volumes, and the other warnings about volumes."""
-    steps = [step for step in made.changes if step.kind == "service"]
-    changes = {step.name: step.spec if isinstance(step.spec, ServiceSpec) else None for step in steps}
-    before = {name: service.spec for name, service in state.services.items()}
-    empty_copies: list[str] = []
-    others: list[str] = []
-    for name, spec in {**before, **changes}.items():
-        if spec is None or not spec.task.container.mounts:
-            continue
-        copies = forecast.empty_copies(spec, before.get(name), changes, store, op.measure_volumes)
-        empty_copies += [f"service {name}: {one}" async for one in copies]
-        if name in changes:
-            found = (
-                *(forecast.other_volumes(spec, state.services[name], store) if name in before else ()),
-                *forecast.separate_homes(spec, changes, store),
-                *forecast.separate_folders(spec, changes, store),
-                *forecast.missing_external(spec, store),
-            )
-            others += [f"service {name}: {one}" for one in found]
-        await asyncio.sleep(0)
-    # Check bind mount sources only for admins. Other users may not add a bind mount, and must not learn which paths a
-    # node has.
-    if op.check_task is not None and is_admin(op.caller_in(store.trial())):
-        others += await bind_sources.missing(changes, before, store, op.check_task)
-    return empty_copies, others
+    return Planned(stack, state, made, warnings, has_run)
 
 
 async def _from_revision(
@@ -280,9 +246,8 @@ def _check(stack: Stack) -> None:
                 raise type(error)(f"{kind} {name}: {error}") from None
 
 
-async def first_refusal(op: Operation, changes: Sequence[StackChange]) -> Refusal | None:
+async def first_refusal(tx: Transaction, op: Operation, changes: Sequence[StackChange]) -> Refusal | None:
     """Apply the changes in a trial transaction, which is never committed, and return the first refusal."""
-    tx = await op.trial()
     for change in changes:
         if change.action not in WRITES:
             continue

@@ -22,11 +22,9 @@ from flota.manager.controllers.stacks.order import independent_first
 from flota.manager.controllers.stacks.planning import state_of
 from flota.manager.controllers.stacks.verdict import Failure, Observation, Wait
 from flota.manager.operations import Operation, Operations
-from flota.manager.operations.routes import resolution_warnings
 from flota.manager.store import Conflict, Transaction, TransactionTooLarge
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable
-from flota.specs.networks.policy import policy_warnings
 from flota.specs.services.convergence import Goal
 from flota.specs.services.stability import Stuck
 from flota.specs.stack_releases import Event, is_active, next_state
@@ -48,14 +46,13 @@ class _Redirected(Exception):
 
 
 class Runner:
-    """Executes one run. `warnings` returns the warnings for a stored service."""
+    """Executes one run."""
 
-    def __init__(self, operations: Operations, warnings: Callable[[Service], list[str]], run_id: str) -> None:
+    def __init__(self, operations: Operations, run_id: str) -> None:
         self._operations, self._store, self._clock = operations, operations.store, operations.clock
-        self._warnings = warnings
         self._id = run_id
         self._limit = _MAX_CHANGES
-        # Warnings about the services written by the last transaction. The next transaction adds them to the run's log.
+        # Warnings from the last wait. The next transaction adds them to the run's log.
         self._unreported: list[str] = []
 
     async def run(self) -> None:
@@ -204,21 +201,6 @@ class Runner:
             if len(group) == 1 or not isinstance(error.__context__, TransactionTooLarge):
                 raise
             self._limit = len(group) // 2
-            return
-        run = self._store.stack_runs.get(self._id) or seen
-        for deployed in run.deployed[len(seen.deployed) :]:
-            if deployed.changed and (service := self._store.services.get(deployed.id)) is not None:
-                self._unreported += [f"service {deployed.name}: {text}" for text in self._warnings(service)]
-        if len(run.deployed) > len(seen.deployed) and not run.pending_services:
-            # Check unchanged services too, because the objects that their routes and policies refer to may have
-            # changed.
-            store = self._store
-            services = list(filter(None, (store.services.get(each.id) for each in run.deployed)))
-            found = list(resolution_warnings(store, services))
-            found += [
-                (one, text) for one in services for text in policy_warnings(one.spec, store.services, store.nodes)
-            ]
-            self._unreported += [f"service {one.spec.annotations.name}: {text}" for one, text in found]
 
     async def _wait_for_job(self, run: StackRun, blocked: Interrupts) -> None:
         """Let a running job or release command finish. The run stays at its change, and then tries it again."""

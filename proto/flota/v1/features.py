@@ -111,6 +111,7 @@ STACK_CGROUPS = Feature(6, "a control group for each stack")
 LEASE_EXTENSIONS = Feature(7, "extending a lease without a leader")
 SERVICE_IMAGE_COPIES = Feature(7, "a copy of a registry's image that a node keeps for a service")
 
+SHOWN_NOTES = Feature(7, "remembering the notes that a deploy has shown")
 ENV_FILE_CHOICE = Feature(7, "choosing the variables of `env_file: .env`")
 
 

@@ -4,6 +4,7 @@ isort:skip_file
 Stacks that follow a git repository, and services that follow an image's tag (docs/reference/git.md)."""
 
 from collections import abc as _abc
+from flota.v1 import findings_pb2 as _findings_pb2
 from flota.v1 import objects_pb2 as _objects_pb2
 from flota.v1 import stack_pb2 as _stack_pb2
 from flota.v1 import types_pb2 as _types_pb2
@@ -378,6 +379,7 @@ class FollowStatus(_message.Message):
     CHECKS_VARIABLES_FIELD_NUMBER: _builtins.int
     UNSET_VARIABLES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     MIXED_FIELD_NUMBER: _builtins.int
     NOT_ROLLED_BACK_FIELD_NUMBER: _builtins.int
     PREPARATION_FIELD_NUMBER: _builtins.int
@@ -452,7 +454,11 @@ class FollowStatus(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The warnings from reading the newest commit."""
+        """The warnings from reading and planning the newest commit."""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedCompositeFieldContainer[_findings_pb2.Finding]:
+        """The notes that its deploy was the first to have. Feature level 7; they are in `warnings` below that."""
 
     @_builtins.property
     def mixed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -493,6 +499,7 @@ class FollowStatus(_message.Message):
         checks_variables: _builtins.bool = ...,
         unset_variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        notes: _abc.Iterable[_findings_pb2.Finding] | None = ...,
         mixed: _abc.Iterable[_builtins.str] | None = ...,
         not_rolled_back: _abc.Iterable[_builtins.str] | None = ...,
         preparation: Global___FollowStatus.Preparation | None = ...,
@@ -500,7 +507,7 @@ class FollowStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "looked_at", b"looked_at", "preparation", b"preparation", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "env_file_values", b"env_file_values", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "mixed", b"mixed", "not_rolled_back", b"not_rolled_back", "outdated", b"outdated", "preparation", b"preparation", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "env_file_values", b"env_file_values", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "mixed", b"mixed", "not_rolled_back", b"not_rolled_back", "notes", b"notes", "outdated", b"outdated", "preparation", b"preparation", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,7 @@ isort:skip_file
 Rolling reboots, and dry runs of a reboot or a drain (docs/reference/reboots.md). Feature level 5."""
 
 from collections import abc as _abc
+from flota.v1 import findings_pb2 as _findings_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
@@ -360,6 +361,7 @@ class MaintenancePlan(_message.Message):
     QUORUM_FIELD_NUMBER: _builtins.int
     REFUSAL_FIELD_NUMBER: _builtins.int
     WAITS_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
     quorum: _builtins.str
     """A sentence on whether the managers keep their quorum without the node. Empty for a worker."""
     refusal: _builtins.str
@@ -370,6 +372,10 @@ class MaintenancePlan(_message.Message):
     def waits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The conditions that would delay a reboot."""
 
+    @_builtins.property
+    def findings(self) -> _findings_pb2.Findings:
+        """Only for a drain."""
+
     def __init__(
         self,
         *,
@@ -377,10 +383,11 @@ class MaintenancePlan(_message.Message):
         quorum: _builtins.str = ...,
         refusal: _builtins.str = ...,
         waits: _abc.Iterable[_builtins.str] | None = ...,
+        findings: _findings_pb2.Findings | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["quorum", b"quorum", "refusal", b"refusal", "tasks", b"tasks", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "quorum", b"quorum", "refusal", b"refusal", "tasks", b"tasks", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

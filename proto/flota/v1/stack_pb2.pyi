@@ -4,6 +4,7 @@ isort:skip_file
 Stacks: the spec that clients send, the leader's plan, the progress of a run, and the revision history."""
 
 from collections import abc as _abc
+from flota.v1 import findings_pb2 as _findings_pb2
 from flota.v1 import releases_pb2 as _releases_pb2
 from flota.v1 import specs_pb2 as _specs_pb2
 from flota.v1 import types_pb2 as _types_pb2
@@ -72,6 +73,27 @@ class StackSpec(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class LocationsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _findings_pb2.FileLocation: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _findings_pb2.FileLocation | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SERVICES_FIELD_NUMBER: _builtins.int
     NETWORKS_FIELD_NUMBER: _builtins.int
     SECRETS_FIELD_NUMBER: _builtins.int
@@ -79,6 +101,8 @@ class StackSpec(_message.Message):
     EXTERNAL_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     COMPOSE_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    LOCATIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """In the order of their deployment."""
@@ -101,6 +125,14 @@ class StackSpec(_message.Message):
     def compose(self) -> Global___StackSource:
         """The Compose files that the spec was built from, if they can be stored."""
 
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedCompositeFieldContainer[_findings_pb2.Finding]:
+        """The harmless findings from reading the files. The leader reports those that no earlier deploy has shown."""
+
+    @_builtins.property
+    def locations(self) -> _containers.MessageMap[_builtins.str, _findings_pb2.FileLocation]:
+        """Where the files define a service ("shop_db") and some of its keys ("shop_db/deploy.replicas")."""
+
     def __init__(
         self,
         *,
@@ -111,10 +143,12 @@ class StackSpec(_message.Message):
         external: _abc.Iterable[Global___StackSpec.External] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         compose: Global___StackSource | None = ...,
+        notes: _abc.Iterable[_findings_pb2.Finding] | None = ...,
+        locations: _abc.Mapping[_builtins.str, _findings_pb2.FileLocation] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "configs", b"configs", "external", b"external", "networks", b"networks", "secrets", b"secrets", "services", b"services", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "configs", b"configs", "external", b"external", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -168,6 +202,7 @@ class Stack(_message.Message):
     RUN_ID_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
     HAD_COMMITTED_ENV_FILE_FIELD_NUMBER: _builtins.int
+    SHOWN_NOTES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     run_id: _builtins.str
@@ -180,6 +215,10 @@ class Stack(_message.Message):
     def release(self) -> Global___Release:
         """A copy of the release of `run_id`, which is kept after the run is deleted."""
 
+    @_builtins.property
+    def shown_notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Digests of the notes that deploys have shown, the oldest first. Feature level 7."""
+
     def __init__(
         self,
         *,
@@ -189,10 +228,11 @@ class Stack(_message.Message):
         run_id: _builtins.str = ...,
         release: Global___Release | None = ...,
         had_committed_env_file: _builtins.bool = ...,
+        shown_notes: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "release", b"release"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["had_committed_env_file", b"had_committed_env_file", "id", b"id", "meta", b"meta", "name", b"name", "release", b"release", "run_id", b"run_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["had_committed_env_file", b"had_committed_env_file", "id", b"id", "meta", b"meta", "name", b"name", "release", b"release", "run_id", b"run_id", "shown_notes", b"shown_notes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -581,19 +621,25 @@ class StackPlan(_message.Message):
 
     STEPS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackPlan.Step]: ...
     @_builtins.property
-    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The findings, one line each."""
+
+    @_builtins.property
+    def findings(self) -> _findings_pb2.Findings: ...
     def __init__(
         self,
         *,
         steps: _abc.Iterable[Global___StackPlan.Step] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        findings: _findings_pb2.Findings | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["steps", b"steps", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "steps", b"steps", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -880,6 +926,7 @@ class StackEvent(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     COUNTS_AS_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
+    FINDING_FIELD_NUMBER: _builtins.int
     kind: Global___StackEvent.Kind.ValueType
     text: _builtins.str
     counts_as: _builtins.str
@@ -888,6 +935,10 @@ class StackEvent(_message.Message):
     def waits_for(self) -> _containers.MessageMap[_builtins.str, _types_pb2.Dependency]:
         """Services by id. The condition matters only in a wait for dependencies."""
 
+    @_builtins.property
+    def finding(self) -> _findings_pb2.Finding:
+        """For a warning from the plan: the parts of `text`."""
+
     def __init__(
         self,
         *,
@@ -895,10 +946,11 @@ class StackEvent(_message.Message):
         text: _builtins.str = ...,
         counts_as: _builtins.str = ...,
         waits_for: _abc.Mapping[_builtins.str, _types_pb2.Dependency] | None = ...,
+        finding: _findings_pb2.Finding | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["finding", b"finding"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts_as", b"counts_as", "kind", b"kind", "text", b"text", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts_as", b"counts_as", "finding", b"finding", "kind", b"kind", "text", b"text", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

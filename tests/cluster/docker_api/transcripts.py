@@ -155,6 +155,8 @@ _NORMAL = (
     (r"Error response from daemon: ", "Error: "),
     (r"(?m)^(Error: )?[Nn]o such", "Error: no such"),
     (r"(?m)^error: ", "Error: "),
+    # Only flota predicts pending tasks and interruptions.
+    (r"(?m)^.*(tasks cannot be placed: |tasks stop before their replacements start).*$", ""),
     # Only older clients print this.
     (r"(?m)^Status: (.*), Code: \d+$", r"\1"),
 )

@@ -44,9 +44,9 @@ async def follow(world):
     run_id = release.newest_run(world.store, "shop").id
     await world.until(lambda: (run := world.store.stack_runs.get(run_id)).finished or bool(run.failure))
     run = world.store.stack_runs.get(run_id)
-    warnings = [
-        event.text for event in run.events if event.kind in (StackEvent.KIND_WARNING, StackEvent.KIND_NOT_REMOVED)
-    ]
+    # The findings of the plan must not stand in for a warning of the wait.
+    events = (event for event in run.events if not event.HasField("finding"))
+    warnings = [event.text for event in events if event.kind in (StackEvent.KIND_WARNING, StackEvent.KIND_NOT_REMOVED)]
     return Result().fail(run.failure) if run.failure else Result().warn(*warnings)
 
 

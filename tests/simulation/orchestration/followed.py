@@ -116,7 +116,7 @@ class Followed(Jobs):
         self._loops += [
             self._group.create_task(loop.run())
             for loop in (
-                StackController(self.operations, lambda service: []),
+                StackController(self.operations),
                 self.followed,
                 FollowedImages(self.operations),
             )

@@ -7,11 +7,13 @@ import pytest
 
 from flota.manager.access.owners import caller_of
 from flota.manager.controllers.stacks import release
+from flota.manager.controllers.stacks.findings import of_deploy
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.recovery.state import prepare_state
 from flota.manager.volumes import bind_tracker
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.networks.shared_mode import LABEL
+from flota.v1.objects_pb2 import Service
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.stack_pb2 import DeployInput
 from flota.v1.store_pb2 import Object, StoreSnapshot
@@ -284,7 +286,7 @@ async def test_a_deploy_warns_of_the_nodes_that_lack_a_new_bind_source():
         assert (
             f"shop_db: its tasks cannot start on {hostname(world, without)}, where the bind source /srv/db " in warning
         )
-        assert not await deploy(world, db=f"{mount}, environment: [A=1]")
+        assert "bind source" not in await deploy(world, db=f"{mount}, environment: [A=1]")
 
 
 @on_virtual_time
@@ -296,7 +298,10 @@ async def test_only_an_admins_plan_asks_nodes_for_a_path():
         await change_cluster(world, lambda cluster: cluster.users["ben"].CopyFrom(ben))
         for user, count in (("", 1), ("ben", 0)):
             with world.operations.begin(caller_of(Owner(user=user, serial="1"))) as op:
-                assert len((await make_plan(world.store, op, "shop", given)).warnings) == count
+                planned, tx = await make_plan(world.store, op, "shop", given), await op.trial()
+                for spec in planned.stack.services:
+                    tx.create(Service(id="new", spec=spec))
+                assert len((await of_deploy(tx, op, planned)).findings) == count
 
 
 @on_virtual_time

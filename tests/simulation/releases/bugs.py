@@ -15,7 +15,7 @@ def _rolls_back_writers():
 
 def _forgets_failed_commits():
     """Compare a revert only with the last good commit, so that the failed commit's changes are not undone."""
-    return [(admission.git_sync, "note_commit", lambda tx, name, fields, warnings: None)]
+    return [(admission.git_sync, "note_commit", lambda tx, name, fields, findings: None)]
 
 
 def _never_supersedes():

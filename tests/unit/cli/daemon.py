@@ -519,7 +519,7 @@ class Daemon:
         upgrades_pb2_grpc.add_NodeUpgradesServicer_to_server(self.upgrades, self._server)
         logs_pb2_grpc.add_LogsServicer_to_server(self.logs, self._server)
         await self._server.start()
-        self.stacks = asyncio.create_task(StackController(self.operations, self.control.warnings).run())
+        self.stacks = asyncio.create_task(StackController(self.operations).run())
 
     def __enter__(self) -> "Daemon":
         # Keep the server's request logs out of the captured CLI output.

@@ -3,8 +3,7 @@
 import copy
 import json
 
-from flota.v1.objects_pb2 import Task
-from flota.v1.types_pb2 import Mount, NodeAvailability, NodeRole, NodeState, TaskState
+from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -53,12 +52,12 @@ def test_a_drain_warns_that_a_bind_backed_volume_does_not_move(swarm: Daemon, fl
     for name in ("db", "unused"):
         node.description.volumes.add(name=name, options={"type": "none", "o": "bind", "device": f"/srv/{name}"})
     swarm.run(swarm.cluster.put(node))
-    task = Task(id="t", node_id=node.id, slot=1, desired_state=TaskState.TASK_STATE_RUNNING)
-    task.spec.container.mounts.add(type=Mount.TYPE_VOLUME, source="db", target="/data")
-    swarm.run(swarm.cluster.store.update(lambda tx: tx.create(task)))
+    flota("service", "create", "-d", "--name", "db", "--mount", "src=db,dst=/data", "db:1")
+    swarm.run(swarm.cluster.add_task("db", 1, "w1"))
     done = flota("node", "update", "--availability", "drain", "w1")
     assert (done.status, done.out) == (0, "w1\n")
-    [warning] = done.err.splitlines()
+    warning, note = done.err.splitlines()
+    assert note == "Note: service db: it is down while its only task is replaced"
     assert "volume db does not move: unless /srv/db is shared" in warning
 
 

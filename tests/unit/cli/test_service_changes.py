@@ -407,7 +407,7 @@ def test_the_wait_continues_after_a_leader_change(swarm: Daemon, flota: Flota) -
 
 def test_a_global_service_without_a_node_is_reported_and_not_waited_for(working: Daemon, flota: Flota) -> None:
     done = create(flota, "--name", "agent", "--mode", "global", "--constraint", "node.labels.x==y", "busybox")
-    assert (done.status, done.err) == (0, "")
+    assert (done.status, "they fit without the constraint node.labels.x==y" in done.err) == (0, True)
     assert done.lines[-1] == "agent: no node takes its tasks now; they start when one does"
 
 

@@ -517,7 +517,7 @@ def test_lint(flota: Flota, tmp_path: Path) -> None:
     assert (done.status, done.err) == (1, "")
     assert done.lines == [
         f"{bad}:3: the variable NOBODY is not set, so an empty string is used (a default: ${{NOBODY:-…}}) [ignored]",
-        f"{bad}: runtime (web) is ignored: the node decides [ignored]",
+        f"{bad}:2: runtime (web) is ignored: the node decides [ignored]",
         f"{bad}:2: services.web.image: x can change over time and differ between nodes: name a version [moving-image]",
     ]
     assert flota("stack", "lint", "-c", str(bad), "--ignore", "moving-image", "--ignore", "ignored").status == 0

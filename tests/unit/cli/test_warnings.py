@@ -25,7 +25,7 @@ def test_ineffective_or_surprising_update_flags_cause_a_warning(
     for name in ("OWN", "OTHER"):
         monkeypatch.delenv(name, raising=False)
     flota("network", "create", "back")
-    flota("service", "create", "-d", "--name", "web", "--network", "back", "-e", "OWN=1", "nginx:1")
+    flota("service", "create", "-d", "--replicas=0", "--name", "web", "--network", "back", "-e", "OWN=1", "nginx:1")
     done = flota("service", "update", "-d", *flags.split(), "web")
     assert (done.status, done.err) == (0, f"Warning: {warning}\n" if warning else "")
     assert "OWN=1" in swarm.cluster.store.services.by_name("web").spec.task.container.env

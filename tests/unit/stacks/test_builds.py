@@ -105,7 +105,9 @@ def test_unsupported_and_invalid_build_keys_are_refused_by_name(build: str, said
 def test_build_is_ignored_with_a_warning_unless_building() -> None:
     stack = translate(project("services: {web: {image: x, build: .}}"), "s")
     assert stack.builds == []
-    assert stack.warnings == ["build (web) is ignored: image: is run as it is; flota stack deploy --build builds it"]
+    assert stack.warnings == [
+        "c.yml:1: build (web) is ignored: image: is run as it is; flota stack deploy --build builds it"
+    ]
 
 
 def test_load_names_built_images_on_request() -> None:

@@ -40,5 +40,5 @@ services:
     runtime: nvidia
 networks:
   default: {}
-# Warning: deploy.resources.reservations.devices (train) is ignored: another key sets the number of GPUs
-# Warning: runtime (train) is ignored: the node decides
+# Warning: FILES/gpu.yml:12: deploy.resources.reservations.devices (train) is ignored: another key sets the number of GPUs
+# Warning: FILES/gpu.yml:4: runtime (train) is ignored: the node decides

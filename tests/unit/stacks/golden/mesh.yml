@@ -68,4 +68,4 @@ services:
       target: 443
 networks:
   default: {}
-# Warning: ports.app_protocol (a) is ignored: the routing mesh does not inspect connections
+# Warning: FILES/mesh.yml:5: ports.app_protocol (a) is ignored: the routing mesh does not inspect connections

@@ -1,0 +1,47 @@
+"""The findings of a deploy or rollback: each with its line in the files, and without the notes of earlier deploys."""
+
+import hashlib
+from collections.abc import Iterable
+
+from flota.manager.controllers.stacks.planning import Planned
+from flota.manager.findings.change import Change, changes_in
+from flota.manager.findings.services import Forecast, of_changes
+from flota.manager.operations import Operation
+from flota.manager.store import Transaction
+from flota.specs.findings import Finding, Severity, by_severity
+from flota.v1.stack_pb2 import Stack
+
+_MAX_REMEMBERED = 500
+# The run's log must fit in one Raft entry.
+_MAX_FINDINGS = 100
+
+
+async def of_deploy(tx: Transaction, op: Operation, planned: Planned) -> Forecast:
+    """Check a plan that has been applied to the trial `tx`."""
+    changes = {name: Change(service, service) for name, service in planned.state.services.items()}
+    changes |= {change.name: change for change in changes_in(tx)}
+    forecast = await of_changes(tx, op, list(changes.values()), is_deploy=True)
+    stack = planned.stack
+    shown = set((tx.stacks.by_name(stack.name) or Stack()).shown_notes)
+    findings = by_severity([*planned.warnings, *map(stack.located, forecast.findings), *stack.notes])
+    new = [finding for finding in findings if finding.severity > Severity.NOTE or _digest(finding) not in shown]
+    return forecast._replace(findings=limited(new))
+
+
+def limited(findings: list[Finding]) -> list[Finding]:
+    """Return as many findings as a run can log, and a count of the others."""
+    if len(findings) <= _MAX_FINDINGS:
+        return findings
+    omitted = findings[_MAX_FINDINGS:]
+    return [*findings[:_MAX_FINDINGS], Finding(f"{len(omitted)} more findings are not shown", omitted[0].severity)]
+
+
+def remember_notes(stack: Stack, findings: Iterable[Finding]) -> None:
+    """Record in `stack` that a deploy has shown these findings."""
+    new = (_digest(finding) for finding in findings if finding.severity == Severity.NOTE)
+    stack.shown_notes[:] = [*stack.shown_notes, *new][-_MAX_REMEMBERED:]
+
+
+def _digest(note: Finding) -> bytes:
+    # A note stays the same when its line moves.
+    return hashlib.sha256(note.but(file="").encode()).digest()[:8]

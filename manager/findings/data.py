@@ -1,0 +1,116 @@
+"""Findings about data that a change leaves behind, or no longer protects."""
+
+import json
+from collections.abc import Iterator
+from posixpath import normpath
+
+from flota.manager.store import ReadTables
+from flota.manager.volumes import forecast, lineages
+from flota.specs.constraints import service_fits
+from flota.specs.findings import Finding, Severity
+from flota.specs.node_names import node_name
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.backup_rules import mount_of
+from flota.specs.volumes.backup_syntax import plan_tree
+from flota.specs.volumes.copies import is_copied
+from flota.specs.volumes.writers import (
+    data_binds,
+    is_written_storage,
+    lasting_volumes,
+    may_be_local,
+    written_mounts,
+    written_storage,
+)
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
+from flota.v1.task_states import is_replica
+from flota.v1.types_pb2 import Mount, TaskState
+
+
+def _loss(text: str, remedy: str, key: str = "volumes") -> Finding:
+    return Finding(text, Severity.DATA_LOSS, remedy=remedy, key=key)
+
+
+def ended_protection(before: ServiceSpec, after: ServiceSpec | None) -> Iterator[Finding]:
+    """Describe the backups and copies that end when `after` replaces `before`, or when the service is removed."""
+    kept_plans = _backup_plans(after or ServiceSpec())
+    for (volume, target), plan in _backup_plans(before).items():
+        kept = kept_plans.get((volume, target))
+        if kept is not None and (kept.schedule or not plan.schedule):
+            continue
+        text = f"the {'scheduled ' if kept else ''}backups of volume {volume} to {target} end"
+        if after is None:
+            yield Finding(f"{text}; existing backups are kept")
+            continue
+        entry = json.dumps(plan_tree(plan), ensure_ascii=False).replace("$", "$$")
+        yield _loss(text, f"to keep them, give the service `x-flota: {{backups: [{entry}]}}`, or use --backup-add")
+    copies = {
+        mount.source: mount.volume_copies
+        for mount in (after or ServiceSpec()).task.container.mounts
+        if is_copied(mount)
+    }
+    for mount in filter(is_copied, before.task.container.mounts):
+        wanted, left = mount.volume_copies, copies.get(mount.source, 0)
+        text = f"volume {mount.source} is no longer copied to other nodes"
+        remedy = f"to keep its copies, give its mount `volume: {{x-flota: {{copies: {wanted}}}}}`"
+        if after is None:
+            yield Finding(text)
+        elif not left:
+            yield _loss(text, remedy)
+        elif left < wanted:
+            yield _loss(f"volume {mount.source} keeps {left} of its {wanted} copies", remedy)
+
+
+def _backup_plans(spec: ServiceSpec) -> dict[tuple[str, str], BackupPlan]:
+    """The plans by volume and target."""
+    return {(mount.source, plan.to): plan for plan in spec.backups if (mount := mount_of(plan, spec)) is not None}
+
+
+def unmounted(tables: ReadTables, before: Service, after: ServiceSpec) -> Iterator[Finding]:
+    """Describe the storage that tasks have written to, if nothing is mounted in its place any more."""
+    kept = after.task.container.mounts
+    for mount in filter(is_written_storage, before.spec.task.container.mounts):
+        if any(other.source == mount.source or normpath(other.target) == normpath(mount.target) for other in kept):
+            continue
+        is_data = mount.type == Mount.TYPE_VOLUME or data_binds([mount])
+        if is_data and any(task.HasField("running_since") for task in tables.tasks.by("service", before.id)):
+            text = f"{mount.source} is no longer mounted, so new tasks start without the data at {mount.target}"
+            yield _loss(text, "to keep the data, mount it again")
+
+
+def of_tasks(tables: ReadTables, before: Service, after: Service | None) -> Iterator[Finding]:
+    """Describe the data that stays on the nodes which a new placement excludes."""
+    if after is None or after.spec.task.placement == before.spec.task.placement or not written_storage(after.spec):
+        return
+    if not any(service_fits(after.spec, node) for node in tables.nodes):
+        return
+    for task in tables.tasks.by("service", before.id):
+        node = tables.nodes.get(task.node_id)
+        is_running = is_replica(task) and task.status.state == TaskState.TASK_STATE_RUNNING
+        if is_running and task.slot and node is not None and not service_fits(after.spec, node):
+            yield from (finding.but(key="deploy.placement") for finding in left_behind(tables, after.spec, task, node))
+
+
+def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -> Iterator[Finding]:
+    """Describe the data that a replica writes on its node, and that does not follow it to another one."""
+    hostname, mounts = node_name(node), task.spec.container.mounts
+    remedy = f"to keep the service with its data, constrain it to node.hostname=={hostname}"
+    without = f"its tasks go on without the data on {hostname}"
+    per_node = {mount.source for mount in forecast.per_node_volumes(spec, {}, tables) if not mount.volume_node_affinity}
+    for mount in written_mounts(lasting_volumes(mounts)):
+        name = expand(mount.source, task, node)
+        volume = lineages.reported(node, name)
+        # A node reports a new volume only with its next heartbeat.
+        options = mount.volume_driver.options if volume is None else volume.options
+        if may_be_local(options):
+            yield _loss(f"volume {name} does not move: unless {options['device']} is shared, {without}", remedy)
+        elif name in per_node and volume is not None and not volume.is_empty:
+            yield _loss(f"volume {name} does not move, because it has no single writer: {without}", remedy)
+    for mount in data_binds(mounts):
+        path = expand(mount.source, task, node)
+        yield _loss(f"bind source {path} does not move: unless it is shared, its data stays on {hostname}", remedy)
+    for mount in mounts:
+        if mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only):
+            yield _loss(
+                f"the anonymous volume at {mount.target} does not move: {without}", "keep data in a named volume"
+            )

@@ -1,0 +1,99 @@
+"""The findings of a change to a node: a drain, other labels, or its removal."""
+
+import asyncio
+import copy
+from collections.abc import Iterable, Iterator
+
+from flota.manager.clock import Clock
+from flota.manager.controllers.reboots.checks import Facts, short_name, tasks_on
+from flota.manager.controllers.reboots.plan import plan_drain
+from flota.manager.findings import data, interruptions
+from flota.manager.store import Store
+from flota.specs.constraints import service_fits
+from flota.specs.findings import Finding, Severity, by_severity
+from flota.specs.node_names import node_name
+from flota.specs.volumes.swaps import summarized, swapped_volumes
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.reboots_pb2 import MaintenancePlan, PlannedTask
+from flota.v1.specs_pb2 import NodeSpec
+from flota.v1.task_states import is_replica, is_wanted
+from flota.v1.types_pb2 import NodeAvailability
+
+
+async def of_update(store: Store, clock: Clock, node: Node, spec: NodeSpec, facts: Facts) -> list[Finding]:
+    """Check a new spec before it is stored."""
+    changed = copy.deepcopy(node)
+    changed.spec.CopyFrom(spec)
+    tasks = [(service, task) for service, task in tasks_on(node, store) if is_wanted(task)]
+    swaps = summarized(
+        f"service {service.spec.annotations.name}: {swap}"
+        for service, task in tasks
+        for swap in swapped_volumes(task, node, task, changed)
+    )
+    findings = [Finding(swap, Severity.DATA_LOSS, remedy="to keep the data, restore the label") for swap in swaps]
+    if tasks and node.spec.availability != spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
+        return by_severity([*findings, *of_drain(store, node, await plan_drain(store, clock, node, facts))])
+    for service, task in tasks:
+        if service_fits(service.spec, node) and not service_fits(service.spec, changed):
+            findings += _of_eviction(store, service, task, node)
+            await asyncio.sleep(0)
+    return by_severity(findings)
+
+
+def of_drain(store: Store, node: Node, plan: MaintenancePlan) -> list[Finding]:
+    """Return the findings in the plan of a drain."""
+    findings: list[Finding] = []
+    remedy = f"keep {node_name(node)} active"
+    for planned in plan.tasks:
+        service, task = store.services.get(planned.service_id), store.tasks.get(planned.task_id)
+        # A drain is expected to stop the tasks of global services.
+        if service is None or task is None or (is_replica(task) and not task.slot):
+            continue
+        if planned.outcome == PlannedTask.OUTCOME_STOPS:
+            findings.append(
+                Finding(f"task {planned.name} does not move: {planned.reason}", remedy=f"{remedy} until it ends")
+            )
+            continue
+        if planned.outcome == PlannedTask.OUTCOME_NO_ROOM:
+            text = f"no other node can take task {planned.name}: {planned.reason}"
+            findings.append(Finding(text, remedy=f"{remedy} until one can"))
+        else:
+            findings += _about(service, interruptions.of_move(service))
+        if _has_other_node(store, service, node):
+            findings += _about(service, data.left_behind(store, service.spec, task, node))
+    return by_severity(findings)
+
+
+def of_removal(store: Store, node: Node) -> list[Finding]:
+    """Check the removal of a node before it is made."""
+    findings: list[Finding] = []
+    # A machine that has joined again under its hostname takes its volumes over.
+    successors = (other for other in store.nodes if other.id != node.id and node_name(other) == node_name(node))
+    taken_over = {volume.name for other in successors for volume in other.description.volumes}
+    if names := sorted({home.name for home in store.volume_homes if home.node_id == node.id} - taken_over):
+        text = f"volume {', '.join(names)} stays on {node_name(node)}"
+        findings.append(Finding(text, Severity.DATA_LOSS, remedy="`flota service ps` shows which tasks wait for it"))
+    for service, task in tasks_on(node, store):
+        if is_wanted(task):
+            # A constraint to a removed node would not help.
+            findings += (finding.but(remedy="") for finding in _of_eviction(store, service, task, node))
+    return by_severity(findings)
+
+
+def _of_eviction(store: Store, service: Service, task: Task, node: Node) -> Iterator[Finding]:
+    if not (is_replica(task) and task.slot):
+        return
+    if _has_other_node(store, service, node):
+        yield from _about(service, data.left_behind(store, service.spec, task, node))
+        yield from _about(service, interruptions.of_move(service))
+    else:
+        text = f"no other node can take task {short_name(task)}: only {node_name(node)} matches its placement"
+        yield Finding(text, remedy="change the constraints of its service, or label another node")
+
+
+def _has_other_node(store: Store, service: Service, node: Node) -> bool:
+    return any(other.id != node.id and service_fits(service.spec, other) for other in store.nodes)
+
+
+def _about(service: Service, findings: Iterable[Finding]) -> Iterator[Finding]:
+    return (finding.but(service=service.spec.annotations.name) for finding in findings)

@@ -1,0 +1,140 @@
+"""Findings about tasks for which no node is found. The scheduler's own rules place them on a copy of its view."""
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from random import Random
+
+from flota.manager.findings.change import Change
+from flota.manager.orchestrator.tasks import new_task
+from flota.manager.scheduler.demand import Demand
+from flota.manager.scheduler.filters import explain
+from flota.manager.scheduler.node_snapshot import NodeSnapshot
+from flota.manager.scheduler.placement import Group
+from flota.manager.store import Transaction
+from flota.manager.time_slicing import go_through
+from flota.specs.constraints import affinities_of, service_fits
+from flota.specs.findings import Finding
+from flota.specs.limits import DEFAULT_REPLICAS_PER_NODE
+from flota.specs.node_names import node_name
+from flota.specs.rules.task import unknown_keys
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import is_job
+from flota.specs.volumes.writers import is_global
+from flota.v1.objects_pb2 import Service
+from flota.v1.types_pb2 import NodeAvailability, NodeState, PortConfig, TaskState
+
+# Tasks to place before yielding to the event loop, and in all for one service.
+_BATCH_SIZE, _MAX_TASKS = 200, 10_000
+
+
+async def without_node(tx: Transaction, changes: Sequence[Change], now: float) -> list[Finding]:
+    """Return a finding for each service that would have pending tasks once all changes have completed."""
+    resized = [after for before, after in changes if after and (before is None or _needs(before) != _needs(after))]
+    # A constraint with an unknown key has a finding of its own.
+    services = [
+        service
+        for service in resized
+        if _task_count(service) and not unknown_keys(service.spec.task.placement) and not _fits_one_node(service, tx)
+    ]
+    if not services:
+        return []
+    released = {service.id for service in resized} | {before.id for before, after in changes if before and not after}
+    tasks = list(tx.tasks) if any(map(_competes, services)) else []
+    snapshot = NodeSnapshot.empty(tx, Random(0))
+    await go_through(snapshot.read(tx, (task for task in tasks if task.service_id not in released)))
+    findings = []
+    # The services with the least choice go first, so that others do not take their only nodes.
+    for service in sorted(services, key=lambda service: not service.spec.task.placement.constraints):
+        if finding := await _place_service(service, snapshot, tx, now):
+            findings.append(finding.but(service=service.spec.annotations.name))
+    return findings
+
+
+def _task_count(service: Service) -> int:
+    """The tasks that need a node at the same time. A job or a global service runs as soon as one has a node."""
+    if service.spec.stopped:
+        return 0
+    return 1 if is_job(service) or is_global(service.spec) else replicas_of(service)
+
+
+def _needs(service: Service) -> tuple[object, ...]:
+    task = service.spec.task
+    return _task_count(service), task.placement, task.resources.reservations, service.spec.endpoint
+
+
+def _competes(service: Service) -> bool:
+    """Whether the tasks of other services can keep this one off a node."""
+    task = service.spec.task
+    has_host_port = any(port.publish_mode == PortConfig.PUBLISH_MODE_HOST for port in service.spec.endpoint.ports)
+    return has_host_port or bool(task.resources.reservations.ByteSize() or affinities_of(task.placement.constraints))
+
+
+def _fits_one_node(service: Service, tx: Transaction) -> bool:
+    """Whether one node can take all tasks. This spares most changes a snapshot, whose cost grows with the cluster."""
+    maximum = service.spec.task.placement.max_replicas or DEFAULT_REPLICAS_PER_NODE
+    if _competes(service) or _task_count(service) > maximum:
+        return False
+    active = (node for node in tx.nodes if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE)
+    return any(node.status.state == NodeState.NODE_STATE_READY and service_fits(service.spec, node) for node in active)
+
+
+async def _place_service(service: Service, snapshot: NodeSnapshot, tx: Transaction, now: float) -> Finding | None:
+    slot = 0 if is_global(service.spec) else 1
+    task = new_task(tx.cluster, service, slot, "", TaskState.TASK_STATE_RUNNING, now, Random(0))
+    # The ports of a trial are not allocated.
+    task.endpoint.ClearField("ports")
+    task.endpoint.ports.extend(service.spec.endpoint.ports)
+    # Volumes can move with their task, and the services that it follows may not have started yet.
+    demand = replace(snapshot.demand_of(task), homes=(), volumes=(), near=())
+    count = _task_count(service)
+    if count > _MAX_TASKS:
+        return Finding(f"could not check whether more than {_MAX_TASKS:,} tasks find nodes", key="deploy.replicas")
+    placed = await _place(snapshot, demand, range(count), now)
+    if len(placed) == count:
+        if is_job(service):
+            _release(snapshot, placed)
+        return None
+    for node in tx.nodes:
+        if node.status.state == NodeState.NODE_STATE_UNKNOWN and service_fits(service.spec, node):
+            return Finding(f"could not check whether its tasks find nodes: the state of {node_name(node)} is unknown")
+    reason = explain(demand, snapshot.nodes.nodes.values(), snapshot.nodes)
+    subject = f"{count - len(placed)} of its {count} tasks" if placed else "its tasks"
+    text = f"{subject} cannot be placed: {reason}"
+    if placed:
+        return Finding(text, remedy=f"scale it to {len(placed)}, or add a node", key="deploy.replicas")
+    for relaxed, remedy, key in _remedies(demand):
+        placed = await _place(snapshot, relaxed, range(count), now)
+        _release(snapshot, placed)
+        if len(placed) == count:
+            return Finding(text, remedy=remedy, key=key)
+    return Finding(text, remedy="add or activate a suitable node", key="deploy")
+
+
+def _remedies(demand: Demand) -> Iterator[tuple[Demand, str, str]]:
+    """Yield lesser demands to try, each with the advice that leads to it and with its Compose key."""
+    for constraint in demand.constraints:
+        others = tuple(other for other in demand.constraints if other != constraint)
+        yield replace(demand, constraints=others), f"they fit without the constraint {constraint}", "deploy.placement"
+    if demand.cpu or demand.memory or demand.generic:
+        yield replace(demand, cpu=0, memory=0, generic=()), "they fit with lower reservations", "deploy.resources"
+    if demand.ports:
+        yield replace(demand, ports=()), "they fit without their host-mode ports", "ports"
+
+
+async def _place(snapshot: NodeSnapshot, demand: Demand, slots: range, now: float) -> list[str]:
+    """Place tasks until one finds no node, and return the ids of those that did."""
+    placed: list[str] = []
+    for start in slots[::_BATCH_SIZE]:
+        ids = [f"{demand.service_id}.{slot}" for slot in slots[start : start + _BATCH_SIZE]]
+        outcome = snapshot.placement.place([Group(demand, ids)], now)
+        placed += [task_id for task_id, *_ in outcome.placed]
+        await asyncio.sleep(0)
+        if outcome.unplaced:
+            break
+    return placed
+
+
+def _release(snapshot: NodeSnapshot, task_ids: list[str]) -> None:
+    for task_id in task_ids:
+        snapshot.nodes.release(task_id)

@@ -1,0 +1,66 @@
+"""The findings of a change to one service or several: a creation, an update, a rollback or a removal."""
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from flota.manager.access.permissions import is_admin
+from flota.manager.findings import data, interruptions, placement, settings
+from flota.manager.findings.change import Change
+from flota.manager.operations import Operation
+from flota.manager.store import Transaction
+from flota.manager.volumes import bind_sources, forecast
+from flota.specs.findings import Finding, Severity, by_severity
+
+
+class Forecast(NamedTuple):
+    """The findings of a change, the most severe first."""
+
+    findings: list[Finding]
+    # Those about replicas that would start on empty volumes. They hold a deploy from git until a user promotes it.
+    empty_copies: list[Finding]
+
+
+async def of_changes(tx: Transaction, op: Operation, changes: Sequence[Change], *, is_deploy: bool = False) -> Forecast:
+    """Check changes that `tx` already contains. A deploy also passes the services that it leaves unchanged."""
+    changed = [change for change in changes if not change.is_idle]
+    before = {change.name: change.before.spec for change in changes if change.before is not None}
+    specs = {change.name: None if change.after is None else change.after.spec for change in changed}
+    findings: list[str] = []
+    for change in changed:
+        findings += [Finding.of(text).but(service=change.name) for text in _of_change(tx, change, specs, is_deploy)]
+        await asyncio.sleep(0)
+    remaining = [change.after for change in changes if change.after is not None]
+    findings += settings.of_references(tx, remaining)
+    findings += await placement.without_node(tx, changed, op.now())
+    empty_copies: list[Finding] = []
+    for spec in (service.spec for service in remaining if service.spec.task.container.mounts):
+        name = spec.annotations.name
+        copies = forecast.empty_copies(spec, before.get(name), specs, tx, op.measure_volumes)
+        empty_copies += [finding.but(service=name) async for finding in copies]
+        await asyncio.sleep(0)
+    # Check bind mount sources only for admins. Other users may not add a bind mount, and must not learn which paths a
+    # node has.
+    if op.check_task is not None and is_admin(op.caller_in(tx)):
+        findings += await bind_sources.missing(specs, before, tx, op.check_task)
+    return Forecast(by_severity([*empty_copies, *findings]), empty_copies)
+
+
+def _of_change(tx: Transaction, change: Change, specs: forecast.Changes, is_deploy: bool) -> Iterator[str]:
+    before, after = change
+    if before is not None:
+        yield from data.ended_protection(before.spec, None if after is None else after.spec)
+        yield from data.of_tasks(tx, before, after)
+    if after is None:
+        return
+    yield from settings.of_service(tx, after)
+    if before is not None:
+        yield from data.unmounted(tx, before, after.spec)
+        yield from interruptions.of_update(tx, before, after)
+        for swap in forecast.other_volumes(after.spec, before, tx):
+            yield Finding(swap, Severity.DATA_LOSS, remedy="to keep the data, mount the former volume", key="volumes")
+    if after.spec.task.container.mounts:
+        yield from forecast.separate_homes(after.spec, specs, tx)
+        yield from forecast.separate_folders(after.spec, specs, tx)
+        if is_deploy:
+            yield from forecast.missing_external(after.spec, tx)

@@ -1,0 +1,57 @@
+"""Findings about settings of a service that cannot take effect."""
+
+from collections.abc import Iterator, Sequence
+
+from flota.manager.operations.address_capacity import too_small
+from flota.manager.operations.routes import on_proxy_ports, resolution_warnings, route_warnings
+from flota.manager.scheduler.demand import BINPACK, fills_nodes
+from flota.manager.store import Transaction
+from flota.specs.constraints import node_fits
+from flota.specs.findings import Finding
+from flota.specs.networks.policy import policy_warnings
+from flota.specs.rules.task import OVER_NODES, unknown_keys
+from flota.specs.schedules import schedule_warnings
+from flota.specs.services.secret_variables import unexpanded_reference
+from flota.specs.services.task_images import platform_warnings
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
+
+
+def of_service(tx: Transaction, service: Service) -> Iterator[str]:
+    """Check a service that `tx` has written."""
+    spec = service.spec
+    yield from (Finding(text, key="deploy.placement") for text in _of_placement(spec))
+    if why := unexpanded_reference(spec):
+        yield why
+    yield from schedule_warnings(service)
+    yield from too_small(tx, service)
+    yield from platform_warnings(spec, tx.nodes)
+    if not spec.routes:
+        return
+    constraints = tx.cluster.spec.front_door_constraints if tx.cluster is not None else ()
+    proxies = (node for node in tx.nodes if node_fits(constraints, node))
+    yield from route_warnings(proxies, on_proxy_ports(tx), spec)
+
+
+def of_references(tx: Transaction, services: Sequence[Service]) -> Iterator[Finding]:
+    """Check the objects that routes and policies name. They may change although the service does not."""
+    for service, text in resolution_warnings(tx, services):
+        yield Finding(text, service=service.spec.annotations.name)
+    for service in services:
+        for text in policy_warnings(service.spec, tx.services, tx.nodes):
+            yield Finding(text, service=service.spec.annotations.name)
+
+
+def _of_placement(spec: ServiceSpec) -> list[str]:
+    warnings = [
+        f"constraint {expression!r} has a key that no node has: no task will ever be scheduled"
+        for expression in unknown_keys(spec.task.placement)
+    ]
+    warnings += [
+        f"placement preference {one.spread.descriptor} is ignored: tasks are dealt evenly over nodes anyway"
+        for one in spec.task.placement.preferences
+        if one.spread.descriptor in OVER_NODES
+    ]
+    if spec.task.placement.strategy == BINPACK and not fills_nodes(spec.task):
+        warnings.append("strategy binpack: nothing is reserved, so no node is ever full; the tasks are spread")
+    return warnings
