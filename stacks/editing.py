@@ -13,7 +13,7 @@ from typing import Any
 
 from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.files import without_files
-from flota.stacks.compose.interpolation import variables_in
+from flota.stacks.compose.interpolation import unset_except, variables_in
 from flota.stacks.compose.loading import PROJECT_NAME, Source, documents_of, load
 from flota.stacks.compose.reading import read_document
 from flota.stacks.compose.tree import Items, Map, Spot
@@ -50,7 +50,7 @@ def read_edited(name: str, text: str, deployed: Deployed) -> Stack:
     former, files = deployed.source, [Source(FILE, text, _Completer(name, text, deployed).complete)]
     with without_files(_NO_FILES):
         project = load(files, former.folder or "/", {}, name=name, profiles=former.profiles)
-        for variable in sorted(project.unset.keys() - variables_in(former.text)):
+        for variable in unset_except(project.unset, variables_in(former.text)):
             why = f"the variable {variable} has no value here: write the value ($$ is a dollar), {_USE_THE_COMMAND}"
             raise ComposeError(why, FILE, project.unset[variable].line)
         stack = translate(project, name)

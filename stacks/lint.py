@@ -20,7 +20,6 @@ Rule = Callable[[Map], Iterator[tuple[Spot, str]]]
 
 # Paths that exist on every machine.
 _ON_EVERY_NODE = ("/proc", "/sys", "/dev", "/run", "/var/run", "/var/log", "/etc")
-_DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
 # Constraints that only one node can meet.
 _ONE_NODE = re.compile(r"node\.(?:hostname|id|ip)\s*==.*", re.IGNORECASE)
 _SECRET = re.compile(r"(?:PASSWORD|(?:^|_)(?:PASSWD|PASS|SECRET|TOKEN|(?:API|PRIVATE|SECRET)_KEY))$", re.IGNORECASE)
@@ -139,9 +138,7 @@ def _local_paths(tree: Map) -> Iterator[tuple[Spot, str]]:
             here = spot.of(service, "volumes").of(mounts, index)
             if mount["type"] != "bind" or source.startswith("{{"):
                 continue
-            if source in _DOCKER_SOCKETS:
-                yield here, f"only nodes whose daemon runs with --docker-socket {source} have it"
-            elif not everywhere and not one_node:
+            if not everywhere and not one_node:
                 yield (
                     here,
                     f"{source} must be on every node that may run the service: use configs:, secrets: or a volume",

@@ -46,6 +46,8 @@ class Stack:
     configs: list[ConfigSpec] = field(default_factory=list)
     # Objects that must exist already: (network, secret or config; name).
     external: list[tuple[str, str]] = field(default_factory=list)
+    # By service name: the settings that additions.py applies.
+    additions: dict[str, StackSpec.Additions] = field(default_factory=dict)
     # The images to build first, if images are built.
     builds: list[Build] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -59,6 +61,8 @@ class Stack:
     local_data: dict[str, str] = field(default_factory=dict)
     # As in StackSpec.
     locations: dict[str, FileLocation] = field(default_factory=dict)
+    # By service name and target: a file that git ignores in a writable mount of shipped files.
+    shipped_data: dict[tuple[str, str], str] = field(default_factory=dict)
 
     @property
     def specs(self) -> list[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]:
@@ -94,6 +98,7 @@ class Stack:
         stack = cls(name, list(spec.services), list(spec.networks), list(spec.secrets), list(spec.configs), external)
         stack.warnings += [*spec.warnings, *map(Finding.from_message, spec.notes)]
         stack.locations = dict(spec.locations)
+        stack.additions = dict(spec.additions)
         stack.source = spec.compose if spec.HasField("compose") else None
         return stack
 
@@ -109,6 +114,7 @@ class Stack:
             warnings=storable(at_least(Severity.WARNING, self.warnings)),
             notes=[note.to_message() for note in self.notes],
             locations=self.locations,
+            additions=self.additions,
             compose=self.source,
         )
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import shutil
 import stat
 from collections.abc import Collection, Iterator
@@ -22,6 +23,11 @@ MAX_BYTES, MAX_FILES = 1 << 30, 200_000
 CONTENT = "content"
 _PLACEHOLDERS = frozenset({".ds_store", ".empty", ".git-keep", ".gitignore", ".gitkeep", ".keep", ".placeholder"})
 _NOTES = frozenset({"readme", "readme.md", "readme.txt"})
+_CONFIGURATION = re.compile(
+    r"(Caddy|Core)file|\.env\..*|.*\.(cfg|cnf|conf|crt|env|htpasswd|ini|key|pem|php|properties|py|sh|sql|toml|xml|ya?ml)"
+)
+# Folders that tools fill from a project's sources.
+_GENERATED = re.compile(r"__pycache__|node_modules|vendor|dist|build|target|\.?venv|\.(idea|vscode|next|\w+_cache)")
 
 
 class Origin(Protocol):
@@ -35,6 +41,9 @@ class Origin(Protocol):
 
     def holds_data(self, folder: Path) -> bool:
         """Whether the folder holds data that a program has written, rather than project files."""
+
+    def ignored_files(self, path: Path) -> list[Path]:
+        """The files at or below `path` that git ignores."""
 
 
 @dataclass(frozen=True)
@@ -92,6 +101,27 @@ def entries(path: Path, excluded: Collection[Path] = ()) -> Iterator[tuple[Path,
 def is_placeholder(name: str, *, is_written: bool) -> bool:
     """Whether a file exists only to keep its folder in git. A README counts if a service writes to the folder."""
     return name.lower() in _PLACEHOLDERS or (is_written and name.lower() in _NOTES)
+
+
+def is_configuration(path: Path) -> bool:
+    """Whether the name is that of a file that programs usually only read."""
+    return bool(_CONFIGURATION.fullmatch(path.name))
+
+
+def ignored_data(path: Path, origin: Origin, excluded: Collection[Path]) -> Path | None:
+    """Return a file that git ignores, and that is neither configuration nor a tool's output. Also raises ValueError."""
+    for file in origin.ignored_files(path):
+        if any(map(_GENERATED.fullmatch, file.relative_to(path.parent).parts)) or is_configuration(file):
+            continue
+        if not is_placeholder(file.name, is_written=True) and not any(map(file.is_relative_to, excluded)):
+            return file
+    return None
+
+
+def subfolders(path: Path) -> list[str]:
+    """The relative paths of the folders below `path`, parents first."""
+    folders = [entry for entry, status in entries(path) if stat.S_ISDIR(status.st_mode)] if path.is_dir() else []
+    return sorted(str(folder.relative_to(path)) for folder in folders[1:])
 
 
 def has_content(path: Path, origin: Origin, *, is_written: bool) -> bool:

@@ -420,7 +420,9 @@ class Worker:
                 ),
                 "flota.v1.NodeReboots": reboots,
                 "flota.v1.NodeUpgrades": UpgradeServicer(state / "upgrade"),
-                "flota.v1.VolumeTransfers": TransferCalls(self._copies, self._images, self._membership, way_to),
+                "flota.v1.VolumeTransfers": TransferCalls(
+                    self._copies, self._images, self._membership, way_to, self._runtime.has_written
+                ),
                 "flota.v1.VolumeRounds": RoundCalls(
                     self._copies, self._snapshots, lambda: self._membership()[0], way_to
                 ),

@@ -137,6 +137,10 @@ class Checkout:
         if stat.S_ISREG(status.st_mode) and status.st_size < _MAX_POINTER and _POINTER.match(path.read_bytes()):
             raise ValueError(f"{path} is in Git LFS, whose files are not fetched")
 
+    def ignored_files(self, path: Path) -> list[Path]:
+        """A commit has only tracked files."""
+        return []
+
     def holds_data(self, folder: Path) -> bool:
         """Always False: a commit has only project files, never a service's data."""
         return False

@@ -4,6 +4,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Mapping
+from itertools import starmap
 from pathlib import Path
 
 import grpc
@@ -20,7 +21,9 @@ from flota.stacks import sops
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import read_variables
 from flota.stacks.compose.files import read_text, reading_through
+from flota.stacks.compose.interpolation import unset_except, unset_warning
 from flota.stacks.compose.loading import Source, load
+from flota.stacks.compose.tree import Place
 from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES
 from flota.stacks.encrypted_variables import encrypted_variables, hide_variables
 from flota.stacks.errors import ComposeError, one_line
@@ -101,16 +104,17 @@ def _keep_logins(config: bytes, home: Path) -> None:
     (home / "config.json").write_text(json.dumps(logins))
 
 
-def _variables(request: ReadCommitRequest, output: BuildOutput) -> dict[str, str]:
+def _variables(request: ReadCommitRequest, output: BuildOutput, unset: dict[str, Place]) -> dict[str, str]:
     """Return the variables set by `stack follow`. Raises GitError, because the secret is at fault, not the commit."""
     given, secret = dict(request.spec.variables), request.spec.variables_secret
     try:
-        read = read_variables(request.variables_file.decode(), secret, given)
+        read = read_variables(Confidential(request.variables_file.decode()), f"secret {secret}", given, unset=unset)
     except (ComposeError, UnicodeDecodeError) as error:
         # The error's own message may quote a value.
         place = f" in line {error.line}" if isinstance(error, ComposeError) else ""
         raise GitError(f"secret {secret} is invalid{place}: lines of KEY=VALUE in UTF-8 are needed") from None
-    values = {name: value for name, value in read.items() if value is not None}
+    # Without the mark, because only the values for `env_file: .env` become secrets.
+    values = {name: str(value) for name, value in read.items() if value is not None}
     output.hide(*(value.encode() for value in values.values()))
     return values | given
 
@@ -158,8 +162,10 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
     def public(text: str) -> str:
         return output.redacted(text.replace(f"{checkout.top}/", "").encode(errors="replace"))
 
-    variables = _variables(request, output)
+    cut: dict[str, Place] = {}
+    variables = _variables(request, output, cut)
     paths, warnings = _files(request, checkout)
+    warnings += starmap(unset_warning, cut.items())
     folder = os.path.dirname(paths[0])
     additions = dict.fromkeys(
         (f"{os.path.normpath(folder)}/.env", f"{checkout.top}/.env"), _as_env_file(request, variables)
@@ -173,7 +179,8 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
             answer.unset_variables.update(
                 {name: f"{os.path.relpath(at.file, checkout.top)}:{at.line}" for name, at in project.unset.items()}
             )
-            check_variables(request, answer.unset_variables)
+            refused = unset_except(project.unset, request.allowed_unset)
+            check_variables(request, {name: answer.unset_variables[name] for name in refused})
             if not request.keeps_plain_variables:
                 warnings += hide_variables(project.tree, request.name)
             elif any(encrypted_variables(project.tree)):

@@ -46,7 +46,7 @@ KEYS = {
     "Mount.bind_writable_below": "BindOptions.ReadOnlyNonRecursive",
     "Mount.bind_create_source": "BindOptions.CreateMountpoint", "Mount.volume_nocopy": "VolumeOptions.NoCopy",
     "Mount.volume_driver": "VolumeOptions.DriverConfig", "Mount.volume_node_affinity": "VolumeOptions.Affinity",
-    # Only for standalone containers.
+    # Docker's API has these only for standalone containers.
     "Mount.tmpfs_options": "", "NetworkAttachmentConfig.links": "",
     "ResourceRequirements.cpu_shares": "", "ResourceRequirements.cpuset_cpus": "",
     "ResourceRequirements.cpuset_mems": "",
@@ -351,7 +351,10 @@ def _keep_in_items(given: Iterable[Given], asked: Iterable[Message], stored: Ite
     for raw, item in zip(given, asked, strict=False):
         # Items that Docker cannot distinguish are matched by position.
         if same := before.get(_identity(item)):
-            keep_ours(raw, item, same.pop(0))
+            former = same.pop(0)
+            keep_ours(raw, item, former)
+            if isinstance(item, Mount) and isinstance(former, Mount):
+                item.tmpfs_options[:] = former.tmpfs_options
 
 
 def keep_allow_lists(asked: Sequence[PortConfig], stored: Sequence[PortConfig]) -> None:

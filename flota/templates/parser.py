@@ -145,7 +145,8 @@ def _tokens(action: str) -> list[tuple[str, str]]:
         if match is None:
             raise TemplateError(f"unexpected {action[position:].strip()[:20]!r} in {{{{{action.strip()}}}}}")
         assert match.lastgroup is not None
-        tokens.append((match.lastgroup, match[match.lastgroup]))
+        is_detached = match.lastgroup == "field" and match[0][0].isspace()
+        tokens.append(("detached field" if is_detached else match.lastgroup, match[match.lastgroup]))
         position = match.end()
     return tokens
 
@@ -250,7 +251,8 @@ class _Expression:
         if kind == "word" and text not in _LITERALS:
             self._next += 1
             return Call(text, self._arguments())
-        value = self._operand()
+        # Go refuses {{$x .Name}}, but stored templates may rely on it to mean {{$x.Name}}.
+        value = self._operand(chained=("field", "detached field"))
         arguments = self._arguments()
         if not arguments:
             return value
@@ -264,7 +266,7 @@ class _Expression:
             arguments.append(self._operand())
         return tuple(arguments)
 
-    def _operand(self) -> Operand:
+    def _operand(self, chained: tuple[str, ...] = ("field",)) -> Operand:
         kind, text = self._peek()
         self._next += 1
         base: Operand
@@ -275,7 +277,7 @@ class _Expression:
                 base = Literal(float(text) if "." in text else int(text))
             case "variable":
                 base = Variable(text)
-            case "field":
+            case "field" | "detached field":
                 return Field(Dot(), tuple(text[1:].split(".")))
             case "dot":
                 base = Dot()
@@ -289,7 +291,7 @@ class _Expression:
                 raise TemplateError("something is missing in {{ }}")
             case _:
                 raise TemplateError(f"unexpected {text!r}")
-        if isinstance(base, Variable | Pipeline) and self._peek()[0] == "field":
+        if isinstance(base, Variable | Pipeline) and self._peek()[0] in chained:
             names = self._peek()[1][1:].split(".")
             self._next += 1
             return Field(base, tuple(names))

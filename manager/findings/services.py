@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from flota.manager.access.permissions import is_admin
-from flota.manager.findings import data, interruptions, placement, settings
+from flota.manager.findings import data, interruptions, placement, settings, task_files
 from flota.manager.findings.change import Change
 from flota.manager.operations import Operation
 from flota.manager.store import Transaction
@@ -43,6 +43,7 @@ async def of_changes(tx: Transaction, op: Operation, changes: Sequence[Change], 
     # node has.
     if op.check_task is not None and is_admin(op.caller_in(tx)):
         findings += await bind_sources.missing(specs, before, tx, op.check_task)
+    findings += await task_files.lost(changed, tx, op.check_task)
     return Forecast(by_severity([*empty_copies, *findings]), empty_copies)
 
 

@@ -10,6 +10,7 @@ from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve
 from flota.specs.routing.resolving import route_warnings as warnings_of_resolved
 from flota.specs.rules.routes import route_key
+from flota.specs.syntax.traefik import is_traefik
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.reverse_proxy import BY_SERVER_NAME, LARGEST_PAGE, PAGE, PORTS, PURPOSE, USERS, place_of
@@ -79,7 +80,8 @@ def _check_named(tx: Transaction, route: HttpRoute) -> None:
 
 def route_warnings(nodes: Iterable[Node], services: Iterable[Service], spec: ServiceSpec) -> Iterator[str]:
     """Yield warnings about proxy nodes that do not serve routes, and about services that publish the proxy's ports."""
-    if not spec.routes:
+    services = list(services)
+    if not spec.routes or is_served_by_traefik(spec, services):
         return
     if not (nodes := list(nodes)):
         yield "no node answers routes: none fulfils the constraints of swarm update --front-door-constraint"
@@ -94,6 +96,11 @@ def route_warnings(nodes: Iterable[Node], services: Iterable[Service], spec: Ser
         for port in filter(takes_proxy_port, service.endpoint.ports or service.spec.endpoint.ports):
             name = service.spec.annotations.name
             yield f"port {port.published_port} is published by service {name}, which answers there, not routes"
+
+
+def is_served_by_traefik(spec: ServiceSpec, on_ports: Iterable[Service]) -> bool:
+    """Whether all routes come from labels, and a service on the proxy's ports runs Traefik."""
+    return all(route.HasField("router") for route in spec.routes) and any(is_traefik(other.spec) for other in on_ports)
 
 
 def on_proxy_ports(tables: ReadTables) -> list[Service]:

@@ -82,6 +82,7 @@ def create_service(
         raise AlreadyExists(f"service name {name!r} is taken by service {holder.id}")
     service = Service(id=id or op.new_id(), spec=with_defaults(asked), as_given=_storable(tx, as_given))
     _note_explicit_monitors(tx, service, asked, () if has_passed else UPDATE_CONFIGS)
+    service.takes_additions = features.supports(tx.cluster, features.STACK_ADDITIONS)
     _complete(tx, op, service.spec, None)
     _admit(tx, op, service, None)
     service.spec_version.index = op.next_version()

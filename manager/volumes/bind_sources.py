@@ -1,61 +1,166 @@
 """Asks nodes whether the sources of new bind mounts exist, so that a deploy can warn before it changes anything."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
-from itertools import islice
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, islice, starmap
 
 from flota.manager.store import ReadTables
 from flota.manager.volumes.forecast import Changes, listed
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.constraints import service_fits
-from flota.specs.volumes.missing_source import remedy
+from flota.specs.findings import Finding, Severity
+from flota.specs.services.replicas import has_one_replica
+from flota.specs.volumes.missing_source import is_docker_state, remedy
+from flota.specs.volumes.writers import data_binds, is_global, lasting_volumes, required_sources
+from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, NodeState
+from flota.v1.volume_transfers_pb2 import CheckTaskResponse
 
 # Raises FailedPrecondition if the node lacks a path that the task needs, and another FlotaError if it cannot tell.
-CheckTask = Callable[[Node, Task], Awaitable[None]]
-# The total timeout for all checks, in seconds. If an unchecked source is missing, its task reports that later.
-_TIMEOUT = 2.0
+CheckTask = Callable[[Node, Task], Awaitable[CheckTaskResponse]]
+# Seconds for the answers of all nodes.
+TIMEOUT = 2.0
+# A plan asks at most this many nodes for a source. It is also the limit of concurrent calls for one search.
 _MAX_NODES = 32
+_SOURCES_AT_ONCE = 16
+
+
+@dataclass
+class Answers:
+    """What nodes have said about some bind sources."""
+
+    having: list[Node] = field(default_factory=list)
+    lacking: list[Node] = field(default_factory=list)
+    silent: list[Node] = field(default_factory=list)
+    with_other_engine: list[Node] = field(default_factory=list)
+
+
+async def ask(nodes: Sequence[Node], sources: Iterable[str], check: CheckTask, deadline: float = 0.0) -> Answers:
+    """Ask the nodes whether they have all sources. `deadline` is a time of the event loop."""
+    task, answers, limiter = Task(), Answers(), asyncio.Semaphore(_MAX_NODES)
+    deadline = deadline or asyncio.get_running_loop().time() + TIMEOUT
+    for source in sorted(sources):
+        task.spec.container.mounts.add(type=Mount.TYPE_BIND, source=source, target="/source")
+
+    async def ask_node(node: Node) -> None:
+        try:
+            async with asyncio.timeout_at(deadline), limiter:
+                response = await check(node, task)
+        except FailedPrecondition:
+            answers.lacking.append(node)
+        except (FlotaError, TimeoutError):
+            answers.silent.append(node)
+        else:
+            answers.having.append(node)
+            if response.has_other_engine:
+                answers.with_other_engine.append(node)
+
+    await asyncio.gather(*map(ask_node, nodes))
+    return answers
 
 
 async def missing(
     changes: Changes, before: Mapping[str, ServiceSpec], tables: ReadTables, check: CheckTask
-) -> list[str]:
-    """Describe each new bind source that is missing on a node where its service may run."""
-    warnings = []
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_TIMEOUT):
-            for spec in filter(None, changes.values()):
-                name = spec.annotations.name
-                for source in sorted(_required(spec) - _required(before.get(name, ServiceSpec()))):
-                    if nodes := await _nodes_without(source, spec, tables, check):
-                        warnings.append(
-                            f"service {name}: its tasks cannot start on {listed(nodes)}, where the bind source "
-                            f"{source} does not exist ({remedy(source)})"
-                        )
-    return warnings
+) -> list[Finding]:
+    """Describe each new bind source that some nodes lack, that is Docker's, or that services may fail to share."""
+    deadline, limiter = asyncio.get_running_loop().time() + TIMEOUT, asyncio.Semaphore(_SOURCES_AT_ONCE)
+    specs = [spec for spec in {**before, **changes}.values() if spec is not None and _binds(spec)]
+    lacking: dict[str, set[str]] = defaultdict(set)
+
+    async def describe(spec: ServiceSpec, source: str) -> list[Finding]:
+        name = spec.annotations.name
+        async with limiter:
+            answers = await ask(_nodes_of(spec, tables), [source], check, deadline)
+        lacking[name].update(node.id for node in answers.lacking)
+        is_placed = _is_placed_by_sources(spec, before.get(name), tables)
+        return [finding.but(service=name, key="volumes") for finding in _of_source(source, answers, is_placed)]
+
+    new = [
+        (spec, source)
+        for spec in specs
+        for source in sorted(_binds(spec) - _binds(before.get(spec.annotations.name, ServiceSpec())))
+    ]
+    asked = [(spec, source) for spec, source in new if source in required_sources(spec.task.container.mounts)]
+    findings = list(chain.from_iterable(await asyncio.gather(*starmap(describe, asked))))
+    described: set[str] = set()
+    for spec, source in new:
+        if source not in described and (finding := _unshared(spec, source, specs, lacking, tables)):
+            described.add(source)
+            findings.append(finding)
+        await asyncio.sleep(0)
+    return findings
 
 
-def _required(spec: ServiceSpec) -> set[str]:
-    binds = (one for one in spec.task.container.mounts if one.type == Mount.TYPE_BIND)
-    return {one.source for one in binds if not one.bind_create_source and "{{" not in one.source}
+def _binds(spec: ServiceSpec) -> set[str]:
+    return {mount.source for mount in spec.task.container.mounts if mount.type == Mount.TYPE_BIND}
 
 
-async def _nodes_without(source: str, spec: ServiceSpec, tables: ReadTables, check: CheckTask) -> list[Node]:
-    task = Task()
-    task.spec.container.mounts.add(type=Mount.TYPE_BIND, source=source, target="/source")
-
-    async def lacks(node: Node) -> bool:
-        try:
-            await check(node, task)
-        except FlotaError as error:
-            return isinstance(error, FailedPrecondition)
-        return False
-
+def _nodes_of(spec: ServiceSpec, tables: ReadTables) -> list[Node]:
     ready = (node for node in tables.nodes if node.status.state == NodeState.NODE_STATE_READY)
-    nodes = list(islice((node for node in ready if service_fits(spec, node)), _MAX_NODES))
-    answers = await asyncio.gather(*map(lacks, nodes))
-    return [node for node, is_missing in zip(nodes, answers, strict=True) if is_missing]
+    return list(islice((node for node in ready if service_fits(spec, node)), _MAX_NODES))
+
+
+def _is_placed_by_sources(spec: ServiceSpec, before: ServiceSpec | None, tables: ReadTables) -> bool:
+    """Whether the scheduler is free to choose a node that has the sources (bind_placement.py)."""
+    if is_global(spec) or (before is not None and data_binds(before.task.container.mounts)):
+        return False
+    if any(tables.nodes.by("volume", mount.source) for mount in lasting_volumes(spec.task.container.mounts)):
+        return False
+    return any(features.supports(cluster, features.BIND_PLACEMENT) for cluster in tables.clusters)
+
+
+def _of_source(source: str, answers: Answers, is_placed: bool) -> Iterator[Finding]:
+    if answers.lacking and answers.having and is_placed:
+        text = f"it runs only on {listed(answers.having)}, where the bind source {source} exists"
+        yield Finding(text, Severity.NOTE)
+    elif answers.lacking:
+        where = f"{listed(answers.lacking)}, where the bind source {source} does not exist"
+        yield Finding(f"its tasks cannot start on {where} ({remedy(source)})")
+    if answers.having and is_docker_state(source):
+        yield Finding(f"{source} has Docker's files, not flota's", remedy=remedy(source))
+    if answers.with_other_engine:
+        text = f"on {listed(answers.with_other_engine)}, {source} leads to Docker, which does not know flota's services"
+        yield Finding(text, remedy=remedy(source))
+    if answers.silent:
+        yield Finding(f"could not check the bind source {source} on {listed(answers.silent)}")
+
+
+def _unshared(
+    spec: ServiceSpec, source: str, specs: list[ServiceSpec], lacking: Mapping[str, set[str]], tables: ReadTables
+) -> Finding | None:
+    """Return a finding if the service shares a written folder with services that may run on other nodes."""
+    if is_global(spec) or "{{" in source:
+        return None
+    uses = [
+        (other, mount)
+        for other in specs
+        for mount in other.task.container.mounts
+        if mount.type == Mount.TYPE_BIND and _overlap(mount.source, source) and not is_global(other)
+    ]
+    users = {other.annotations.name: other for other, _ in uses}
+    if len(users) < 2 or not data_binds(mount for _, mount in uses):
+        return None
+    if all(mount.bind_create_source and mount.source == source and has_one_replica(other) for other, mount in uses):
+        # common_homes.py keeps these together.
+        return None
+    nodes = {
+        node.id for name, other in users.items() for node in _nodes_of(other, tables) if node.id not in lacking[name]
+    }
+    if len(nodes) < 2:
+        return None
+    others = ", ".join(sorted(users.keys() - {spec.annotations.name}))
+    return Finding(
+        f"it shares {source} with {others}, but on different nodes they may not see each other's files",
+        remedy="unless that is shared storage, give them the same constraint node.hostname==NODE",
+        service=spec.annotations.name,
+        key="volumes",
+    )
+
+
+def _overlap(first: str, second: str) -> bool:
+    """Whether one path contains the other. The root does not count: monitors mount it to inspect their own node."""
+    return f"{first}/".startswith(f"{second}/") or second.startswith(f"{first}/")

@@ -1,20 +1,23 @@
 """The leader's loop that stores the homes of bind mounts, and finds their sources on other nodes.
 
-A task that cannot run on its home is restricted to the nodes in Task.bind_search (volumes/bind_homes.py).
+A task that cannot run on its home is restricted to the nodes in Task.bind_search (volumes/bind_homes.py), and a
+task without a home avoids the nodes that lack its sources (volumes/bind_placement.py).
 """
 
 import asyncio
 import copy
+from dataclasses import dataclass, field
 from functools import partial
+from weakref import WeakValueDictionary
 
 from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store, Transaction
-from flota.manager.volumes import bind_homes, homes
-from flota.manager.volumes.bind_sources import CheckTask
+from flota.manager.volumes import bind_homes, bind_placement, homes
+from flota.manager.volumes.bind_sources import CheckTask, ask
 from flota.manager.volumes.moves.groups import is_wanted
 from flota.rpc.errors import FlotaError
-from flota.specs.volumes.writers import placing_binds
+from flota.specs.volumes.writers import placing_binds, required_sources
 from flota.v1 import features
 from flota.v1.objects_pb2 import BindHome, BindSearch, Cluster, Node, Service, Task
 
@@ -25,28 +28,38 @@ _NODES_AT_ONCE = 32
 _MAX_UNUSED = 1000
 
 
+@dataclass
+class _Search:
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    lacking: list[str] | None = None
+
+
 class BindTracker(KeyedController[str]):
     """The keys are task ids. Without `check`, as in a simulation, every node has every path."""
 
     name = "bind mounts"
-    kinds = ("task", "node", "service", "cluster", "volume_home")
+    kinds = ("task", "node", "service", "cluster", "volume_home", "stack")
 
     def __init__(self, store: Store, clock: Clock, check: CheckTask | None) -> None:
         super().__init__(store, clock)
         self._check = check
         # For each task without a node: whether nodes are being asked for its sources.
         self._pending: dict[str, bool] = {}
+        # The searches in progress, by sources and node ids. The replicas of a service share one.
+        self._searches: WeakValueDictionary[tuple[object, ...], _Search] = WeakValueDictionary()
 
     def _all_keys(self) -> list[str]:
-        return [task.id for task in self._store.tasks if placing_binds(task.spec.container.mounts)]
+        return [task.id for task in self._store.tasks if _is_tracked(task)]
 
     def _keys_of(self, event: Event) -> list[str]:
         thing, old = event.object, event.old
         if isinstance(thing, Task):
-            return [thing.id] if placing_binds(thing.spec.container.mounts) else []
+            return [thing.id] if _is_tracked(thing) or thing.id in self._pending else []
         if isinstance(thing, Service):
             has_binds = placing_binds(thing.spec.task.container.mounts)
-            return [task.id for task in self._store.tasks.by("service", thing.id)] if has_binds else []
+            own = [task.id for task in self._store.tasks.by("service", thing.id)] if has_binds else []
+            # The service may share a volume with a pending task, which then needs this service's sources too.
+            return [*own, *self._pending] if required_sources(thing.spec.task.container.mounts) else own
         if isinstance(thing, Cluster):
             return self._all_keys() if isinstance(old, Cluster) and old.feature_level != thing.feature_level else []
         # A search that has begun repeats periodically, so node events need not trigger it again.
@@ -60,6 +73,8 @@ class BindTracker(KeyedController[str]):
                 await store.update(partial(_store_homes, task_id=key))
             return None
         volumes, self._pending[key] = homes.volume_bindings(task, store), False
+        if not volumes and not bind_homes.homes_of(task, store) and (sources := bind_placement.sources_of(task, store)):
+            return await self._find_lacking(task, sources)
         if not bind_homes.left_homes(task, volumes, store):
             if task.HasField("bind_search"):
                 await store.update(partial(_record, task_id=key, search=None))
@@ -75,6 +90,27 @@ class BindTracker(KeyedController[str]):
             await store.update(partial(_record, task_id=key, search=search))
         return _INTERVAL * (1 + len(nodes) // _NODES_AT_ONCE)
 
+    async def _find_lacking(self, task: Task, sources: frozenset[str]) -> float:
+        nodes = bind_placement.candidates(task, self._store)
+        self._pending[task.id] = True
+        lacking = await self._lacking(nodes, sources)
+        own = sources & required_sources(task.spec.container.mounts)
+        if len(lacking) == len(nodes) and own != sources:
+            lacking = await self._lacking(nodes, own)
+        search = BindSearch(lacking_node_ids=lacking)
+        if not task.HasField("bind_search") or task.bind_search != search:
+            await self._store.update(partial(_record, task_id=task.id, search=search))
+        return _INTERVAL * (1 + len(nodes) // _NODES_AT_ONCE)
+
+    async def _lacking(self, nodes: list[Node], sources: frozenset[str]) -> list[str]:
+        if self._check is None or len(nodes) < 2:
+            return []
+        search = self._searches.setdefault((sources, *(node.id for node in nodes)), _Search())
+        async with search.lock:
+            if search.lacking is None:
+                search.lacking = sorted(node.id for node in (await ask(nodes, sources, self._check)).lacking)
+            return search.lacking
+
     async def _has_sources(self, node: Node, task: Task, checked: Task) -> bool:
         if self._check is None:
             return True
@@ -87,6 +123,11 @@ class BindTracker(KeyedController[str]):
         except (FlotaError, TimeoutError):
             return False
         return True
+
+
+def _is_tracked(task: Task) -> bool:
+    mounts = task.spec.container.mounts
+    return bool(placing_binds(mounts) if task.node_id else mounts)
 
 
 def _unstored(tx: Transaction, task_id: str) -> list[BindHome]:

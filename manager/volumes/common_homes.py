@@ -27,6 +27,11 @@ def is_linked(task: Task, tables: ReadTables) -> bool:
     return len(_group(task, tables)[1]) > 1
 
 
+def linked_specs(task: Task, tables: ReadTables) -> list[ServiceSpec]:
+    """The services that will have to run where the task creates its storage."""
+    return _group(task, tables)[1]
+
+
 def bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
     """Yield a binding if other services restrict the task's node. Applies only while its storage has no home."""
     names, specs = _group(task, tables)

@@ -17,6 +17,7 @@ from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes import (
     bind_homes,
+    bind_placement,
     common_homes,
     external_volumes,
     forgotten_copies,
@@ -149,6 +150,7 @@ def follows_volumes(task: Task, tables: ReadTables) -> bool:
         or any(_kept_from_global(task, tables))
         or any(bind_homes.homes_of(task, tables))
         or common_homes.is_linked(task, tables)
+        or bind_placement.is_restricted(task, tables)
     )
 
 
@@ -338,7 +340,7 @@ def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
     if not task.spec.container.mounts:
         return ()
     volumes = volume_bindings(task, tables)
-    return (*volumes, *bind_homes.bindings(task, volumes, tables)) or tuple(common_homes.bindings(task, tables))
+    return (*volumes, *bind_homes.bindings(task, volumes, tables)) or tuple(bind_placement.bindings(task, tables))
 
 
 def volume_bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:

@@ -19,6 +19,8 @@ from flota.stacks.compose.value_warnings import note, note_quotes
 from flota.stacks.errors import ComposeError
 
 _KEY = re.compile(r"(?:export[ \t]+)?([\w./\[\]-]+)[ \t]*")
+# Errors quote nothing from the file, because any line may be part of a password or a key.
+_NO_PAIR = "this line is not KEY=VALUE"
 _ESCAPES = {
     "n": "\n",
     "r": "\r",
@@ -58,7 +60,7 @@ def read_raw(text: str, file: str) -> dict[str, str | None]:
         if line and not line.startswith("#"):
             key, equals, value = line.partition("=")
             if not key.strip() or any(character.isspace() for character in key.strip()):
-                raise ComposeError(f"{_shown(repr(line), text)} is not KEY=VALUE", file, number)
+                raise ComposeError(_NO_PAIR, file, number)
             values[key.strip()] = derived(value, text) if equals else None
     return values
 
@@ -80,7 +82,7 @@ class _Reader:
         self._said: dict[str, str] = {}
         there = {name: value for name, value in before.items() if value is not None}
         self._known = ChainMap(dict(environment), self._said, there)
-        self._variables = Variables(self._known)
+        self._variables = Variables(self._known, is_confidential=isinstance(text, Confidential))
         self._unset = unset
 
     @property
@@ -115,7 +117,8 @@ class _Reader:
         line = self._line
         match = _KEY.match(self._text, self._at)
         if match is None:
-            raise ComposeError(f"{_shown(repr(self._skip_line()), self._text)} is not KEY=VALUE", self._file, line)
+            hint = "" if self._text[self._at].isprintable() else ": it begins with an invisible character"
+            raise ComposeError(_NO_PAIR + hint, self._file, line)
         key, self._at = match[1], match.end()
         following = self._text[self._at : self._at + 1]
         if following in ("", "\n", "\r", "#"):
@@ -123,8 +126,7 @@ class _Reader:
             self._put(key, self._known.get(key))
             return
         if following not in "=:":
-            shown = _shown(f"{key} {self._skip_line()!r}", self._text)
-            raise ComposeError(f"{shown} is not KEY=VALUE", self._file, line)
+            raise ComposeError(_NO_PAIR, self._file, line)
         self._at += 1
         start = self._at
         self._skip_blank()
@@ -138,12 +140,9 @@ class _Reader:
             self._at = start
             raw = self._unquoted(self._skip_line(), Place(self._file, line))
         try:
-            self._put(key, self._variables.expand(raw, Place(self._file, line)))
+            self._put(key, self._variables.expand(raw, Place(self._file, line), key, is_private=True))
         except BadTemplate as error:
-            why = _shown(
-                str(error), self._text, "a ${…} is invalid or needs a variable that is not set ($$ is a dollar)"
-            )
-            raise ComposeError(why, self._file, line, key) from None
+            raise ComposeError(str(error), self._file, line, key) from None
 
     def _unquoted(self, text: str, place: Place) -> str:
         value, comment, rest = text.partition(" #")
@@ -170,13 +169,8 @@ class _Reader:
         self._at = end + 1
         rest = self._skip_line().strip()
         if rest and not rest.startswith("#"):
-            raise ComposeError(f"{_shown(repr(rest), self._text)} follows the closing quote", self._file, line)
+            raise ComposeError("text follows the closing quote", self._file, line)
         return self._text[start:end]
-
-
-def _shown(excerpt: str, source: str, instead: str = "encrypted text") -> str:
-    """Return `excerpt` for an error message, unless its source was encrypted: errors are logged and stored."""
-    return instead if isinstance(source, Confidential) else excerpt
 
 
 def _escaped(match: re.Match[str]) -> str:

@@ -13,6 +13,7 @@ from flota.specs.findings import Severity
 from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.dotenv import read_raw, read_variables
 from flota.stacks.compose.files import is_to_be_read, read_text
+from flota.stacks.compose.swarm_values import note_interpreted
 from flota.stacks.compose.tree import Items, Map, Place, Spot
 from flota.stacks.compose.value_warnings import finding_at
 from flota.stacks.fields import GENERATE
@@ -155,7 +156,10 @@ def _variables_of(
     text = read_text(path, spot)
     if file.get("format") == "raw":
         return read_raw(text, path)
-    return read_variables(text, path, environment, before, unset)
+    values = read_variables(text, path, environment, before, unset)
+    if "env_file" in spot.path:
+        note_interpreted(text, path, values)
+    return values
 
 
 def _fold(service: Map, spot: Spot) -> None:

@@ -10,11 +10,13 @@ fields (x-…) at the top.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 
+from flota.specs.findings import Finding
 from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.confidential import Confidential, derived
-from flota.stacks.compose.tree import Items, Map, Place, Spot
+from flota.stacks.compose.tree import Items, Map, Place, Spot, key_path
 from flota.stacks.compose.value_warnings import note
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -24,6 +26,9 @@ _MAX_LENGTH = 1 << 20
 # A password hash in a default value is not expanded, as in `docker stack deploy`, which expands nothing in defaults.
 _HASH = re.compile(r"(?<!\$)\$(?:2[aby]|apr1|[156])\$(?!\$)")
 _REFERENCE = re.compile(rf"\$\$|\$\{{?({_NAME.pattern})")
+_BRACED = re.compile(rf"\$\{{({_NAME.pattern})")
+_WORD = re.compile(rf"(?:(?<![A-Za-z0-9])|(?=\$[A-Z_]+\b))\$({_NAME.pattern})")
+_CONVENTIONAL = re.compile(r"(?<![^\s=:/@,])\$([A-Z]+(?:\d*_[A-Z0-9_]+)?)\b")
 
 
 def variables_in(text: str) -> set[str]:
@@ -35,28 +40,72 @@ class BadTemplate(ValueError):
     """A string whose variables cannot be substituted; the message is for the user."""
 
 
+class RequiredVariable(BadTemplate):
+    """A ${NAME?…} whose variable is not set."""
+
+
+@dataclass(frozen=True, slots=True)
+class CutValue(Place):
+    """The place of a value with undefined variables whose `names` must not be shown: they may be part of a password."""
+
+    names: frozenset[str] = frozenset()
+
+
+def unset_except(unset: Mapping[str, Place], known: Collection[str]) -> list[str]:
+    """Return the keys of `unset` that are not `known`, either as they are or by the names that they hide."""
+    new = ((key, place) for key, place in unset.items() if key not in known)
+    return sorted(key for key, place in new if not (isinstance(place, CutValue) and place.names.issubset(known)))
+
+
+def unset_warning(name: str, place: Place) -> Finding:
+    """Return the warning for an entry of `Variables.unset`."""
+    text = f"the variable {name} is not set, so an empty string is used"
+    advice = "for a dollar, write $$" if isinstance(place, CutValue) else f"a default: ${{{name}:-…}}"
+    return Finding(f"{text} ({advice})", file=place.file, line=place.line)
+
+
 class Variables:
     """The values of variables, and the undefined ones that were used."""
 
-    def __init__(self, values: Mapping[str, str]) -> None:
+    def __init__(self, values: Mapping[str, str], *, is_confidential: bool = False) -> None:
         self.values = values
-        # name → its first use while undefined.
+        self.is_confidential = is_confidential
+        # The undefined variables of the text that is being expanded.
+        self._missing: list[str] = []
+        # A name, or "in the value of KEY" for a CutValue → its first use while undefined.
         self.unset: dict[str, Place] = {}
 
-    def expand(self, text: str, place: Place | None = None) -> str:
-        """`text` with all variables substituted. Raises BadTemplate."""
+    def expand(self, text: str, place: Place | None = None, key: str = "", *, is_private: bool = False) -> str:
+        """`text`, the value of `key`, with all variables substituted. Raises BadTemplate.
+
+        `is_private` marks a value that may well be a password.
+        """
         if "$" not in text:
             return text
-        return self._expand(text, place or Place(""), 0)
+        place = place or Place("")
+        self._missing.clear()
+        try:
+            expanded = self._expand(text, 0)
+        except BadTemplate as error:
+            if self.is_confidential or (is_private and not isinstance(error, RequiredVariable)):
+                raise BadTemplate("a ${…} is invalid or needs a variable that is not set ($$ is a dollar)") from None
+            raise
+        shown = set() if self.is_confidential else _deliberate(text, is_private=is_private)
+        for name in self._missing:
+            if name in shown or not key:
+                self.unset.setdefault(name, place)
+        if key and (hidden := frozenset(self._missing) - shown):
+            self.unset.setdefault(f"in the value of {key}", CutValue(place.file, place.line, hidden))
+        return expanded
 
-    def _expand(self, text: str, place: Place, depth: int) -> str:
+    def _expand(self, text: str, depth: int) -> str:
         if depth > _MAX_DEPTH:
             raise BadTemplate(f"variables are nested more than {_MAX_DEPTH} levels deep")
         parts: list[str] = []
         at, size = 0, 0
         while (dollar := text.find("$", at)) >= 0:
             parts.append(text[at:dollar])
-            part, at = self._one(text, dollar, place, depth)
+            part, at = self._one(text, dollar, depth)
             parts.append(part)
             size += len(part)
             if size > _MAX_LENGTH:
@@ -64,33 +113,33 @@ class Variables:
         parts.append(text[at:])
         return derived("".join(parts), *parts)
 
-    def _one(self, text: str, dollar: int, place: Place, depth: int) -> tuple[str, int]:
+    def _one(self, text: str, dollar: int, depth: int) -> tuple[str, int]:
         """The value of the variable at `dollar`, and the position after it."""
         following = text[dollar + 1 : dollar + 2]
         if following == "$":
             return "$", dollar + 2
         if following == "{":
             end = _closing_brace(text, dollar + 2)
-            return self._braced(text[dollar + 2 : end], place, depth), end + 1
+            return self._braced(text[dollar + 2 : end], depth), end + 1
         name = _NAME.match(text, dollar + 1)
         if name is None:
             return "$", dollar + 1
-        return self._value(name[0], place), name.end()
+        return self._value(name[0]), name.end()
 
-    def _value(self, name: str, place: Place) -> str:
+    def _value(self, name: str) -> str:
         value = self.values.get(name)
         if value is None:
-            self.unset.setdefault(name, place)
+            self._missing.append(name)
             return ""
         return value
 
-    def _braced(self, inside: str, place: Place, depth: int) -> str:
+    def _braced(self, inside: str, depth: int) -> str:
         name = _NAME.match(inside)
         if name is None:
             raise BadTemplate(f"${{{inside}}} names no variable: ${{NAME}} is needed, or $$ for a dollar")
         rest = inside[name.end() :]
         if not rest:
-            return self._value(name[0], place)
+            return self._value(name[0])
         operator = _OPERATOR.match(rest)
         if operator is None:
             raise BadTemplate(
@@ -101,16 +150,23 @@ class Variables:
         there = bool(value) if operator[0].startswith(":") else value is not None
         match operator[0][-1]:
             case "+":
-                return self._expand(word, place, depth + 1) if there else ""
+                return self._expand(word, depth + 1) if there else ""
             case "-" if not there and _HASH.search(word) and "${" not in word:
                 return word
             case "-":
-                return (value or "") if there else self._expand(word, place, depth + 1)
+                return (value or "") if there else self._expand(word, depth + 1)
         if not there:
-            what = self._expand(word, place, depth + 1)
+            what = self._expand(word, depth + 1)
             empty = "empty" if value is not None else "not set"
-            raise BadTemplate(f"the variable {name[0]} is {empty}{f': {what}' if what else ', and it is required'}")
+            raise RequiredVariable(
+                f"the variable {name[0]} is {empty}{f': {what}' if what else ', and it is required'}"
+            )
         return value or ""
+
+
+def _deliberate(text: str, *, is_private: bool) -> set[str]:
+    """The names that look like variables, rather than like the rest of a password after a dollar."""
+    return {*_BRACED.findall(text), *(_CONVENTIONAL if is_private else _WORD).findall(text)}
 
 
 def _closing_brace(text: str, start: int) -> int:
@@ -151,7 +207,8 @@ def interpolate(tree: Map, variables: Variables) -> None:
 def _filled(value: object, variables: Variables, spot: Spot) -> object:
     if isinstance(value, str):
         try:
-            filled = variables.expand(value, spot.place)
+            is_private = "environment" in spot.path or spot.path[0] == "secrets"
+            filled = variables.expand(value, spot.place, _key_of(value, spot), is_private=is_private)
         except BadTemplate as error:
             raise spot.error(str(error)) from None
         if isinstance(filled, Confidential) and not _stays_hidden(spot.path):
@@ -164,6 +221,13 @@ def _filled(value: object, variables: Variables, spot: Spot) -> object:
         for index, each in enumerate(value):
             value[index] = _filled(each, variables, spot.of(value, index))
     return value
+
+
+def _key_of(value: str, spot: Spot) -> str:
+    name, equals, _ = value.partition("=")
+    if isinstance(spot.path[-1], int) and spot.path[-2] == "environment" and equals:
+        return key_path((*spot.path[:-1], name))
+    return key_path(spot.path)
 
 
 def _stays_hidden(path: tuple[str | int, ...]) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os.path
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import starmap
 from typing import Any
 
 from flota.specs.services.hooks import HOOKS
@@ -20,9 +21,10 @@ from flota.stacks.compose.confidential import Confidential, derived
 from flota.stacks.compose.dotenv import read_variables
 from flota.stacks.compose.files import is_to_be_read, may_read_files, read_text
 from flota.stacks.compose.finalization import Additions, finish, name_built_images
-from flota.stacks.compose.interpolation import Variables, interpolate
+from flota.stacks.compose.interpolation import CutValue, Variables, interpolate, unset_warning
 from flota.stacks.compose.merging import merge
 from flota.stacks.compose.reading import read_document
+from flota.stacks.compose.swarm_values import DotenvUse
 from flota.stacks.compose.tree import Items, Map, Place, Spot, copy
 from flota.stacks.compose.validation import validate
 from flota.stacks.compose.value_warnings import collecting
@@ -65,12 +67,7 @@ class Project:
     @property
     def warnings(self) -> list[str]:
         """A warning for each undefined variable, and for each ignored item."""
-        unset = [
-            f"{place.file}:{place.line}: the variable {name} is not set, so an empty string is used "
-            f"(a default: ${{{name}:-…}})"
-            for name, place in self.unset.items()
-        ]
-        return [*unset, *self.passed_over]
+        return [*starmap(unset_warning, self.unset.items()), *self.passed_over]
 
 
 def read_source(path: str) -> Source:
@@ -120,9 +117,12 @@ def load(
         values = with_env_files(environment, folder, env_files, unset=loader.unset)
         if name:
             values[PROJECT_NAME] = name
+        dotenv = DotenvUse(values, () if env_files else values.keys() - {*environment, PROJECT_NAME})
+        sources = [replace(source, prepare=source.prepare or dotenv.inspect) for source in sources]
         try:
             tree = loader.model(sources, folder, values)
             if with_variables:
+                dotenv.report(tree)
                 enabled = [*profiles, *filter(None, values.get("COMPOSE_PROFILES", "").split(","))]
                 written = dict(services) if isinstance(services := tree.get("services"), Map) else {}
                 passed_over = finish(tree, values, [profile.strip() for profile in enabled], loader.unset, additions)
@@ -136,7 +136,8 @@ def load(
 
 def explained(error: ComposeError, unset: Mapping[str, Place]) -> ComposeError:
     """Add a hint to an error on a line that uses an undefined variable, which may be the cause."""
-    missing = [name for name, place in unset.items() if (place.file, place.line) == (error.file, error.line)]
+    here = {name: place for name, place in unset.items() if (place.file, place.line) == (error.file, error.line)}
+    missing = [f"one {name}" if isinstance(place, CutValue) else name for name, place in here.items()]
     if not missing:
         return error
     verb = "is" if len(missing) == 1 else "are"
@@ -177,7 +178,7 @@ def read_filled(source: Source, environment: Mapping[str, str] | None) -> tuple[
         own = tree.get("name")
         if isinstance(own, str) and "$" not in own:
             environment = {PROJECT_NAME: own, **environment}
-        variables = Variables(environment)
+        variables = Variables(environment, is_confidential=isinstance(source.text, Confidential))
         interpolate(tree, variables)
         unset = variables.unset
     drop_empty_keys(tree)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from flota.specs.findings import Finding, Severity
 from flota.specs.rules.templates import escaped, is_foreign_template
 from flota.specs.services.hooks import HOOKS
 from flota.specs.syntax.devices import parse_device
@@ -50,7 +51,8 @@ class Containers:
     def _variable(self, service: str, key: str, value: str) -> str:
         # Compose does not expand templates, so a file may contain an unescaped template meant for the application.
         if is_foreign_template(value):
-            self._warnings.append(f"service {service}: {key} is not a template of flota, so it is passed as written")
+            text = f"{key} is not a template of flota, so it is passed as written"
+            self._warnings.append(Finding(text, Severity.HINT, service=service))
             value = escaped(value)
         return f"{key}={value}"
 
@@ -63,16 +65,17 @@ class Containers:
                 self._set_volume(mount, here)
             elif mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only or "pre_start" in service):
                 # Compose keeps anonymous volumes. Do not warn with pre_start, which often uses one to pass files.
-                self._warnings.append(
-                    f"service {name}: each task gets a new anonymous volume at {mount.target}, so an update "
+                text = (
+                    f"each task gets a new anonymous volume at {mount.target}, so an update "
                     "does not keep its data (give the volume a name)"
                 )
+                self._warnings.append(Finding(text, Severity.DATA_LOSS, service=name, key="volumes"))
             container.mounts.append(mount)
         for text in service.get("tmpfs", ()):
             mount, ignored = parse_short_tmpfs(text)
             if ignored:
                 self._warnings.append(
-                    f"tmpfs ({name}, {mount.target}): {', '.join(ignored)} is ignored: size, mode, ro and rw are known"
+                    f"tmpfs ({name}, {mount.target}): {', '.join(ignored)} is ignored: a tmpfs has no such option"
                 )
             container.mounts.append(mount)
 

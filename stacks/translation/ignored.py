@@ -15,9 +15,8 @@ from flota.stacks.compose.tree import Map
 from flota.stacks.translation.gpus import is_gpu, overridden_gpus
 from flota.stacks.translation.locations import place_of
 from flota.stacks.translation.scheduling import SPREAD_OVER_NODES
-from flota.v1.network_options import NONE
+from flota.v1.network_options import HOST, NONE
 
-_NAMES = "the swarm names containers; if other services connect to this name, add it to networks.NAME.aliases"
 _MACHINE = "it applies only to standalone containers"
 _KERNEL = "tasks have no such setting"
 
@@ -30,7 +29,6 @@ SERVICE_KEYS: dict[str, str] = {
     "cgroup": _KERNEL,
     "cgroup_parent": _KERNEL,
     "cgroupns_mode": _KERNEL,
-    "container_name": _NAMES,
     "cpu_count": "only Windows has it; use deploy.resources.limits.cpus",
     "cpu_percent": "only Windows has it; use deploy.resources.limits.cpus",
     "cpu_period": "use deploy.resources.limits.cpus",
@@ -46,7 +44,6 @@ SERVICE_KEYS: dict[str, str] = {
     "expose": "all ports are open between the services of a network",
     "external_links": "use networks: and aliases:",
     "isolation": "only Windows has it",
-    "links": "services of a network find each other by name; use depends_on: for the order, aliases: for other names",
     "mac_address": _MACHINE,
     "models": "no models are run here",
     "oom_kill_disable": _KERNEL,
@@ -121,8 +118,8 @@ def _found(tree: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
         if (mode := service.get("network_mode", "")) == NONE:
             if service.get("ports"):
                 yield name, "ports", "the service has network_mode: none"
-        elif mode and not is_shared(mode):
-            yield name, f"network_mode: {mode}", "use networks: (for the node's own an external one whose name is host)"
+        elif mode not in ("", HOST) and not is_shared(mode):
+            yield name, f"network_mode: {mode}", "use networks:"
         for key in ("entrypoint", "command"):
             if key in service and not service[key]:
                 yield name, f"{key}: []", "the image's value is used, because a task cannot clear it"

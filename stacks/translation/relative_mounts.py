@@ -15,14 +15,25 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from flota.specs.findings import Finding, Severity
+from flota.specs.rules.templates import escaped
 from flota.stacks.compose.canonical.mounts import RelativeSource
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, Spot, copy, map_of
 from flota.stacks.model import Stack
-from flota.stacks.project_files import CONTENT, Origin, Shipment, has_content
+from flota.stacks.project_files import (
+    CONTENT,
+    Origin,
+    Shipment,
+    has_content,
+    ignored_data,
+    is_configuration,
+    subfolders,
+)
+from flota.stacks.translation.additions import additions_for
 from flota.stacks.translation.names import scoped
 from flota.stacks.translation.stack import translate
-from flota.v1.volume_labels import DATA_FOLDER
+from flota.v1.volume_labels import DATA_FOLDER, SUBFOLDERS
 
 # Names that look like files. If such a path is missing, a volume must not replace it, because a volume is a directory.
 _FILE_NAME = re.compile(
@@ -30,6 +41,7 @@ _FILE_NAME = re.compile(
     r"|.*\.(cfg|cnf|conf|crt|env|htpasswd|ini|json|key|pem|php|properties|py|sh|sql|sqlite3?|toml|txt|xml|ya?ml)"
 )
 _MAX_KEY = 100
+_MAX_SUBFOLDER_TEXT = 2000
 
 
 @dataclass(frozen=True)
@@ -60,15 +72,19 @@ def translate_with_files(
     data, filled = _data_folders(binds, origin)
     # Folders within another data folder share its volume, so that all services see the same files.
     keys = _volume_keys({path: one for path, one in data.items() if data.keys().isdisjoint(path.parents)}, tree, name)
-    warnings = []
+    warnings: list[str] = []
     for path, key in keys.items():
         shown, place = data[path].shown, data[path].spot.place
         volumes = tree.setdefault("volumes", Map(place))
         volumes.put(key, map_of(place, labels=map_of(place, **{DATA_FOLDER: shown})), place)
+        severity = Severity.NOTE
         effect = "data from a folder of that name is not copied into it"
         if not any(one.writes and one.path.is_relative_to(path) for one in binds):
+            severity = Severity.WARNING
             effect = "no service writes to it, so check the path, commit its files, or fill the volume"
-        warnings.append(f"{shown} has no files of the project, so it is the volume {scoped(name, key)}: {effect}")
+        text = f"{shown} has no files of the project, so it is the volume {scoped(name, key)}: {effect}"
+        warnings.append(Finding(text, severity))
+    shipped_data = _shipped_data(name, binds, data, origin)
     shipments: dict[Path, Shipment] = {}
     for bind in binds:
         if bind.path in data:
@@ -82,17 +98,55 @@ def translate_with_files(
                 shipments[bind.path] = Shipment.of(name, bind.shown, bind.path, frozenset(filled), origin)
         bind.become("image", shipments[bind.path].image, {"subpath": CONTENT, "x-writable": bind.writes})
         if bind.writes:
-            warnings.append(
-                f"service {bind.service}: each task gets its own copy of {bind.shown}, so writes to "
-                f"{bind.entry['target']} end with the task (add :ro, or keep data in a named volume)"
-            )
+            has_data = (scoped(name, bind.service), bind.entry["target"]) in shipped_data
+            warnings.append(_own_copy(bind, has_data=has_data))
     warnings += _unseen_writes(binds, data)
     stack = translate(replace(project, tree=tree), name, building=building, preview=preview)
     # These come first, because a revision keeps a limited number of warnings.
     stack.warnings[:0] = warnings
     stack.shipments = list({one.image: one for one in shipments.values()}.values())
     stack.local_data = {scoped(name, key): data[path].shown for path, key in keys.items() if path in filled}
+    stack.shipped_data = shipped_data
+    for path in sorted(keys.keys() - filled):
+        with _blaming(data[path].spot, data[path].shown):
+            _add_subfolders(stack, path, binds)
     return stack
+
+
+def _shipped_data(
+    stack: str, binds: list[_Bind], data: dict[Path, _Bind], origin: Origin
+) -> dict[tuple[str, str], str]:
+    """See Stack.shipped_data."""
+    files = {}
+    for bind in binds:
+        if bind.writes and bind.path not in data:
+            with _blaming(bind.spot, bind.shown):
+                if file := ignored_data(bind.path, origin, data):
+                    files[scoped(stack, bind.service), bind.entry["target"]] = str(
+                        bind.shown / file.relative_to(bind.path)
+                    )
+    return files
+
+
+def _own_copy(bind: _Bind, *, has_data: bool) -> Finding:
+    severity = Severity.HINT if bind.path.is_file() and is_configuration(bind.path) else Severity.NOTE
+    text = (
+        f"each task gets its own copy of {bind.shown}, so writes to {bind.entry['target']} end with the task "
+        "(add :ro, or keep data in a named volume)"
+    )
+    return Finding(text, Severity.DATA_LOSS if has_data else severity, service=bind.service, key="volumes")
+
+
+def _add_subfolders(stack: Stack, path: Path, binds: list[_Bind]) -> None:
+    """Have workers create the subfolders of the data folder `path` in its volume."""
+    listed = "\n".join(filter(str.isprintable, subfolders(path)))
+    users = [bind for bind in binds if bind.path.is_relative_to(path)]
+    if len(listed) > _MAX_SUBFOLDER_TEXT:
+        stack.warnings.append(f"{users[0].shown} has too many subfolders, so its volume gets none of them")
+        return
+    for bind in users if listed else ():
+        additions = additions_for(stack, scoped(stack.name, bind.service), "the subfolders of data folders")
+        additions.mounts.add(target=bind.entry["target"], volume_labels={SUBFOLDERS: escaped(listed)})
 
 
 def _unseen_writes(binds: list[_Bind], data: dict[Path, _Bind]) -> Iterator[str]:

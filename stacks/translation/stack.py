@@ -16,7 +16,7 @@ from flota.specs.services.service_tasks import has_job_mode
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.log_options import normalize_sizes
 from flota.specs.syntax.routes import parse_place
-from flota.specs.syntax.traefik import left_to, routes_of_labels, traefik_labels, web_port
+from flota.specs.syntax.traefik import is_traefik, left_to, routes_of_labels, traefik_labels, web_port
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.compose.loading import Project, explained
 from flota.stacks.compose.tree import Map, Spot
@@ -25,6 +25,7 @@ from flota.stacks.errors import ComposeError
 from flota.stacks.extension import LABELS, set_extension
 from flota.stacks.fields import EXTENSION, fill
 from flota.stacks.model import Stack
+from flota.stacks.translation.additions import collect_additions
 from flota.stacks.translation.builds import ambiguous_images, take_builds
 from flota.stacks.translation.containers import Containers, platform_of, set_health_test
 from flota.stacks.translation.ignored import ignored_keys
@@ -84,6 +85,7 @@ def _translate(project: Project, name: str) -> Stack:
             # In a deploy, the leader warns of this.
             stack.warnings.append(Finding(why, Severity.HINT, service=key))
     _add_objects(stack, project, top)
+    collect_additions(stack, services, spot)
     return stack
 
 
@@ -162,7 +164,8 @@ def _add_labelled_routes(services: Map, specs: dict[str, ServiceSpec], name: str
             exposed = (int(port) for port in map(str, service.get("expose", ())) if re.fullmatch("[0-9]{1,4}", port))
             found = routes_of_labels(spec, exposed)
             if proxy and found.routes:
-                warnings.append(f"service {key}: {left_to(proxy)}")
+                severity = Severity.HINT if is_traefik(specs[scoped(name, proxy)]) else Severity.WARNING
+                warnings.append(Finding(left_to(proxy), severity, service=key))
                 continue
             spec.routes.extend(found.routes)
             warnings += [Finding(warning, service=key, key="deploy.labels") for warning in found.warnings]

@@ -6,6 +6,7 @@ Default values are omitted. `unsupported` lists the fields that Compose lacks.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import dropwhile
 from typing import Any
 
 from flota.specs.enum_names import word
@@ -14,6 +15,7 @@ from flota.specs.services.task_images import variants_of
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.devices import format_device
+from flota.specs.syntax.mounts import format_short_tmpfs
 from flota.specs.syntax.ports import ALLOW, INTERFACE, PROXY_PROTOCOL
 from flota.specs.syntax.security_options import written
 from flota.stacks.extension import extension_tree
@@ -53,12 +55,16 @@ def service_tree(spec: ServiceSpec, stack: str, networks: Mapping[str, str], vol
     """Convert a service to Compose. `networks` and `volumes` map network targets and volume names to Compose keys."""
     container = spec.task.container
     key = short_name(stack, spec.annotations.name)
+    # Only the short form has options. The tmpfs mounts after such a mount use it too, which keeps their order.
+    tail = dropwhile(lambda mount: not mount.tmpfs_options, container.mounts)
+    short = [mount for mount in tail if mount.type == Mount.TYPE_TMPFS]
     others = _container(container) | some(
         deploy=_deploy(spec),
         logging=some(options=dict(spec.task.log_driver.options)),
         networks=_networks(spec.task, key, networks),
         ports=[_port(port) for port in spec.endpoint.ports],
-        volumes=[_mount(mount, volumes) for mount in container.mounts],
+        volumes=[_mount(mount, volumes) for mount in container.mounts if mount not in short],
+        tmpfs=list(map(format_short_tmpfs, short)),
         depends_on={
             short_name(stack, each.service): {"condition": _CONDITION_WORDS[each.condition]} for each in spec.depends_on
         },

@@ -58,7 +58,7 @@ LAYERS = {
         ca access bootstrap
         scheduler.demand volumes.users volumes.external_volumes volumes.lineages volumes.lost_volumes
         volumes.forgotten_copies volumes.planned_targets volumes.recovered_volumes volumes.bind_homes
-        volumes.common_homes volumes.forecast volumes.bind_sources volumes.homes scheduler
+        volumes.common_homes volumes.bind_placement volumes.forecast volumes.bind_sources volumes.homes scheduler
         orchestrator.decision_log orchestrator.update.update_status orchestrator.rollout.gate_status
         allocator.addresses allocator.networks
         controllers.acme.dns_command controllers.acme.certificate_info controllers.acme.settings

@@ -26,6 +26,7 @@ from flota.worker.runtime import (
     bundle,
     cdi,
     devices,
+    engine_socket,
     host_options,
     monitor,
     mount_config,
@@ -69,6 +70,7 @@ class Maker:
     cgroup_thread: Threads
     filters: Filters
     described_devices: cdi.Reader
+    docker_socket: Path
     users: UserNamespace | None = None
     _lookups: ImageLookups = field(init=False, default_factory=ImageLookups)
     _limiter: FairLimiter = field(init=False, default_factory=lambda: FairLimiter(AT_ONCE))
@@ -159,7 +161,7 @@ class Maker:
         result = []
         for number, mount in enumerate(spec.mounts):
             if mount.type == Mount.TYPE_BIND:
-                result.append(await network_shares.call(Path(mount.source), partial(mount_config.bind, mount)))
+                result.append(await network_shares.call(Path(mount.source), partial(self._bind, mount)))
                 await network_shares.until_it_answers(Path(mount.source))
             elif mount.type == Mount.TYPE_TMPFS:
                 result.append(mount_config.tmpfs(mount))
@@ -173,6 +175,9 @@ class Maker:
                 mount = Mount(type=Mount.TYPE_VOLUME, target=path)
                 result.append(await self._volume(container, mount, paths, number, account))
         return result
+
+    def _bind(self, mount: Mount) -> HostMount:
+        return mount_config.bind(engine_socket.redirected(mount, self.docker_socket))
 
     async def _image(
         self, container: Container, mount: Mount, paths: ContainerPaths, number: int, account: Account
@@ -228,7 +233,7 @@ class Maker:
                 await copy_up(content, data, users)
         if DATA_FOLDER in mount.volume_labels:
             writer = None if mount.read_only else account
-            await network_shares.call(data, partial(project_mounts.make_folder, data, mount.volume_subpath, writer))
+            await network_shares.call(data, partial(project_mounts.prepare_data_folder, data, mount, writer))
         if users is not None:
             data = users.inside(data)
         if not mount.volume_subpath:

@@ -47,6 +47,11 @@ class Record:
         """Write the record, which marks the container as completely created."""
         small_files.replace(f"{bundle}/{_RECORD}", json_text(vars(self), indent=None))
 
+    @staticmethod
+    def written_at(bundle: Path) -> int:
+        """When the container's creation ended, in nanoseconds. Raises OSError."""
+        return (bundle / _RECORD).stat().st_mtime_ns
+
     @classmethod
     def read(cls, bundle: Path) -> "Record | None":
         """Read the record; None if the container was not completely created. Raises Unreadable."""

@@ -9,7 +9,10 @@ from contextlib import nullcontext, suppress
 from pathlib import Path, PurePosixPath
 
 from flota.v1.types_pb2 import Mount
+from flota.v1.volume_labels import SUBFOLDERS
 from flota.worker.runtime import mount_config, mounts
+from flota.worker.runtime.monitor import Record
+from flota.worker.runtime.rootfs import ContainerPaths
 from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.users import Account
 
@@ -45,6 +48,34 @@ def give_files(top: Path, account: Account, users: UserNamespace | None) -> None
         (os.lchown if users is None else users.give)(path, account.uid, account.gid)
         if not path.is_symlink() and path.is_dir():
             waiting += path.iterdir()
+
+
+def has_writes(paths: ContainerPaths, number: int) -> bool:
+    """Whether a container's program has changed or removed a file in the writable image mount with this index."""
+    # The writable layer also has mount points, and the files that `give_files` has copied. Both are older.
+    with suppress(FileNotFoundError):
+        created_at = Record.written_at(paths.bundle)
+        waiting = [str(paths.state / "images" / str(number) / "upper")]
+        while waiting:
+            with suppress(FileNotFoundError), os.scandir(waiting.pop()) as entries:
+                for entry in entries:
+                    if not entry.is_dir(follow_symlinks=False):
+                        if entry.stat(follow_symlinks=False).st_ctime_ns > created_at:
+                            return True
+                    elif entry.name != "__pycache__":
+                        waiting.append(entry.path)
+    return False
+
+
+def prepare_data_folder(root: Path, mount: Mount, writer: Account | None) -> None:
+    """Create the mounted part of the volume at `root`, and for a writer the subfolders that the project has there."""
+    make_folder(root, mount.volume_subpath, writer)
+    for folder in mount.volume_labels.get(SUBFOLDERS, "").splitlines() if writer is not None else ():
+        path = PurePosixPath(folder)
+        if not path.is_absolute() and path.is_relative_to(mount.volume_subpath):
+            # The program may have replaced the folder with a file or a link.
+            with suppress(NotADirectoryError, FileNotFoundError):
+                make_folder(root, folder, writer)
 
 
 def make_folder(root: Path, path: str, writer: Account | None) -> None:

@@ -45,6 +45,7 @@ from flota.worker.runtime import (
     limits,
     machine,
     mounts,
+    project_mounts,
     rootfs,
     stale_sockets,
     user_namespace,
@@ -183,6 +184,7 @@ class Runtime:
             self._cgroup_thread,
             filters,
             self.described_devices,
+            self._run / "docker.sock",
             self._users,
         )
         shared = self._containers, self._directories, self._program
@@ -283,6 +285,10 @@ class Runtime:
     def log_file(self, container_id: str) -> Path:
         """The container's log, written by conmon."""
         return self._directories.paths(container_id).log
+
+    def has_written(self, container_id: str, number: int) -> bool:
+        """Whether the container has changed files in its image mount with this index. Blocks."""
+        return project_mounts.has_writes(self._directories.paths(container_id), number)
 
     def anonymous_volumes(self, container_id: str) -> Path:
         """The directory of the container's anonymous volumes, which are kept as long as its log."""

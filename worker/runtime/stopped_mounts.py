@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from flota.specs.volumes.missing_source import DOCKER_SOCKETS
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime import mount_config, mounts, network_shares, rootfs_paths
 from flota.worker.runtime.container import BadContainer
@@ -24,11 +25,11 @@ async def mount_all(
         place = rootfs_paths.resolve(root, mount_config.target(mount.target))
         if mount.type == Mount.TYPE_VOLUME and mount.source:
             source = await volumes.use(container_id, mount, place)
-        elif mount.type == Mount.TYPE_BIND:
+        elif mount.type == Mount.TYPE_BIND and mount.source not in DOCKER_SOCKETS:
             source = Path((await network_shares.call(Path(mount.source), partial(mount_config.bind, mount))).source)
             await network_shares.until_it_answers(source)
         else:
-            # A tmpfs has lost its content, and image mounts are read from their own files.
+            # A tmpfs has lost its content, a socket has none, and image mounts are read from their own files.
             continue
         try:
             await mounter.call(mounts.bind_at, source, mount.volume_subpath, place, read_only=mount.read_only)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,6 +22,7 @@ from flota.stacks.project_files import entries, has_content, is_placeholder
 from flota.v1 import features
 from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 from flota.v1.local_pb2 import ResolveImageRequest
+from flota.v1.objects_pb2 import Service
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -49,19 +51,23 @@ class LocalFolder:
         try:
             if not has_content(folder, self, is_written=True):
                 return False
-            if _tracked(self._folder):
-                return all(is_placeholder(os.path.basename(name), is_written=True) for name in _tracked(folder))
+            if _ls_files(self._folder):
+                return all(is_placeholder(os.path.basename(name), is_written=True) for name in _ls_files(folder))
             own = self._folder.stat()
             is_private = own.st_mode & ~folder.stat().st_mode & stat.S_IXGRP
             return bool(is_private) or any(status.st_uid != own.st_uid for _, status in entries(folder))
         except PermissionError:
             return True
 
+    def ignored_files(self, path: Path) -> list[Path]:
+        folder, pattern = (path, ".") if path.is_dir() else (path.parent, f":(literal){path.name}")
+        return [folder / name for name in _ls_files(folder, "--others", "--ignored", "--exclude-standard", pattern)]
 
-def _tracked(folder: Path) -> list[str]:
-    """The files that git tracks in a folder; none without git or a repository. Raises ValueError."""
+
+def _ls_files(folder: Path, *options: str) -> list[str]:
+    """The files that git lists in a folder; none without git or a repository. Raises ValueError."""
     try:
-        listed = blocking_programs.run(["git", "-C", str(folder), "ls-files", "-z"], timeout=_TIMEOUT)
+        listed = blocking_programs.run(["git", "-C", str(folder), "ls-files", "-z", *options], timeout=_TIMEOUT)
     except FileNotFoundError:
         return []
     if listed.code and "safe.directory" in listed.errors:
@@ -75,6 +81,7 @@ async def ship_files(session: Session, stack: Stack, *, preview: bool) -> None:
     """Pin the stack's mounts to images of their files. A preview builds none. Raises CommandFailed, ClientError."""
     await _check(session, stack)
     services = await services_of(session, stack.name)
+    check_shipped_data(stack, services)
     running = {image.partition("@")[0]: image for one in services for image in images_of(one.spec.task)}
     images = {}
     for one in stack.shipments:
@@ -85,6 +92,22 @@ async def ship_files(session: Session, stack: Stack, *, preview: bool) -> None:
             click.echo(f"Shipping {one.shown}")
             images[one.image] = await ship(session, stack.name, one)
     use_shipped(stack, images)
+
+
+def check_shipped_data(stack: Stack, services: Iterable[Service]) -> None:
+    """Raise CommandFailed if a mount that is not deployed yet would ship data."""
+    deployed = {
+        (service.spec.annotations.name, mount.target)
+        for service in services
+        for mount in service.spec.task.container.mounts
+        if mount.image_writable
+    }
+    for name, target in sorted(stack.shipped_data.keys() - deployed):
+        raise CommandFailed(
+            f"service {name}: git ignores {stack.shipped_data[name, target]}, so it is data, but writes to {target} "
+            "would end with each task: copy it into a named volume, or mount it by its absolute path on a node; "
+            "if the service only reads it, add :ro"
+        )
 
 
 async def _check(session: Session, stack: Stack) -> None:

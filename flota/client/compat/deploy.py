@@ -8,6 +8,7 @@ client exits.
 from __future__ import annotations
 
 import asyncio
+import copy
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -30,6 +31,7 @@ from flota.client.waiting import Display
 from flota.specs.services.convergence import Convergence
 from flota.stacks import changes as planned
 from flota.stacks import records
+from flota.stacks.additions import apply_additions
 from flota.stacks.fingerprint import same_secret
 from flota.stacks.plan import Plan
 from flota.stacks.plan import plan as make_plan
@@ -97,6 +99,11 @@ async def _plan(
     for spec in stack.services:
         await fit_to_managers(session.control, spec)
     there = await inventory(session, stack.name)
+    if stack.additions:
+        stack = copy.copy(stack)
+        cluster = (await session.control.GetCluster(api.GetClusterRequest())).cluster
+        for finding in apply_additions(stack, there.services, cluster):
+            session.warn(finding)
     tasks = await tasks_of(session, [service.id for service in there.services.values()])
     wanted = Counter(task.service_id for task in tasks if is_wanted(task))
     there.tasks = {name: wanted[service.id] for name, service in there.services.items()}

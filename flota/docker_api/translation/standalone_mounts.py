@@ -11,19 +11,13 @@ from typing import Any
 from flota.docker_api.translation.containers import mount
 from flota.docker_api.translation.fields import Fields
 from flota.rpc.errors import InvalidArgument, Unsupported
+from flota.specs.syntax.tmpfs_options import DEFAULT_TMPFS_OPTIONS, is_tmpfs_option
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_labels import ANONYMOUS
 
 _SHM = "/dev/shm"
 _UNITS = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _SIZE = re.compile(r"(\d+)([bkmg]?)", re.IGNORECASE | re.ASCII)
-# tmpfs options (mount(8), tmpfs(5)) that Docker accepts. These are the defaults, and are not stored.
-_USUAL_TMPFS = ("rw", "noexec", "nosuid", "nodev", "defaults")
-_TMPFS_WORDS = (
-    *("exec", "suid", "dev", "sync", "async", "dirsync", "atime", "noatime", "diratime", "nodiratime"),
-    *("relatime", "norelatime", "strictatime", "nostrictatime"),
-)
-_NUMBER = re.compile(r"(?:uid|gid|nr_blocks)=\d+|nr_inodes=\d+[kmg]?|size=\d+%", re.IGNORECASE | re.ASCII)
 # Options for Docker Desktop's file sharing. They have no effect on Linux.
 _CONSISTENCY = ("consistent", "cached", "delegated")
 # The mounts of the `--volumes-from` containers, by the container name used in the request.
@@ -150,8 +144,8 @@ def _options(made: Mount, options: Iterable[str]) -> list[str]:
             made.tmpfs_mode = int(value, 8)
         elif option == "ro":
             made.read_only = True
-        elif option in _TMPFS_WORDS or _NUMBER.fullmatch(option):
+        elif is_tmpfs_option(option):
             own.append(option)
-        elif option not in _USUAL_TMPFS:
+        elif option not in DEFAULT_TMPFS_OPTIONS:
             raise Unsupported(f"invalid option {option!r} of the tmpfs {made.target}: that is not supported")
     return own

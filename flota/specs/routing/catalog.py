@@ -16,7 +16,7 @@ from flota.specs.errors import BadValue, SpecError
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.routing.definitions import read_file
 from flota.specs.sort_keys import creation_order
-from flota.specs.syntax.traefik import Sections, is_enabled, sections, takes_labels, traefik_labels
+from flota.specs.syntax.traefik import Sections, is_enabled, is_traefik, sections, takes_labels, traefik_labels
 from flota.v1.objects_pb2 import Cluster, Config, Secret, Service
 from flota.v1.reverse_proxy import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
 from flota.v1.routes_pb2 import HttpRoute
@@ -110,7 +110,8 @@ class Catalog:
         self._users: dict[str, Source] = {}
         self._reachable: dict[str, _Reachable] = {}
         self._names: dict[str, str] = {}
-        self._proxies: dict[str, str] = {}
+        # By service id: its name, and whether it runs Traefik.
+        self._proxies: dict[str, tuple[str, bool]] = {}
 
     @classmethod
     def of(cls, clusters: Iterable[Cluster], services: Iterable[Service], things: Iterable[Secret | Config]) -> Catalog:
@@ -138,7 +139,8 @@ class Catalog:
         kinds = {kind: found for kind in ("http", "tcp") if (found := sections(labels, kind, "middlewares"))}
         defined = _Definitions(Source.of_service(service), kinds) if kinds and is_enabled(labels) else None
         changed = _put(self._labels, service.id, defined)
-        return _put(self._proxies, service.id, spec.annotations.name if takes_labels(spec) else None) or changed
+        proxy = (spec.annotations.name, is_traefik(spec)) if takes_labels(spec) else None
+        return _put(self._proxies, service.id, proxy) or changed
 
     def set_reachable(self, service: Service) -> bool:
         """Update whether a service can serve forward auth requests. This matters only to routes with `auth`."""
@@ -176,7 +178,12 @@ class Catalog:
         Such a service publishes port 80 or 443 on all nodes, or runs Traefik and publishes one of those ports on some
         nodes.
         """
-        return min(self._proxies.values(), default="")
+        return min((name for name, _ in self._proxies.values()), default="")
+
+    @property
+    def has_traefik(self) -> bool:
+        """Whether such a service runs Traefik, and so does serve the labels."""
+        return any(runs_traefik for _, runs_traefik in self._proxies.values())
 
     def _may_use(self, user: Source, source: Source) -> bool:
         """Whether the routes of the service `user` may use a definition from `source`.

@@ -47,7 +47,8 @@ def resolve(service: Service, catalog: Catalog) -> list[HttpRoute]:
 
 def route_warnings(service: Service, routes: Sequence[HttpRoute], catalog: Catalog) -> list[str]:
     """Return the warnings for users about the service's resolved `routes`."""
-    lines = [left_to(catalog.proxy)] if len(routes) < len(service.spec.routes) else []
+    is_unserved = len(routes) < len(service.spec.routes) and not catalog.has_traefik
+    lines = [left_to(catalog.proxy)] if is_unserved else []
     for route in routes:
         if route.resolution.closed:
             lines.append(f"route {title_of(route)} is closed (403): {route.resolution.closed}")

@@ -11,6 +11,7 @@ from flota.specs.enum_names import check_word
 from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.rules.images import check_image
 from flota.specs.rules.templates import check_template
+from flota.specs.syntax.tmpfs_options import is_tmpfs_option
 from flota.specs.volumes.copy_rules import check_copies
 from flota.v1.types_pb2 import Mount, OnLoss
 
@@ -138,9 +139,9 @@ def _check_tmpfs(mount: Mount) -> None:
         raise SpecError.of(
             "tmpfs_size_bytes", "tmpfs size", mount.tmpfs_size_bytes, "0 (no limit) or more bytes are allowed"
         )
-    if mount.tmpfs_options:
-        allowed = "size and mode are allowed; others are for containers without a service only"
-        raise SpecError.of("tmpfs_options", "tmpfs option", mount.tmpfs_options[0], allowed)
+    for option in mount.tmpfs_options:
+        if not is_tmpfs_option(option):
+            raise SpecError.of("tmpfs_options", "tmpfs option", option, "options such as exec or uid=1000 are allowed")
     if mount.tmpfs_mode > 0o7777:
         raise SpecError.of("tmpfs_mode", "tmpfs mode", f"{mount.tmpfs_mode:o}", "at most 7777 (octal) is allowed")
     if _has_bind_options(mount):

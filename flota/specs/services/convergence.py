@@ -21,7 +21,7 @@ from flota.specs.rollout.slots import (
     survey_in_steps,
 )
 from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled, reason
-from flota.specs.services.task_warnings import about_closed_ports, about_killed, was_killed
+from flota.specs.services.task_warnings import about_closed_ports, about_image_volumes, about_killed, was_killed
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import is_terminal, is_wanted
@@ -214,6 +214,7 @@ class Convergence:
         """Return warnings about what a successful wait has skipped, and about programs that misbehaved."""
         texts = [*self.rollout.skipped, *about_killed(self._killed, self.nodes)]
         if self.goal is Goal.STABLE and self.rollout.phase == Rollout.PHASE_SUCCEEDED:
+            texts += about_image_volumes(self.service, self._survey.slots)
             texts += about_closed_ports(self.service, self._survey.slots, self.nodes)
         return [f"service {self.service.spec.annotations.name}: {text}" for text in texts]
 

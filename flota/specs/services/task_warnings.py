@@ -3,8 +3,11 @@
 import signal
 from collections.abc import Iterable, Iterator, Sequence
 
+from flota.specs.ownership import STACK
 from flota.specs.rollout import status
 from flota.specs.rollout.slots import Nodes, Slot, host_of
+from flota.specs.services.replicas import has_one_replica
+from flota.specs.services.service_tasks import is_job
 from flota.v1 import features
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.route_order import backend_port
@@ -48,6 +51,18 @@ def about_closed_ports(service: Service, slots: Iterable[Slot], nodes: Nodes) ->
             f"{_named(tasks, nodes)}: does not listen on the published or routed port {port}; "
             "the program may still be starting, use another port, or be bound to 127.0.0.1"
         )
+
+
+def about_image_volumes(service: Service, slots: Iterable[Slot]) -> Iterator[str]:
+    """Warn if a stack's new service keeps files in an image's VOLUME. Only its task knows the image."""
+    is_new = STACK in service.spec.annotations.labels and not service.HasField("previous_spec")
+    if is_new and has_one_replica(service.spec) and not is_job(service):
+        running = (slot.task for slot in slots if slot.task.status.state == TaskState.TASK_STATE_RUNNING)
+        if paths := sorted({path for task in running for path in task.status.container.unmounted_volumes}):
+            yield (
+                f"its image has a VOLUME at {', '.join(paths)}, whose files an update does not keep; "
+                "mount a named volume there"
+            )
 
 
 def _has_known_ports(slot: Slot) -> bool:

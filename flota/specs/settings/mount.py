@@ -21,7 +21,7 @@ MOUNT_SETTINGS = (
     Setting("volume_subpath", "volume-subpath", "PATH", key="volume.subpath"),
     Setting("tmpfs_size_bytes", "tmpfs-size", "SIZE", key="tmpfs.size"),
     Setting("tmpfs_mode", "tmpfs-mode", "MODE", key="tmpfs.mode"),
-    Setting("tmpfs_options", help="Only standalone containers have it."),
+    Setting("tmpfs_options", help="Only the short form under `tmpfs` has it."),
     Setting("image_subpath", "image-subpath", "PATH", key="image.subpath"),
     Setting("image_writable", "image-writable", key="image.x-writable"),
     Setting("volume_node_affinity", "affinity", "node", key="volume.x-affinity", label="Affinity"),

@@ -13,6 +13,7 @@ from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.row import Setting
 from flota.specs.settings.values import assign, not_one_of, syntax_of
 from flota.specs.syntax.pairs import read_pairs, split_fields
+from flota.specs.syntax.tmpfs_options import DEFAULT_TMPFS_OPTIONS, is_tmpfs_option
 from flota.specs.syntax.units import octal_mode, parse_size
 from flota.v1.types_pb2 import Mount
 
@@ -183,16 +184,30 @@ def parse_short_tmpfs(text: str) -> tuple[Mount, list[str]]:
     ignored = []
     for option in filter(None, options.split(",")):
         key, _, value = option.partition("=")
-        if key == "size":
+        if is_tmpfs_option(option):
+            mount.tmpfs_options.append(option)
+        elif key == "size":
             mount.tmpfs_size_bytes = parse_size(value)
         elif key == "mode":
             mount.tmpfs_mode = octal_mode(value, text)
         elif key in ("ro", "rw"):
             mount.read_only = key == "ro"
-        else:
+        elif option not in DEFAULT_TMPFS_OPTIONS:
             ignored.append(option)
     check_mount(mount, text)
     return mount, ignored
+
+
+def format_short_tmpfs(mount: Mount) -> str:
+    """The inverse of `parse_short_tmpfs`."""
+    options = list(mount.tmpfs_options)
+    if mount.tmpfs_size_bytes:
+        options.append(f"size={mount.tmpfs_size_bytes}")
+    if mount.tmpfs_mode:
+        options.append(f"mode={mount.tmpfs_mode:o}")
+    if mount.read_only:
+        options.append("ro")
+    return f"{mount.target}:{','.join(options)}" if options else mount.target
 
 
 def absolute(path: str, folder: str) -> str:

@@ -80,8 +80,13 @@ def takes_labels(spec: ServiceSpec) -> bool:
 
     A service that publishes port 80 or 443 only on some nodes counts only if it is Traefik.
     """
-    port, is_traefik = web_port(spec), "traefik" in spec.task.container.image.lower()
-    return port is not None and (port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS or is_traefik)
+    port = web_port(spec)
+    return port is not None and (port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS or is_traefik(spec))
+
+
+def is_traefik(spec: ServiceSpec) -> bool:
+    """Whether the service runs Traefik, judging by the name of its image."""
+    return "traefik" in spec.task.container.image.lower()
 
 
 def proxy_among(asked: ServiceSpec, stored: Iterable[ServiceSpec]) -> str:

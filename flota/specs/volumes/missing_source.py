@@ -1,7 +1,22 @@
-"""The advice for a bind mount whose source does not exist, for both a deploy's warning and a task's error."""
+"""Docker's own paths, and the advice for a bind mount whose source does not exist."""
+
+DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
+FLOTA_SOCKET = "/run/flota/docker.sock"
+_DOCKER_STATE, _FLOTA_STATE = "/var/lib/docker", "/var/lib/flota"
+
+
+def is_docker_state(source: str) -> bool:
+    """Whether the path is in Docker's data directory."""
+    return f"{source}/".startswith(f"{_DOCKER_STATE}/")
 
 
 def remedy(source: str) -> str:
+    """The advice for both a deploy's warning and a task's error."""
     if source.endswith("/docker.sock"):
-        return f"flota serves Docker's API there with: flota daemon --docker-socket {source}"
-    return "create it or use a named volume; for a relative path in a Compose file: flota stack deploy --ship-files"
+        return f"for flota's API, mount {FLOTA_SOCKET}"
+    if source.startswith(f"{_DOCKER_STATE}/containers"):
+        return f"flota's logs are in {_FLOTA_STATE}/tasks, in another format: use a logging driver, or Docker's API"
+    if is_docker_state(source):
+        below = source.removeprefix(_DOCKER_STATE)
+        return f"flota's default path is {_FLOTA_STATE}{below if below.startswith('/volumes') else ''}"
+    return "copy it there with its content; for a relative path in a Compose file: flota stack deploy --ship-files"

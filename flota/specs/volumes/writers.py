@@ -16,6 +16,7 @@ _NOT_LASTING = (".Node.", ".Task.ID", ".Task.Name")
 _NOT_STORAGE = ("/dev/", "/proc/", "/run/", "/sys/", "/var/run/")
 # Files that describe the node. Compose files often mount them without `:ro`.
 _NODE_SETTINGS = ("/etc/localtime", "/etc/timezone", "/etc/machine-id", "/lib/modules")
+_ON_EVERY_NODE = ("/", "/dev", "/proc", "/run", "/sys", "/var/run")
 
 
 def lasting_volumes(spec_mounts: Iterable[Mount]) -> list[Mount]:
@@ -57,6 +58,12 @@ def placing_binds(spec_mounts: Iterable[Mount]) -> list[Mount]:
         and mount.source not in _NODE_SETTINGS
         and _is_lasting(mount.source)
     ]
+
+
+def required_sources(spec_mounts: Iterable[Mount]) -> set[str]:
+    """The bind sources without which a task cannot start, except those that every node has."""
+    binds = (mount for mount in spec_mounts if mount.type == Mount.TYPE_BIND and not mount.bind_create_source)
+    return {mount.source for mount in binds if "{{" not in mount.source}.difference(_ON_EVERY_NODE)
 
 
 def _is_storage_path(source: str) -> bool:

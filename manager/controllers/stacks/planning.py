@@ -23,6 +23,7 @@ from flota.specs.errors import BadValue
 from flota.specs.findings import Finding, Severity
 from flota.specs.rollout.slots import has_failed_for_good
 from flota.specs.services.service_tasks import is_scheduled
+from flota.stacks.additions import apply_additions
 from flota.stacks.changes import WRITES, with_hint
 from flota.stacks.difference import Baseline
 from flota.stacks.fingerprint import LABEL
@@ -116,9 +117,10 @@ async def make_plan(
     if not features.supports(store.cluster, features.STACK_SOURCES):
         # An older leader would expose the Compose source to users with the viewer role.
         stack.source = None
-    # Work that grows with the stack's size runs in a thread, because the event loop sends Raft heartbeats.
-    await asyncio.to_thread(_check, stack)
     state = state_of(store, name)
+    # Work that grows with the stack's size runs in a thread, because the event loop sends Raft heartbeats.
+    warnings += await asyncio.to_thread(apply_additions, stack, state.services, store.cluster)
+    await asyncio.to_thread(_check, stack)
     if not rollback:
         await asyncio.to_thread(network_modes.check, stack, state, revisions(store, name))
     in_hand = state.services

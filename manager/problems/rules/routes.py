@@ -5,7 +5,7 @@ import re
 from flota.base.deadlines import PAUSE_AND_RECONNECT
 from flota.manager.availability import may_be_paused
 from flota.manager.controllers.floating_addresses.leases import fits
-from flota.manager.operations.routes import catalog_of, on_proxy_ports, takes_proxy_port
+from flota.manager.operations.routes import catalog_of, is_served_by_traefik, on_proxy_ports, takes_proxy_port
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.problems.model import (
     CRITICAL,
@@ -82,6 +82,8 @@ FLOATING_ADDRESS = Code(
 def backends(view: View, service: Service) -> Findings:
     if not service.spec.routes or is_idle(service) or is_job(service):
         return
+    if is_served_by_traefik(service.spec, on_proxy_ports(view.store)):
+        return
     route = next((one for one in service.spec.routes if not (one.redirect or one.maintenance)), None)
     if route is None:
         return
@@ -124,13 +126,14 @@ async def routes(view: View) -> AsyncFindings:
         return
     proxies = [node async for node in each(store.nodes) if node_fits(cluster.spec.front_door_constraints, node)]
     ready = [node for node in proxies if node.status.state == NodeState.NODE_STATE_READY]
-    if any(service.spec.routes for service in routed):
+    on_ports = on_proxy_ports(store)
+    if any(service.spec.routes and not is_served_by_traefik(service.spec, on_ports) for service in routed):
         for finding in _proxies(view, proxies, ready):
             yield finding
     # A service on port 80 or 443 may be Traefik, which itself serves the routes defined by Traefik labels. Report the
     # taken ports only if there are other routes.
     if any(not route.HasField("router") for service in routed for route in service.spec.routes):
-        for service in on_proxy_ports(store):
+        for service in on_ports:
             for finding in _taken_ports(service):
                 yield finding
     faults: dict[str, list[str]] = {}

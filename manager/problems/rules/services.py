@@ -14,13 +14,16 @@ from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.nodes import DOWN
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
+from flota.specs.ownership import STACK
 from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself
 from flota.specs.rollout.monitoring import is_crash_looping, stopped_at
+from flota.specs.services.restart_policy import delay_of
 from flota.specs.services.service_tasks import (
     at_rest,
     is_idle,
     is_job,
     is_outdated,
+    may_end,
     place_of,
     reason,
 )
@@ -28,10 +31,12 @@ from flota.specs.services.task_images import images_of, only_copy_warnings
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
-from flota.v1.types_pb2 import NodeState, TaskState
+from flota.v1.types_pb2 import NodeState, RestartPolicy, TaskState
 
 # Crashes up to this many seconds apart deserve an alert, even if they are too rare to fail a command.
 _MAX_CRASH_INTERVAL = 1800.0
+# Seconds for which a task has to run before it counts as one that keeps running.
+_MIN_RUN = 30.0
 
 REPLICAS = Code(
     "service-replicas",
@@ -56,6 +61,16 @@ CRASHING = Code(
     "when its task has run twice as long as the crashed ones, and for at least 30 seconds.",
     remedy="Read `flota logs SERVICE`. If tasks run out of memory, raise `--limit-memory`, or "
     "`--reserve-memory` if their node is full.",
+)
+REPEATING = Code(
+    "service-repeating",
+    "replicas",
+    ADVICE,
+    meaning="A replica of a stack's service has exited with status 0 twice in a row, and was restarted each time. "
+    "Docker Compose runs a service without `restart` only once. A service with a longer restart delay is not listed. "
+    "The problem clears when a task has run twice as long as the one before it, and for at least 30 seconds.",
+    remedy='If the service is meant to run once, set `restart: "no"`. If it is meant to repeat, raise '
+    "`deploy.restart_policy.delay`, or acknowledge the problem.",
 )
 IMAGE_ON_ONE_NODE = Code(
     "image-on-one-node",
@@ -245,6 +260,32 @@ def crashing(view: View, service: Service) -> Findings:
         text = f"tasks of service {name} keep crashing: {reason(last)}"
         fix = f"flota logs {name}"
     yield CRASHING.problem(service, text, fix, cause=failed_update_id(view, service))
+
+
+@each_service
+def repeating(view: View, service: Service) -> Findings:
+    if may_end(service) or is_idle(service) or STACK not in service.spec.annotations.labels:
+        return
+    if delay_of(service.spec.task.restart) > delay_of(RestartPolicy()):
+        return
+    if any(_repeats(view, task) for task in view.store.tasks.by("service", service.id)):
+        name = service.spec.annotations.name
+        text = f"service {name} keeps exiting with status 0, and is restarted each time"
+        fix = 'if it is meant to run once, set restart: "no" in its Compose file; '
+        yield REPEATING.problem(service, text, f"{fix}or: flota service update --restart-condition none {name}")
+
+
+def _repeats(view: View, task: Task) -> bool:
+    if not (task.restarts.after_success and is_wanted(task)):
+        return False
+    before = view.store.tasks.get(task.replaces)
+    if before is None or not before.restarts.after_success:
+        return False
+    if not task.HasField("running_since"):
+        return True
+    started = seconds(task.running_since)
+    last_run = started - seconds(before.running_since) if before.HasField("running_since") else 0.0
+    return view.now - started < max(2 * last_run, _MIN_RUN)
 
 
 def _has_crashed(task: Task) -> bool:

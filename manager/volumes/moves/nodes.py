@@ -47,7 +47,7 @@ class TransferNodes(Protocol):
         """Return the volumes' sizes and users, and the node's free space."""
         ...
 
-    async def check_task(self, node: Node, task: Task) -> None:
+    async def check_task(self, node: Node, task: Task) -> CheckTaskResponse:
         """Raises FailedPrecondition if the node lacks a path or a device that the task needs."""
         ...
 
@@ -84,14 +84,16 @@ class CalledTransferNodes:
         except PermissionDenied:
             raise FailedPrecondition("its release cannot move volumes: upgrade flota there") from None
 
-    async def check_task(self, node: Node, task: Task) -> None:
+    async def check_task(self, node: Node, task: Task) -> CheckTaskResponse:
         request = CheckTaskRequest(mounts=task.spec.container.mounts, devices=task.spec.container.devices)
         for mount in request.mounts:
             mount.source = expand(mount.source, task, node)
             options = mount.volume_driver.options
             if "device" in options:
                 options["device"] = expand(options["device"], task, node)
-        await self._calls.ask(node.id, f"{_SERVICE}CheckTask", request, CheckTaskResponse)
+        if task.node_id == node.id:
+            request.task_id = task.id
+        return await self._calls.ask(node.id, f"{_SERVICE}CheckTask", request, CheckTaskResponse)
 
     async def fetch_image(self, node_id: str, task: Task) -> None:
         container = task.spec.container

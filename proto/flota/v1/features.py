@@ -112,6 +112,8 @@ LEASE_EXTENSIONS = Feature(7, "extending a lease without a leader")
 SERVICE_IMAGE_COPIES = Feature(7, "a copy of a registry's image that a node keeps for a service")
 
 SHOWN_NOTES = Feature(7, "remembering the notes that a deploy has shown")
+STACK_ADDITIONS = Feature(7, "container_name, link aliases, tmpfs options and network_mode: host")
+BIND_PLACEMENT = Feature(7, "placing a task on a node that has its bind sources")
 ENV_FILE_CHOICE = Feature(7, "choosing the variables of `env_file: .env`")
 
 

@@ -1160,6 +1160,7 @@ class Service(_message.Message):
     NAME_CLAIMS_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
     SLICE_ENDS_FIELD_NUMBER: _builtins.int
+    TAKES_ADDITIONS_FIELD_NUMBER: _builtins.int
     STANDING_FIELD_NUMBER: _builtins.int
     PREVIOUS_STANDING_FIELD_NUMBER: _builtins.int
     EXPLICIT_MONITORS_FIELD_NUMBER: _builtins.int
@@ -1172,6 +1173,8 @@ class Service(_message.Message):
     """
     restored: _builtins.bool
     """A stack's rollback has restored this version. It has run before, so it does not wait for jobs to complete."""
+    takes_additions: _builtins.bool
+    """Whether a deploy applies StackSpec.additions. Set for services that were created at feature level 7 or later."""
     standing: Global___Service.Standing.ValueType
     """What was known about the current version at the last change of the spec. Only a proven version becomes
     `previous_spec`. Feature level 7.
@@ -1302,13 +1305,14 @@ class Service(_message.Message):
         name_claims: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         restored: _builtins.bool = ...,
         slice_ends: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
+        takes_additions: _builtins.bool = ...,
         standing: Global___Service.Standing.ValueType = ...,
         previous_standing: Global___Service.Standing.ValueType = ...,
         explicit_monitors: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "schedule_status", b"schedule_status", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "schedule_status", b"schedule_status", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1817,7 +1821,7 @@ class Task(_message.Message):
 
     @_builtins.property
     def bind_search(self) -> Global___BindSearch:
-        """Set for a task that cannot run on the home of its bind mounts, once the other nodes have been asked."""
+        """Set once nodes have been asked for the bind sources of a task that has no home, or cannot run on it."""
 
     @_builtins.property
     def image_limits(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -3055,18 +3059,24 @@ class BindSearch(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_IDS_FIELD_NUMBER: _builtins.int
+    LACKING_NODE_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The nodes that have all of them."""
+        """For a task that has to leave its home: the nodes that have all of them."""
+
+    @_builtins.property
+    def lacking_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a task without a home: the nodes that lack one. Feature level 7."""
 
     def __init__(
         self,
         *,
         node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        lacking_node_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_ids", b"node_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lacking_node_ids", b"lacking_node_ids", "node_ids", b"node_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -74,6 +74,62 @@ class StackSpec(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
+    class Additions(_message.Message):
+        """Settings that releases before 0.5.0 ignored. They are apart from the specs, because older services do not get them."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        HOST_NETWORK_FIELD_NUMBER: _builtins.int
+        NETWORKS_FIELD_NUMBER: _builtins.int
+        MOUNTS_FIELD_NUMBER: _builtins.int
+        KEYS_FIELD_NUMBER: _builtins.int
+        host_network: _builtins.bool
+        @_builtins.property
+        def networks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NetworkAttachmentConfig]:
+            """Each is merged into the service's attachment or mount with the same target."""
+
+        @_builtins.property
+        def mounts(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Mount]: ...
+        @_builtins.property
+        def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """What the file calls these settings, for messages."""
+
+        def __init__(
+            self,
+            *,
+            host_network: _builtins.bool = ...,
+            networks: _abc.Iterable[_types_pb2.NetworkAttachmentConfig] | None = ...,
+            mounts: _abc.Iterable[_types_pb2.Mount] | None = ...,
+            keys: _abc.Iterable[_builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["host_network", b"host_network", "keys", b"keys", "mounts", b"mounts", "networks", b"networks"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class AdditionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___StackSpec.Additions: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___StackSpec.Additions | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class LocationsEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -99,6 +155,7 @@ class StackSpec(_message.Message):
     SECRETS_FIELD_NUMBER: _builtins.int
     CONFIGS_FIELD_NUMBER: _builtins.int
     EXTERNAL_FIELD_NUMBER: _builtins.int
+    ADDITIONS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     COMPOSE_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
@@ -116,6 +173,10 @@ class StackSpec(_message.Message):
     @_builtins.property
     def external(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackSpec.External]:
         """Objects that the stack uses but does not define; pruning keeps them."""
+
+    @_builtins.property
+    def additions(self) -> _containers.MessageMap[_builtins.str, Global___StackSpec.Additions]:
+        """By service name."""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -141,6 +202,7 @@ class StackSpec(_message.Message):
         secrets: _abc.Iterable[_specs_pb2.SecretSpec] | None = ...,
         configs: _abc.Iterable[_specs_pb2.ConfigSpec] | None = ...,
         external: _abc.Iterable[Global___StackSpec.External] | None = ...,
+        additions: _abc.Mapping[_builtins.str, Global___StackSpec.Additions] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         compose: Global___StackSource | None = ...,
         notes: _abc.Iterable[_findings_pb2.Finding] | None = ...,
@@ -148,7 +210,7 @@ class StackSpec(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "configs", b"configs", "external", b"external", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "compose", b"compose", "configs", b"configs", "external", b"external", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1164,9 +1164,7 @@ class Mount(_message.Message):
     def volume_driver(self) -> Global___Driver: ...
     @_builtins.property
     def tmpfs_options(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Standalone containers only. Further options of tmpfs(5) and mount(8), such as exec or uid=1000. The default is
-        noexec, nosuid and nodev.
-        """
+        """Further options of tmpfs(5) and mount(8), such as exec or uid=1000. The default is noexec, nosuid and nodev."""
 
     @_builtins.property
     def volume_copy_every(self) -> _duration_pb2.Duration:

@@ -4,3 +4,5 @@
 ANONYMOUS = "com.docker.volume.anonymous"
 # The relative path of the bind mount that the volume replaces.
 DATA_FOLDER = "flota.stack.folder"
+# The subfolders that the project has in that folder, one per line, parents first.
+SUBFOLDERS = "flota.stack.subfolders"

@@ -576,6 +576,9 @@ class CheckTaskRequest(_message.Message):
 
     MOUNTS_FIELD_NUMBER: _builtins.int
     DEVICES_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    """Set for a task that is already on this node."""
     @_builtins.property
     def mounts(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Mount]:
         """With their templates expanded."""
@@ -587,10 +590,11 @@ class CheckTaskRequest(_message.Message):
         *,
         mounts: _abc.Iterable[_types_pb2.Mount] | None = ...,
         devices: _abc.Iterable[_types_pb2.Device] | None = ...,
+        task_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["devices", b"devices", "mounts", b"mounts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["devices", b"devices", "mounts", b"mounts", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -598,14 +602,27 @@ Global___CheckTaskRequest: _TypeAlias = CheckTaskRequest  # noqa: Y015
 
 @_typing.final
 class CheckTaskResponse(_message.Message):
+    """Workers before 0.5.0 set no field."""
+
     DESCRIPTOR: _descriptor.Descriptor
+
+    HAS_OTHER_ENGINE_FIELD_NUMBER: _builtins.int
+    WRITTEN_TARGETS_FIELD_NUMBER: _builtins.int
+    has_other_engine: _builtins.bool
+    """A mount of Docker's socket would lead to another engine than flota."""
+    @_builtins.property
+    def written_targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The targets of the writable image mounts in which the task has changed files."""
 
     def __init__(
         self,
+        *,
+        has_other_engine: _builtins.bool = ...,
+        written_targets: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_other_engine", b"has_other_engine", "written_targets", b"written_targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

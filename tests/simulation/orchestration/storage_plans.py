@@ -9,6 +9,7 @@ from flota.manager.controllers.stacks import release
 from flota.manager.volumes import bind_tracker
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.stack_pb2 import DeployInput, StackEvent
+from flota.v1.volume_transfers_pb2 import CheckTaskResponse
 from tests.simulation.orchestration.followed import followed
 from tests.simulation.orchestration.homes import set_swarm
 from tests.unit.manager.problems.support import found
@@ -21,10 +22,12 @@ async def swarm(level=6):
     async def check(node, task):
         if node.id not in world.with_path and not all(one.bind_create_source for one in task.spec.container.mounts):
             raise FailedPrecondition("there is no such path on this node")
+        return world.check_response
 
     with patch.object(leader_loops, "BindTracker", lambda *given: bind_tracker.BindTracker(*given[:2], check)):
         async with followed(nodes=3) as world:
             world.with_path, world.check_task = set(), check
+            world.check_response = CheckTaskResponse()
             await set_swarm(world, level=level)
             yield world
 

@@ -282,7 +282,8 @@ async def test_a_deploy_warns_of_the_nodes_that_lack_a_new_bind_source():
         without, *world.with_path = sorted(world.agents)
         mount = "volumes: [/srv/db:/db]"
         pinned = f"{mount}, deploy: {{placement: {{constraints: ['node.id!={without}']}}}}"
-        [warning] = (await deploy(world, db=mount, pinned=pinned, created=f"volumes: [{CREATED}]")).splitlines()
+        said = await deploy(world, db=mount, pinned=pinned, created=f"volumes: [{CREATED}]")
+        [warning] = [line for line in said.splitlines() if "cannot start" in line]
         assert (
             f"shop_db: its tasks cannot start on {hostname(world, without)}, where the bind source /srv/db " in warning
         )

@@ -36,14 +36,14 @@ def _container(draw: st.DrawFn, spec: Any) -> None:
 
 
 def _mount(draw: st.DrawFn, mount: Any) -> None:
-    # Managers refuse tmpfs options in services.
+    # Docker's JSON of a service has no tmpfs options.
     del mount.tmpfs_options[:]
     # The JSON contains only the options of the mount's own type.
     kind = types.Mount.Type.Name(mount.type).removeprefix("TYPE_").lower()
     for field in mount.DESCRIPTOR.fields:
         if field.name.startswith(("bind_", "volume_", "tmpfs_")) and not field.name.startswith(kind):
             mount.ClearField(field.name)
-    # Managers refuse tmpfs options in services.
+    # Docker's JSON of a service has no tmpfs options.
     del mount.tmpfs_options[:]
 
 

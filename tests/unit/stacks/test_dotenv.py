@@ -4,6 +4,7 @@ import pytest
 
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import read_raw, read_variables
+from flota.stacks.compose.interpolation import CutValue
 from flota.stacks.compose.tree import Place
 from flota.stacks.compose.value_warnings import collecting
 from flota.stacks.errors import ComposeError
@@ -38,17 +39,17 @@ def test_lines_are_parsed_into_variables(text: str, values: dict[str, str | None
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("A=1\n=x", "f.env:2: '=x' is not KEY=VALUE"),
+        ("A=1\n=x", "f.env:2: this line is not KEY=VALUE"),
         ("K='open", "f.env:1: the quote ' is never closed"),
         ('K="open\nX=1', 'f.env:1: the quote " is never closed'),
-        ("K='v' x", "f.env:1: 'x' follows the closing quote"),
-        ("A B=1", "f.env:1: A 'B=1' is not KEY=VALUE"),
+        ("K='v' x", "f.env:1: text follows the closing quote"),
+        ("A B=1", "f.env:1: this line is not KEY=VALUE"),
         ("\nK=${NO?why}", "f.env:2: K: the variable NO is not set: why"),
-        ("K=${", "f.env:1: K: ${ has no closing brace"),
-        (";K=1", "f.env:1: ';K=1' is not KEY=VALUE"),
-        ("K+=1", "f.env:1: K '+=1' is not KEY=VALUE"),
-        ("K=-----BEGIN KEY-----\nMIIB+x/y==\n", "f.env:2: MIIB '+x/y==' is not KEY=VALUE"),
-        ("\u200bK=1", "f.env:1: '\\u200bK=1' is not KEY=VALUE"),
+        ("K=${", "f.env:1: K: a ${…} is invalid"),
+        (";K=1", "f.env:1: this line is not KEY=VALUE"),
+        ("K+=1", "f.env:1: this line is not KEY=VALUE"),
+        ("K=-----BEGIN KEY-----\nMIIB+x/y==\n", "f.env:2: this line is not KEY=VALUE"),
+        ("\u200bK=1", "f.env:1: this line is not KEY=VALUE: it begins with an invisible character"),
     ],
 )
 def test_errors_name_the_line(text: str, said: str) -> None:
@@ -64,13 +65,13 @@ def test_values_expand_earlier_variables_and_unset_ones_are_recorded() -> None:
     assert read_variables(text, "f.env", {}, before, unset) == {
         "URL": "http://localhost:80", "A": "before", "PASSWORD": "abc",
     }  # fmt: skip
-    assert unset == {"def": Place("f.env", 3)}
+    assert unset == {"in the value of PASSWORD": CutValue("f.env", 3, frozenset({"def"}))}
 
 
 def test_raw_files_are_read_literally() -> None:
     assert read_raw('# c\nK="v" $X # d\nL\nM=\n', "f") == {"K": '"v" $X # d', "L": None, "M": ""}
     assert read_raw("\ufeffK=v \r\n  L=a\x85b\r\n", "f") == {"K": "v ", "L": "a\x85b"}
-    with pytest.raises(ComposeError, match="f:1: 'A B=1' is not KEY=VALUE"):
+    with pytest.raises(ComposeError, match="f:1: this line is not KEY=VALUE"):
         read_raw("A B=1", "f")
 
 

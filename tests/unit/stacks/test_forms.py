@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from flota.specs.findings import Severity, at_least
 from flota.stacks.compose.loading import load, read_source
 from tests.unit.stacks.helpers import plain, project, refusal, service, spec, stack
 
@@ -386,8 +387,8 @@ def test_env_files_expand_variables_of_the_service_and_of_earlier_files(tmp_path
     assert loaded.tree["services"]["web"]["environment"] == {
         "NAME": "shop", "BASE": "http://db1", "FULL": "shop-live", "PASSWORD": "a", "SERVER": "db1",
     }  # fmt: skip
-    assert [text.partition(" (")[0] for text in loaded.warnings] == [
-        f"{tmp_path}/two.env:2: the variable bc is not set, so an empty string is used"
+    assert [text.partition(" (")[0] for text in at_least(Severity.WARNING, loaded.warnings)] == [
+        f"{tmp_path}/two.env:2: the variable in the value of PASSWORD is not set, so an empty string is used"
     ]
 
 

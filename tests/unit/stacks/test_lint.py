@@ -45,8 +45,6 @@ def test_a_clean_file_has_no_findings() -> None:
         ("PASSWORD_FILE: /run", "API_TOKEN: /run", [("open-secret", 6, "services.web.environment.API_TOKEN")]),
         ("    healthcheck: {test: 'true'}\n", "", [("health", 7, "services.web.depends_on.db")]),
         ("/etc/localtime:/etc/localtime:ro", "./conf:/conf", [("local-path", 8, "services.web.volumes[0]")]),
-        ("/etc/localtime:/etc/localtime:ro", "/var/run/docker.sock:/var/run/docker.sock",
-         [("local-path", 8, "services.web.volumes[0]")]),
         ("volumes: [data:/data]", "volumes: [data:/data, ./conf:/conf]", []),
         ("nfs:/shared", "data:/shared", [("local-data", 8, "services.web.volumes[1]"), ("unused", 16, "volumes.nfs")]),
         ("deploy: {placement: {constraints: [node.hostname==m1]}}", "user: me", []),

@@ -236,7 +236,7 @@ def test_env_files_of_several_files_are_all_read(tmp_path: Path) -> None:
 
 def test_a_mistake_in_an_env_file_names_its_line(tmp_path: Path) -> None:
     write(tmp_path, c__yml="services: {web: {image: x, env_file: a.env}}", a__env="A=1\n=2\n")
-    assert refused(tmp_path) == "a.env:2: '=2' is not KEY=VALUE"
+    assert refused(tmp_path) == "a.env:2: this line is not KEY=VALUE"
 
 
 def test_interpolation_can_be_skipped() -> None:

@@ -104,7 +104,7 @@ def test_editing_the_source_gives_the_same_services_as_editing_the_original_file
     first = loaded(SHOP, "services: {web: {environment: {MORE: '${TAG}'}}}")
     edited = read_edited("shop", edit(first.source.text), deployed(first))
     assert edited.services == loaded(edit(SHOP), "services: {web: {environment: {MORE: '${TAG}'}}}").services
-    assert (edited.secrets, edited.configs, edited.warnings) == ([], [], first.warnings)
+    assert (edited.secrets, edited.configs, edited.warnings) == ([], [], [])
     assert (edited.source.text, edited.source.variables) == (edit(first.source.text), first.source.variables)
 
 

@@ -42,7 +42,9 @@ class TransferCalls:
         images: ImageStore,
         membership: Callable[[], tuple[Identity, str]],
         way_to: WayTo = as_advertised,
+        has_written: Callable[[str, int], bool] = lambda task_id, number: False,
     ) -> None:
+        self._has_written = has_written
         self._way_to = way_to
         self._copies = copies
         self._volumes: Volumes = copies.volumes
@@ -124,7 +126,7 @@ class TransferCalls:
         """Fails if this node lacks a path or a device that the task needs."""
         with as_api_errors():
             await requirements.check(request)
-        return CheckTaskResponse()
+            return await asyncio.to_thread(requirements.describe, request, self._has_written)
 
     async def FetchImage(self, request: FetchImageRequest, context: Any) -> FetchImageResponse:
         """Fetch an image in the same way as a task would."""

@@ -1,14 +1,16 @@
-"""Checks, before a volume moves here, that this node has the paths and devices that its task needs."""
+"""Checks that this node has the paths and devices that a task needs."""
 
 import asyncio
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from flota.specs.volumes.missing_source import DOCKER_SOCKETS
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_transfers_pb2 import CheckTaskRequest
+from flota.v1.volume_transfers_pb2 import CheckTaskRequest, CheckTaskResponse
 from flota.worker.runtime import devices, mount_config, network_shares
 from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.engine_socket import is_other_engine
 
 # Timeout in seconds for checking a path, which may be on a network share.
 _PATH_TIMEOUT = 10.0
@@ -18,6 +20,8 @@ async def check(request: CheckTaskRequest) -> None:
     """Run the checks of a container's creation that change nothing on the node. Raises BadContainer, OSError."""
     probe: Callable[[], object]
     for mount in request.mounts:
+        if mount.source in DOCKER_SOCKETS:
+            continue
         if mount.type == Mount.TYPE_BIND and not mount.bind_create_source:
             path, probe = mount.source, partial(mount_config.bind, mount)
         elif (path := mount.volume_driver.options.get("device", "")) and _is_local_path(mount):
@@ -31,6 +35,15 @@ async def check(request: CheckTaskRequest) -> None:
             raise BadContainer(f"path {path} does not answer within {_PATH_TIMEOUT:g} s") from None
     if request.devices:
         await asyncio.to_thread(devices.find, request.devices)
+
+
+def describe(request: CheckTaskRequest, has_written: Callable[[str, int], bool]) -> CheckTaskResponse:
+    """Return what a plan needs to know about the task's mounts. Blocks. Raises OSError."""
+    response = CheckTaskResponse(has_other_engine=any(is_other_engine(mount.source) for mount in request.mounts))
+    for number, mount in enumerate(request.mounts):
+        if request.task_id and mount.image_writable and has_written(request.task_id, number):
+            response.written_targets.append(mount.target)
+    return response
 
 
 def _is_local_path(mount: Mount) -> bool:

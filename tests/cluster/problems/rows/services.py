@@ -44,6 +44,12 @@ def out_of_memory(scene):
     yield
 
 
+@row("service-repeating", "services", "seed", "service seed keeps exiting with status 0")
+def one_shot_without_restart_policy(scene):
+    scene.service("seed", "--label", "com.docker.stack.namespace=seeds", script="sleep 3", wait=False)
+    yield
+
+
 @row("job-failed", "services", "job", "job job failed", shows="oops")
 def failed_job(scene):
     works, mount = switch(scene, "job")

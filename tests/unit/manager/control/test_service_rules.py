@@ -114,8 +114,8 @@ MISTAKES: list[tuple[str, str]] = [
         "mount /b: an anonymous volume cannot …",
     ),
     (
-        in_container('mounts { type: TYPE_TMPFS target: "/b" tmpfs_options: "suid" }'),
-        "invalid tmpfs option 'suid': size …",
+        in_container('mounts { type: TYPE_TMPFS target: "/b" tmpfs_options: "bind" }'),
+        "invalid tmpfs option 'bind': options …",
     ),
     (in_container('mounts { type: TYPE_TMPFS source: "x" target: "/b" }'), "invalid tmpfs mount source 'x': a tmpfs …"),
     (in_container('mounts { type: TYPE_TMPFS target: "/b" volume_nocopy: true }'), "mount /b: volume options do not …"),

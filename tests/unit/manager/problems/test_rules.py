@@ -478,3 +478,18 @@ async def test_a_lost_node_with_an_expired_certificate_suggests_checking_the_clo
     await swarm.change(signed, "status { state: NODE_STATE_DOWN silent_since { seconds: 1 } }")
     assert "certificate" not in (await swarm.said("node-down"))[0]
     assert re.search("certificate expired .* clocks", (await swarm.said("node-down", after=365 * 86400))[0])
+
+
+@pytest.mark.parametrize(("exits", "since", "is_listed"), [(2, 7000, True), (2, 7400, False), (1, 10, False)])
+async def test_a_service_that_keeps_completing_is_listed_however_long_it_runs(swarm, exits, since, is_listed):
+    (current,) = await swarm.add(running=1)
+    label = 'spec { annotations { labels { key: "com.docker.stack.namespace" value: "shop" } } }'
+    await swarm.change(swarm.store.services.get("s1"), label)
+    started = int(time.time() - since)
+    before = Task(id="t0", service_id="s1", slot=1, desired_state=SHUTDOWN, restarts={"after_success": exits > 1})
+    before.running_since.seconds = started - 3600
+    await swarm.put(before)
+    await swarm.change(
+        current, f'replaces: "t0" restarts {{ after_success: true }} running_since {{ seconds: {started} }}'
+    )
+    assert ['restart: "no"' in line for line in await swarm.said("service-repeating")] == [True] * is_listed

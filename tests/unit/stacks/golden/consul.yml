@@ -62,6 +62,5 @@ volumes:
     labels:
       keep: "yes"
     name: consul-{{.Task.Slot}}
-# Warning: FILES/consul.yml:11: container_name (server) is ignored: the swarm names containers; if other services connect to this name, add it to networks.NAME.aliases
 # Warning: FILES/consul.yml:21: deploy.placement.preferences: spread: node.id (server) is ignored: tasks are dealt evenly over nodes anyway
-# Warning: FILES/consul.yml:26: network_mode: host (agent) is ignored: use networks: (for the node's own an external one whose name is host)
+# Warning: FILES/consul.yml:26: services.agent.network_mode: host is ignored, because the service has networks, routes or a network policy; remove one

@@ -76,7 +76,6 @@ x-anything:
 # Warning: FILES/everything-ignored.yml:5: build (one) is ignored: image: is run as it is; flota stack deploy --build builds it
 # Warning: FILES/everything-ignored.yml:9: cgroup (one) is ignored: tasks have no such setting
 # Warning: FILES/everything-ignored.yml:10: cgroup_parent (one) is ignored: tasks have no such setting
-# Warning: FILES/everything-ignored.yml:11: container_name (one) is ignored: the swarm names containers; if other services connect to this name, add it to networks.NAME.aliases
 # Warning: FILES/everything-ignored.yml:12: cpu_count (one) is ignored: only Windows has it; use deploy.resources.limits.cpus
 # Warning: FILES/everything-ignored.yml:13: cpu_percent (one) is ignored: only Windows has it; use deploy.resources.limits.cpus
 # Warning: FILES/everything-ignored.yml:14: cpu_period (one) is ignored: use deploy.resources.limits.cpus
@@ -91,9 +90,7 @@ x-anything:
 # Warning: FILES/everything-ignored.yml:24: domainname (one) is ignored: use hostname: with dots
 # Warning: FILES/everything-ignored.yml:25: external_links (one) is ignored: use networks: and aliases:
 # Warning: FILES/everything-ignored.yml:27: isolation (one) is ignored: only Windows has it
-# Warning: FILES/everything-ignored.yml:28: links (one) is ignored: services of a network find each other by name; use depends_on: for the order, aliases: for other names
 # Warning: FILES/everything-ignored.yml:29: mac_address (one) is ignored: it applies only to standalone containers
-# Warning: FILES/everything-ignored.yml:30: network_mode: host (one) is ignored: use networks: (for the node's own an external one whose name is host)
 # Warning: FILES/everything-ignored.yml:45: networks.gw_priority (two) is ignored: the node chooses the gateway
 # Warning: FILES/everything-ignored.yml:45: networks.interface_name (two) is ignored: interfaces are named by the node
 # Warning: FILES/everything-ignored.yml:45: networks.priority (two) is ignored: networks are attached in the order of their names
@@ -103,3 +100,5 @@ x-anything:
 # Warning: FILES/everything-ignored.yml:36: security_opt: label:user:mine (one) is ignored: tasks have no such setting
 # Warning: FILES/everything-ignored.yml:38: storage_opt (one) is ignored: it applies only to standalone containers
 # Warning: FILES/everything-ignored.yml:39: use_api_socket (one) is ignored: tasks get no Docker API socket
+# Warning: FILES/everything-ignored.yml:30: services.one.network_mode: on the node's network, service names do not resolve, and localhost is only the task's own node; use published ports, or remove network_mode
+# Warning: FILES/everything-ignored.yml:28: services.one.links: other does not resolve: one and two share none of the stack's own networks; add it to networks.NAME.aliases of two

@@ -67,4 +67,3 @@ configs:
       [INPUT]
           Name tail
           Path /var/log/*.log
-# Warning: tmpfs (shipper, /buffers): noexec is ignored: size, mode, ro and rw are known

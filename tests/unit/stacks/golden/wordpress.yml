@@ -46,6 +46,4 @@ networks:
 volumes:
   db_data: {}
   wp_data: {}
-# Warning: FILES/wordpress.yml:22: container_name (wordpress) is ignored: the swarm names containers; if other services connect to this name, add it to networks.NAME.aliases
 # Warning: FILES/wordpress.yml:12: expose (db) is ignored: all ports are open between the services of a network
-# Warning: FILES/wordpress.yml:23: links (wordpress) is ignored: services of a network find each other by name; use depends_on: for the order, aliases: for other names

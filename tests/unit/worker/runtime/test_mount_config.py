@@ -9,7 +9,9 @@ from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.mount_config import bind
 
 
-@pytest.mark.parametrize(("name", "remedy"), [("data", "create it.*--ship-files"), ("docker.sock", "--docker-socket")])
+@pytest.mark.parametrize(
+    ("name", "remedy"), [("data", "copy it.*--ship-files"), ("docker.sock", "/run/flota/docker.sock")]
+)
 def test_a_missing_source_names_its_remedy(tmp_path: Path, name: str, remedy: str) -> None:
     with pytest.raises(BadContainer, match=remedy):
         bind(Mount(source=str(tmp_path / name), target="/a"))

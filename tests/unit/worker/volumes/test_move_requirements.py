@@ -1,5 +1,7 @@
 """The leader's checks of a move's target node, answered by the worker's real code."""
 
+import os
+import stat
 from types import SimpleNamespace
 
 import pytest
@@ -9,8 +11,10 @@ from flota.manager.volumes.moves.targets import needs_host_paths
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.objects_pb2 import Node, Task
+from flota.worker.runtime import engine_socket
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer import requirements
 from flota.worker.volumes.transfer.calls import TransferCalls
 
 NODE = Node(id="n2", description={"hostname": "w1"})
@@ -72,3 +76,17 @@ async def test_mounted_images_are_fetched_and_only_their_own_registry_gets_the_c
     mounts = (f"type=image,source={image},target=/{index}" for index, image in enumerate(images))
     await nodes.fetch_image(NODE.id, task_with(*mounts, image="registry.example/db:1", registry_auth="secret"))
     assert fetched == {"registry.example/db:1": "secret", images[0]: "secret", images[1]: ""}
+
+
+async def test_only_a_foreign_socket_at_dockers_path_is_another_engine(nodes, tmp_path, monkeypatch):
+    path, own = tmp_path / "docker.sock", tmp_path / "flota"
+    for module in (engine_socket, requirements):
+        monkeypatch.setattr(module, "DOCKER_SOCKETS", (str(path),))
+    task = task_with(f"type=bind,source={path},target=/docker.sock")
+    assert not (await nodes.check_task(NODE, task)).has_other_engine
+    os.mknod(path, stat.S_IFSOCK)
+    assert (await nodes.check_task(NODE, task)).has_other_engine
+    own.mkdir()
+    (own / "flota.sock").touch()
+    path.symlink_to(path.rename(own / "docker.sock"))
+    assert not (await nodes.check_task(NODE, task)).has_other_engine

@@ -1,0 +1,67 @@
+"""Finds the files that end with the tasks that a change replaces: an image's VOLUMEs, and writes to shipped files."""
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+
+from flota.manager.findings.change import Change
+from flota.manager.store import ReadTables
+from flota.manager.volumes.bind_sources import TIMEOUT, CheckTask
+from flota.rpc.errors import FlotaError
+from flota.specs.findings import Finding, Severity
+from flota.specs.services.replicas import has_one_replica
+from flota.specs.services.service_tasks import is_job, is_outdated
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_replica, is_wanted
+from flota.v1.types_pb2 import TaskState
+
+# The number of a service's tasks that are checked.
+_MAX_TASKS = 8
+_REMEDY = "to keep such files, save them with `flota cp`, and mount a named volume there"
+
+
+async def lost(changes: Iterable[Change], tables: ReadTables, check: CheckTask | None) -> list[Finding]:
+    """Describe the files of running tasks that their replacements will not have."""
+    findings: list[Finding] = []
+    writers: list[tuple[Node, Task]] = []
+    for before, after in changes:
+        await asyncio.sleep(0)
+        if before is None or after is None or is_job(before):
+            continue
+        tasks = filter(_has_own_files, tables.tasks.by("service", before.id))
+        for task in islice(tasks, _MAX_TASKS):
+            node = tables.nodes.get(task.node_id)
+            if node is None or not is_outdated(after, task, node):
+                continue
+            findings += _image_volumes(before, task)
+            if _has_writable_copy(task):
+                writers.append((node, task))
+    if check is not None:
+        findings += chain.from_iterable(await asyncio.gather(*(_writes(node, task, check) for node, task in writers)))
+    return list(dict.fromkeys(findings))
+
+
+def _has_writable_copy(task: Task) -> bool:
+    return any(mount.image_writable for mount in task.spec.container.mounts)
+
+
+def _has_own_files(task: Task) -> bool:
+    is_running = task.status.state == TaskState.TASK_STATE_RUNNING and is_wanted(task) and is_replica(task)
+    return is_running and bool(task.status.container.unmounted_volumes or _has_writable_copy(task))
+
+
+def _image_volumes(service: Service, task: Task) -> Iterator[Finding]:
+    for path in task.status.container.unmounted_volumes if has_one_replica(service.spec) else ():
+        text = f"its image has a VOLUME at {path}, whose files the replacement task will not have"
+        yield Finding(text, Severity.DATA_LOSS, remedy=_REMEDY, service=service.spec.annotations.name, key="image")
+
+
+async def _writes(node: Node, task: Task, check: CheckTask) -> list[Finding]:
+    name = task.service_annotations.name
+    try:
+        async with asyncio.timeout(TIMEOUT):
+            targets = (await check(node, task)).written_targets
+    except (FlotaError, TimeoutError):
+        return [Finding("could not check whether its tasks have written to shipped files", service=name, key="volumes")]
+    texts = (f"a task has written to its copy of {target}, and the update discards those writes" for target in targets)
+    return [Finding(text, Severity.DATA_LOSS, remedy=_REMEDY, service=name, key="volumes") for text in texts]

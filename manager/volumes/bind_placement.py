@@ -1,0 +1,56 @@
+"""Keeps a task that has no home off the nodes that lack its bind sources. Pure.
+
+volumes/bind_tracker.py asks the nodes. If none has the sources, the task is placed anyway, and its node reports which
+one is missing.
+"""
+
+from collections.abc import Iterator
+
+from flota.manager.scheduler.demand import Binding
+from flota.manager.store import ReadTables
+from flota.manager.volumes import common_homes
+from flota.specs.constraints import task_fits
+from flota.specs.node_names import node_name
+from flota.specs.volumes.missing_source import DOCKER_SOCKETS, FLOTA_SOCKET
+from flota.specs.volumes.writers import required_sources
+from flota.v1 import features
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.task_states import is_one_off
+from flota.v1.types_pb2 import NodeState
+
+
+def sources_of(task: Task, tables: ReadTables) -> frozenset[str]:
+    """The paths to look for before the task is placed: its own, and those of services that will follow its volumes."""
+    if task.node_id or is_one_off(task) or len(tables.nodes) < 2:
+        return frozenset()
+    if not any(features.supports(cluster, features.BIND_PLACEMENT) for cluster in tables.clusters):
+        return frozenset()
+    specs = [task.spec, *(spec.task for spec in common_homes.linked_specs(task, tables))]
+    sources = required_sources(mount for spec in specs for mount in spec.container.mounts)
+    return frozenset(sources - {FLOTA_SOCKET, *DOCKER_SOCKETS})
+
+
+def is_restricted(task: Task, tables: ReadTables) -> bool:
+    """Whether bind sources may restrict the task's placement, or have done so."""
+    return bool(task.bind_search.lacking_node_ids or sources_of(task, tables))
+
+
+def candidates(task: Task, tables: ReadTables) -> list[Node]:
+    """The nodes to ask. Drained ones count, so that a drain waits instead of starting a task that must fail."""
+    return [node for node in tables.nodes if node.status.state == NodeState.NODE_STATE_READY and task_fits(task, node)]
+
+
+def bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
+    """Yield the bindings of a task that has no home: those of common_homes.py, and one for its bind sources."""
+    common = list(common_homes.bindings(task, tables))
+    yield from common
+    # Nobody asks the nodes for a dry run's task, which is not stored.
+    if tables.tasks.get(task.id) is None or not (sources := sources_of(task, tables)):
+        return
+    paths = ", ".join(sorted(sources))
+    if not task.HasField("bind_search"):
+        yield Binding(paths, (), ("any node",), obstacle="the nodes are being checked")
+    elif lacking := set(task.bind_search.lacking_node_ids):
+        allowed = (node for node in candidates(task, tables) if all(node.id in other.node_ids for other in common))
+        if nodes := [node for node in allowed if node.id not in lacking]:
+            yield Binding(paths, tuple(sorted(node.id for node in nodes)), tuple(sorted(map(node_name, nodes))))

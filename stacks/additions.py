@@ -1,0 +1,54 @@
+"""Applies the settings of a Compose file that releases before 0.5.0 ignored. Pure.
+
+Services that those releases created do not get them. An unchanged file would otherwise replace their tasks, or take
+them off the networks on which other services reach them.
+"""
+
+import copy
+from collections.abc import Mapping
+
+from flota.specs.findings import Finding, Severity
+from flota.stacks.model import Stack
+from flota.v1 import features
+from flota.v1.network_options import HOST
+from flota.v1.objects_pb2 import Cluster, Service
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.stack_pb2 import StackSpec
+
+
+def apply_additions(stack: Stack, existing: Mapping[str, Service], cluster: Cluster | None) -> list[Finding]:
+    """Move the stack's additions into its specs. Return a finding for each service that does not get them."""
+    is_supported = features.supports(cluster, features.STACK_ADDITIONS)
+    findings, specs = [], []
+    for spec in stack.services:
+        name = spec.annotations.name
+        if name not in stack.additions:
+            specs.append(spec)
+        elif is_supported and (name not in existing or existing[name].takes_additions):
+            specs.append(_merged(spec, stack.additions[name]))
+        else:
+            specs.append(spec)
+            text = f"a service from before feature level 7 ignores {', '.join(stack.additions[name].keys)}"
+            remedy = f"to apply that once all managers are upgraded, run `flota service rm {name}` and deploy again"
+            findings.append(Finding(text, Severity.NOTE, remedy=remedy, service=name))
+    stack.services = specs
+    stack.additions = {}
+    return findings
+
+
+def _merged(original: ServiceSpec, additions: StackSpec.Additions) -> ServiceSpec:
+    spec = copy.deepcopy(original)
+    networks = {network.target: network for network in additions.networks}
+    for network in spec.task.networks:
+        if network.target in networks:
+            # The service's own name stays last, as in an exported file.
+            network.aliases[:] = [*networks[network.target].aliases, *network.aliases]
+    mounts = {mount.target: mount for mount in additions.mounts}
+    for mount in spec.task.container.mounts:
+        if mount.target in mounts:
+            mount.MergeFrom(mounts[mount.target])
+    if additions.host_network:
+        del spec.task.networks[1:], spec.endpoint.ports[:]
+        for network in spec.task.networks:
+            network.target = HOST
+    return spec

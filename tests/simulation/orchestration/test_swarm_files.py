@@ -1,0 +1,146 @@
+"""What a deploy makes of files that were written for Docker: their names, mounts and data."""
+
+import asyncio
+import copy
+
+import pytest
+
+from flota.rpc.errors import Unavailable
+from tests.simulation.orchestration.homes import DRAIN, set_swarm
+from tests.simulation.orchestration.storage_plans import deploy, file, problems, swarm
+from tests.simulation.scenes import on_virtual_time
+
+pytestmark = pytest.mark.slow
+
+SERVICES = {
+    "db": "container_name: postgres, tmpfs: ['/run:exec,uid=7']",
+    "web": "links: ['db:database']",
+    "agent": "network_mode: host, ports: ['81:81']",
+}
+CERTIFICATES = "/etc/letsencrypt:/certificates:ro"
+
+
+@pytest.mark.parametrize("from_git", [False, True])
+@pytest.mark.parametrize("level", [6, 7])
+@on_virtual_time
+async def test_only_services_of_this_release_get_the_settings_that_were_ignored(level, from_git):
+    async with swarm(level) as world:
+        await (world.follow(file(**SERVICES)) if from_git else deploy(world, **SERVICES))
+        tasks = {task.id for task in world.running()}
+        await set_swarm(world, level=7)
+        await (world.push(file(**SERVICES, new="")) if from_git else deploy(world, **SERVICES, new=""))
+        assert len(tasks) == 3
+        assert tasks < {task.id for task in world.running()}
+        db, agent = (world.service(name).spec.task for name in ("shop_db", "shop_agent"))
+        settings = db.networks[0].aliases, db.container.mounts[0].tmpfs_options, agent.networks[0].target == "host"
+        assert settings == {6: (["db"], [], False), 7: (["postgres", "database", "db"], ["exec", "uid=7"], True)}[level]
+
+
+@on_virtual_time
+async def test_a_service_that_does_not_get_a_setting_is_named():
+    async with swarm(6) as world:
+        assert "ignores network_mode: host" in await deploy(world, **SERVICES)
+
+
+@pytest.mark.parametrize("index", range(3))
+@on_virtual_time
+async def test_tasks_go_to_the_node_with_their_bind_source_and_take_their_volumes_users_along(index):
+    async with swarm(7) as world:
+        world.with_path = {node_id := sorted(world.agents)[index]}
+        for version in (1, 2):
+            await deploy(
+                world,
+                web="volumes: [a:/a]",
+                proxy=f"volumes: [a:/a:ro, {CERTIFICATES}], depends_on: [web]",
+                mail=f"volumes: [{CERTIFICATES}], deploy: {{replicas: 3}}, environment: [V={version}]",
+            )
+            assert [task.node_id for task in world.running()] == [node_id] * 5
+        assert {task.node_id for task in world.store.tasks} == {node_id}
+
+
+@on_virtual_time
+async def test_a_drain_waits_until_another_node_has_the_bind_source():
+    async with swarm(7) as world:
+        first, _, last = sorted(world.agents)
+        world.with_path = {first}
+        await deploy(world, web=f"volumes: [{CERTIFICATES}]")
+        await world.set_availability(first, DRAIN)
+        await asyncio.sleep(20)
+        assert [task.node_id for task in world.running()] == [first]
+        world.with_path.add(last)
+        await asyncio.sleep(60)
+        assert [task.node_id for task in world.running()] == [last]
+
+
+@on_virtual_time
+async def test_replicas_whose_source_is_everywhere_keep_their_nodes_in_an_update():
+    async with swarm(7) as world:
+        world.with_path, places = set(world.agents), []
+        for version in (1, 2):
+            await deploy(world, web=f"volumes: [{CERTIFICATES}], deploy: {{replicas: 2}}, environment: [V={version}]")
+            places.append({task.slot: task.node_id for task in world.running()})
+        assert places[0] == places[1]
+        assert len(set(places[0].values())) == 2
+
+
+@pytest.mark.parametrize(
+    ("mounts", "holders", "expected"),
+    [
+        (["/srv/a:/a", "/srv/a/b:/b:ro"], 3, "may not see each other's files"),
+        (["/srv/a:/a:ro", "/srv/a:/a:ro", "/srv/ab:/b", "/:/host:ro"], 3, ""),
+        (["/srv/a:/a", "/srv/a:/a"], 1, "it runs only on"),
+        (["/var/lib/docker/volumes:/v"], 0, "/var/lib/flota/volumes"),
+        (["/var/lib/docker:/v:ro"], 3, "/var/lib/flota"),
+        (["/var/run/docker.sock:/d.sock"] * 2, 3, ""),
+    ],
+)
+@on_virtual_time
+async def test_what_a_deploy_says_about_bind_sources(mounts, holders, expected):
+    async with swarm(7) as world:
+        world.operations.check_task, world.with_path = world.check_task, sorted(world.agents)[:holders]
+        said = await deploy(world, **{f"s{index}": f"volumes: ['{mount}']" for index, mount in enumerate(mounts)})
+        assert bool(said) == bool(expected)
+        assert all(expected in line for line in said.splitlines())
+
+
+@on_virtual_time
+async def test_a_deploy_names_another_engine_and_a_node_that_does_not_answer():
+    async def check(node, task):
+        if node.id == min(world.agents):
+            raise Unavailable("no session")
+        return world.check_response
+
+    async with swarm(7) as world:
+        world.operations.check_task, world.check_response.has_other_engine = check, True
+        said = await deploy(world, proxy="volumes: [/var/run/docker.sock:/d.sock]")
+        assert "leads to Docker" in said
+        assert "mount /run/flota/docker.sock" in said
+        assert "could not check" in said
+
+
+@on_virtual_time
+async def test_only_a_change_that_replaces_a_task_names_the_files_that_end_with_it():
+    async with swarm(7) as world:
+        world.operations.check_task, world.with_path = world.check_task, set(world.agents)
+        keys = "volumes: [{type: image, source: 'files:1', target: /app, image: {x-writable: true}}]"
+        await deploy(world, db=keys)
+        (task,) = copy.deepcopy(world.running())
+        task.status.container.unmounted_volumes.append("/queue")
+        await world.store.update(lambda tx: tx.update(task))
+        world.check_response.written_targets.append("/app")
+        assert not await deploy(world, db=f"{keys}, deploy: {{labels: [a=b]}}")
+        said = await deploy(world, db=f"{keys}, environment: [V=2]")
+        assert "VOLUME at /queue" in said
+        assert "written to its copy of /app" in said
+
+
+@pytest.mark.parametrize("image", ["traefik:3", "nginx:1"])
+@on_virtual_time
+async def test_labels_are_no_problem_behind_a_traefik_of_another_stack(image):
+    async with swarm(7) as world:
+        port = "endpoint { ports { published_port: 80 target_port: 80 } }"
+        await world.add(f'replicated {{ replicas: 1 }} task {{ container {{ image: "{image}" }} }} {port}', "proxy")
+        await deploy(
+            world, web="expose: [80], labels: [traefik.enable=true, 'traefik.http.routers.r.rule=Host(`a.b`)']"
+        )
+        assert bool(await problems(world, "route-misconfigured")) == (image == "nginx:1")

@@ -1,0 +1,120 @@
+"""Files that were written for Docker keep their meaning, or get a finding."""
+
+import json
+import subprocess
+
+import pytest
+
+from flota.cli.failures import CommandFailed
+from flota.cli.stack.shipping import LocalFolder, check_shipped_data
+from flota.stacks.additions import apply_additions
+from flota.stacks.compose.confidential import Confidential
+from flota.stacks.compose.dotenv import read_variables
+from flota.stacks.compose.interpolation import unset_except
+from flota.stacks.errors import ComposeError
+from flota.stacks.translation.relative_mounts import translate_with_files
+from flota.stacks.translation.to_compose import service_tree
+from flota.templates import Template
+from flota.v1.objects_pb2 import Cluster, Service
+from flota.v1.volume_labels import SUBFOLDERS
+from tests.unit.stacks.helpers import project, stack, write
+
+
+def web(keys):
+    return f"services: {{web: {{image: x, {keys}}}}}"
+
+
+def applied(translated):
+    assert not apply_additions(translated, {}, Cluster(feature_level=7))
+    return translated.services[0]
+
+
+def shipped(folder, mount):
+    loaded = project(web(f"volumes: [{mount}]"), folder=str(folder))
+    return translate_with_files(loaded, "s", str(folder), LocalFolder(str(folder)))
+
+
+def test_only_variables_that_docker_reads_differently_are_named(tmp_path):
+    write(tmp_path, a__env='A=pa$$w0rd\nB="k3y"\nPLAIN=1\n', __env="C=dev\nD=dev\nSAME=1\nUNUSED=1\nSHELL=1\n")
+    text = web("env_file: a.env, environment: ['X=${C:-prod}', D, 'Y=${SAME:-1}$SHELL']")
+    dotenv, env_file = project(text, folder=str(tmp_path), environment={"SHELL": "2"}).warnings
+    assert ".env sets C, D, but" in dotenv
+    assert "interpreted in A, B, unlike" in env_file
+    text = text.replace("a.env", "[{path: a.env, format: raw}]")
+    assert not project(text, folder=str(tmp_path), environment={"SHELL": "2"}, env_files=["/dev/null"]).warnings
+
+
+@pytest.mark.parametrize("value", ["x$Kq7v", "$Kq7v", "x$KQ7V", "x#$KQ7V", "x${Kq7v", "x${Kq7v!}"])
+@pytest.mark.parametrize("keys", ["env_file: a.env", "environment: ['PASS=%s']", "environment: {PASS: '%s'}"])
+def test_a_cut_password_is_named_by_its_key(tmp_path, keys, value):
+    write(tmp_path, a__env=f"PASS={value}")
+    try:
+        said = " ".join(project(web(keys.replace("%s", value)), folder=str(tmp_path)).warnings)
+        assert "PASS is not set" in said
+    except ComposeError as error:
+        said = error.message
+    assert "kq7v" not in said.lower()
+
+
+def test_no_name_from_an_encrypted_file_is_shown_and_one_that_was_allowed_stays_so():
+    unset = {}
+    read_variables(Confidential("A=${ONE}\nB=$ONE\nC=$TWO"), "a.env", {}, unset=unset)
+    assert list(unset) == [f"in the value of {key}" for key in "ABC"]
+    assert unset_except(unset, ["ONE"]) == ["in the value of C"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "warning"),
+    [
+        ("container_name: db", "db resolves to the service db, not to web"),
+        ("container_name: web_", "not a valid DNS name"),
+        ("links: ['db:web']", "web resolves to the service web, not to db"),
+        ("links: ['db:store'], networks: [other]", "store does not resolve"),
+        ("network_mode: host, networks: [other]", "host is ignored"),
+    ],
+)
+def test_a_setting_that_cannot_work_is_left_out_with_a_warning(keys, warning):
+    translated = stack(f"services: {{db: {{image: x}}, web: {{image: x, {keys}}}}}\nnetworks: {{other: }}")
+    assert not translated.additions
+    assert warning in translated.warnings[0]
+
+
+def test_an_export_keeps_aliases_and_tmpfs_options():
+    spec = applied(stack(web("container_name: www, tmpfs: [/a, '/b:exec,size=1m,mode=700,ro', /c]")))
+    exported = json.dumps({"services": {"web": service_tree(spec, "s", {"s_default": "default"}, {})}})
+    assert applied(stack(exported)).task == spec.task
+
+
+def test_a_field_after_a_space_is_another_argument():
+    template = Template('{{$x := "a"}}{{eq $x .Name}} {{eq (lower "B") .Name}} {{eq $.Name $x}} {{$ .Name}}')
+    assert template.render({"Name": "a"}) == "true false true a"
+
+
+@pytest.mark.needs("git")
+@pytest.mark.parametrize(
+    ("mount", "data"),
+    [
+        ("./shop.db:/m", "shop.db"),
+        ("./app:/m", "app/uploads/a.jpg"),
+        ("./app:/m, ./app/uploads:/m/uploads", ""),
+        ("./shop.db:/m:ro", ""),
+        ("./app/.env:/m", ""),
+    ],
+)
+def test_a_new_writable_mount_of_ignored_files_is_refused(tmp_path, mount, data):
+    names = ("shop.db", "app/index.js", "app/uploads/a.jpg", "app/node_modules/a.js", "app/.env")
+    write(tmp_path, __gitignore="*.db\n*.jpg\nnode_modules\n.env", **dict.fromkeys(names, "x"))
+    subprocess.run("git init -q && git add .", shell=True, cwd=tmp_path, check=True)
+    translated = shipped(tmp_path, mount)
+    check_shipped_data(translated, [Service(spec=translated.services[0])])
+    if data:
+        with pytest.raises(CommandFailed, match=f"git ignores {data}, so it is data"):
+            check_shipped_data(translated, [])
+    else:
+        check_shipped_data(translated, [])
+
+
+def test_a_data_folder_lists_its_subfolders(tmp_path):
+    write(tmp_path, **{"storage/cache/views/.gitignore": "*", "storage/logs/.gitkeep": ""})
+    (mount,) = applied(shipped(tmp_path, "./storage:/storage/")).task.container.mounts
+    assert mount.volume_labels[SUBFOLDERS].split() == ["cache", "cache/views", "logs"]
