@@ -6,6 +6,7 @@
     one_into_5k_ms          one more task of an existing service, in a cluster of 5,000 nodes and 100,000 tasks
     one_constrained_5k_ms   the same for a service with constraints and a spread over two levels
     swarmkit_one_each_s     1,000 tasks in 1,000 separate groups onto 1,000 nodes, as in SwarmKit's benchmark
+    singles_1k_s            the same for services with one replica, which also avoid each other
     binpack_100k_1k_s       100,000 tasks with reservations packed onto 1,000 nodes
 
 The snapshot of the nodes is built before the measurement, and garbage collection stays on. Times are the CPU time of
@@ -86,8 +87,8 @@ def services() -> float:
     return timed(nodes_of(5000), [Group(constrained(number), ids(number, 200)) for number in range(500)])
 
 
-def one_each() -> float:
-    demands = [Demand(service_id=f"service{number}", version=1) for number in range(1000)]
+def one_each(*, is_single: bool = False) -> float:
+    demands = [Demand(service_id=f"service{number}", version=1, is_single=is_single) for number in range(1000)]
     return timed(nodes_of(1000), [Group(demand, ids(at, 1)) for at, demand in enumerate(demands)])
 
 
@@ -121,6 +122,7 @@ ROWS: dict[str, Callable[[], float]] = {
     "one_into_5k_ms": one_more(Demand(service_id="web", version=1, cpu=_CPU // 4)),
     "one_constrained_5k_ms": one_more(constrained(7)),
     "swarmkit_one_each_s": one_each,
+    "singles_1k_s": lambda: one_each(is_single=True),
     "binpack_100k_1k_s": binpack,
 }
 

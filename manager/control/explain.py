@@ -3,6 +3,7 @@
 import copy
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -20,9 +21,11 @@ from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import refusals
 from flota.manager.scheduler.flapping import avoided_by, avoiding
 from flota.manager.scheduler.node_snapshot import NodeSnapshot, snapshot_of
+from flota.manager.scheduler.shared_fate import ABOVE_TOLERANCE
 from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.specs.notifications import alerts_about
+from flota.specs.rollout.slots import is_global
 from flota.specs.sort_keys import creation_order
 from flota.v1.control_pb2 import (
     ExplainServiceRequest,
@@ -54,7 +57,8 @@ class Explaining(ProblemCalls):
         snapshot = await snapshot_of(store)
         now = self._clock.now()
         one_more = new_task(store.cluster, service, 0, "", TaskState.TASK_STATE_RUNNING, now, self._rng)
-        nodes, left_out = _verdicts(snapshot, snapshot.demand_of(one_more), now)
+        demand = replace(snapshot.demand_of(one_more), is_global=is_global(service))
+        nodes, left_out = _verdicts(snapshot, demand, now)
         answer = ExplainServiceResponse(service=shown_service(service), nodes=nodes, nodes_left_out=left_out)
         answer.alerts.extend(alerts_about(service.id, store.notifiers))
         answer.problems.extend(_of_service(service, listed, store))
@@ -151,6 +155,8 @@ def _verdicts(snapshot: NodeSnapshot, demand: Demand, now: float, node_id: str =
             verdict.score.drawbacks.extend(scorer.drawbacks(info))
             verdict.score.tasks_in_zones.extend(score.zones)
             verdict.score.failures = score.failures
+            if score.singles != ABOVE_TOLERANCE:
+                verdict.score.singles.extend(map(int, score.singles))
             verdict.score.load = scorer.load(info, 1)
         verdicts.append(verdict)
     return verdicts, max(0, len(judged) - MAX_NODES)

@@ -42,7 +42,6 @@ class Affinities:
         near = frozenset(each.service for each in wanted if each.same)
         if avoids != self._avoids.get(service.id, frozenset()):
             self._set_avoids(service.id, avoids)
-            self._nodes.room += 1
         if near != self._near.get(service.id, frozenset()):
             self._near[service.id] = near
             self._recheck()
@@ -63,6 +62,7 @@ class Affinities:
             self._avoided_by.setdefault(name, set()).add(service_id)
         if names:
             self._avoids[service_id] = names
+        self._nodes.room += 1
 
     def _recheck(self) -> None:
         """Recompute the services that others must be near. A new task of such a service may unblock pending tasks."""

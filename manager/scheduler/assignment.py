@@ -81,7 +81,7 @@ class Assigner:
         self._place(global_tasks, now, outcome)
         for task, node_ids in self._priorities.global_claims():
             demand = self._claim_of(task)
-            eligible = self._placement.scorer(demand, now).candidates.node_ids
+            eligible = self._placement.scorer(demand, now).candidates.nodes
             for node_id in filter(eligible.__contains__, node_ids):
                 self._placement.place_on(f"claim {task.service_id} {node_id}", demand, node_id, claims)
         self._place(first, now, outcome)

@@ -25,7 +25,7 @@ class Candidates:
     """The eligible nodes, in random order within each zone."""
 
     root: Zone
-    node_ids: set[str]
+    nodes: dict[str, NodeInfo]
     # The zones of every node, eligible or not, from the outermost. Empty without spread preferences.
     zones: dict[str, list[Zone]]
 
@@ -51,13 +51,13 @@ class CandidateCache:
     def _find(self, checks: Checks, preferences: tuple[str, ...]) -> Candidates:
         infos = list(self._nodes.nodes.values())
         self._rng.shuffle(infos)
-        candidates = Candidates(Zone(), {info.id for info in passing(checks, infos, self._nodes)}, {})
+        candidates = Candidates(Zone(), {info.id: info for info in passing(checks, infos, self._nodes)}, {})
         for info in infos:
             zone = candidates.root
             for value in zone_labels(info.node, preferences):
                 zone = zone.children.setdefault(value, Zone())
                 candidates.zones.setdefault(info.id, []).append(zone)
-            if info.id in candidates.node_ids:
+            if info.id in candidates.nodes:
                 zone.nodes.append(info)
         return candidates
 

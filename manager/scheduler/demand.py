@@ -73,6 +73,8 @@ class Demand:
     max_replicas: int = 0
     # Whether the service is global, and so also runs on reserved nodes.
     is_global: bool = False
+    # Whether the service has only one replica, so that the loss of its node stops it.
+    is_single: bool = False
     # Fill nodes one after the other instead of spreading. Only for tasks with reservations or a per-node replica limit.
     binpack: bool = False
     # Ids of the services whose tasks must, or must not, be on the same node (affinity.py).
@@ -110,6 +112,8 @@ class Demand:
         task: Task,
         strategy: "PlacementStrategy.ValueType" = SPREAD,
         find_network: FindNetwork = lambda network_id: None,
+        *,
+        is_single: bool = False,
     ) -> "Demand":
         """Compute a task's requirements. `strategy` is the cluster's default placement strategy."""
         spec = task.spec
@@ -128,6 +132,7 @@ class Demand:
             preferences=spread_preferences(spec),
             max_replicas=placement.max_replicas,
             is_global=not task.slot,
+            is_single=is_single,
             binpack=(placement.strategy or strategy) == BINPACK and fills_nodes(task.spec),
             volumes=bound_volumes(task),
             copies=any(is_copied(mount) or is_leased(mount) for mount in spec.container.mounts),

@@ -222,9 +222,11 @@ class Scheduler(WatchLoop):
         PASS.observe(time.perf_counter() - began)
         placed = round_robin(outcome.placed, lambda one: queue_owner(tasks[one[0]].service_annotations))
         packs = list(_packed(placed, tasks))
+        # Another loop may update the view before a commit, through `catch_up`.
+        versions = {info.id: info.version for _, info, _, _ in outcome.placed}
         in_order = asyncio.Semaphore(_TRANSACTIONS_AT_ONCE)
         async with TaskGroup() as group:
-            commits = [group.create_task(self._commit(pack, tasks, in_order)) for pack in packs]
+            commits = [group.create_task(self._commit(pack, tasks, versions, in_order)) for pack in packs]
             commits.append(group.create_task(self._explain(outcome.unplaced, tasks, in_order)))
         return 0.0 if all(commit.result() for commit in commits) else RETRY_DELAY
 
@@ -289,10 +291,12 @@ class Scheduler(WatchLoop):
         self._nodes.release(task.id)
         self._kept.note(task)
 
-    async def _commit(self, pack: list[Placed], tasks: dict[str, Task], turn: asyncio.Semaphore) -> bool:
-        def change(tx: Transaction) -> list[tuple[Placed, bool]]:
+    async def _commit(
+        self, pack: list[Placed], tasks: dict[str, Task], versions: dict[str, int], turn: asyncio.Semaphore
+    ) -> bool:
+        def change(tx: Transaction) -> list[str]:
             now = timestamp(self._clock.now())
-            dropped: list[tuple[Placed, bool]] = []
+            dropped = []
             for placed in pack:
                 task_id, info, *_ = placed
                 stored = tx.tasks.get(task_id)
@@ -301,11 +305,11 @@ class Scheduler(WatchLoop):
                     or stored.status.state != TaskState.TASK_STATE_PENDING
                     or stored.desired_state > TaskState.TASK_STATE_COMPLETE
                 ):
-                    dropped.append((placed, False))
+                    dropped.append(task_id)
                     continue
                 node = tx.nodes.get(info.id)
-                if node is None or node.meta.version.index != info.version or not homes.claim(tx, stored, node):
-                    dropped.append((placed, True))
+                if node is None or node.meta.version.index != versions[node.id] or not homes.claim(tx, stored, node):
+                    dropped.append(task_id)
                     continue
                 tx.require(node)
                 assigned = copy.deepcopy(stored)
@@ -322,14 +326,11 @@ class Scheduler(WatchLoop):
                 for task_id, *_ in pack:
                     self._again(task_id, tasks)
                 return False
-        for (task_id, *_), again in dropped:
+        for task_id in dropped:
             DECISIONS.labels("stale").inc()
-            if again:
-                self._again(task_id, tasks)
-            else:
-                self._give_back(tasks[task_id])
+            self._again(task_id, tasks)
         now = self._clock.now()
-        left_out = {task_id for (task_id, *_), _ in dropped}
+        left_out = set(dropped)
         for task_id, *_ in pack:
             if task_id not in left_out:
                 LATENCY.observe(max(0.0, now - seconds(tasks[task_id].meta.created_at)))
@@ -339,11 +340,10 @@ class Scheduler(WatchLoop):
     def _again(self, task_id: str, tasks: dict[str, Task]) -> None:
         self._nodes.release(task_id)
         stored = self._store.tasks.get(task_id)
-        if stored is None:
-            return
-        # The commit may have been applied after all. The task is then accounted for, and not placed again.
-        self._note_task(stored)
-        self._kept.note(stored)
+        if stored is not None:
+            # A commit may have been applied after all. The task is then accounted for, and not placed again.
+            self._note_task(stored)
+        self._kept.note(stored or tasks[task_id])
 
     async def _explain(self, unplaced: list[tuple[str, str]], tasks: dict[str, Task], turn: asyncio.Semaphore) -> bool:
         """Store in each unplaced task why it waits. An unchanged message is not written again."""
@@ -377,6 +377,8 @@ class Scheduler(WatchLoop):
                     await self._store.update(change)
                 except (StoreError, FlotaError) as error:
                     _log.warning("cannot commit explanations", reason=str(error), tasks=len(pack))
+                    # Try these tasks again, because an update may wait for their `room_after`.
+                    self._nodes.room += 1
                     return False
         return True
 

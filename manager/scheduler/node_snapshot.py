@@ -9,13 +9,17 @@ from dataclasses import dataclass
 from random import Random
 
 from flota.manager.scheduler.affinity import Affinities
-from flota.manager.scheduler.demand import SPREAD, Demand, FindNetwork
+from flota.manager.scheduler.demand import SPREAD, Demand
 from flota.manager.scheduler.nodes import NodeSet
 from flota.manager.scheduler.placement import Placement
 from flota.manager.store import ReadTables
 from flota.manager.time_slicing import go_through
 from flota.manager.volumes import homes
+from flota.specs.defaults import mode_of
+from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Cluster, Task
+from flota.v1.task_states import is_replica
+from flota.v1.types_pb2 import PlacementStrategy
 
 
 @dataclass
@@ -25,15 +29,14 @@ class NodeSnapshot:
     nodes: NodeSet
     affinities: Affinities
     placement: Placement
-    strategy: int = SPREAD
-    find_network: FindNetwork = lambda network_id: None
-    tables: ReadTables | None = None
+    tables: ReadTables
+    strategy: PlacementStrategy.ValueType = SPREAD
 
     @classmethod
     def empty(cls, tables: ReadTables, rng: Random) -> "NodeSnapshot":
         """Return a snapshot without nodes. `rng` breaks ties between nodes."""
         nodes = NodeSet()
-        return cls(nodes, Affinities(nodes), Placement(nodes, rng), SPREAD, tables.networks.get, tables)
+        return cls(nodes, Affinities(nodes), Placement(nodes, rng), tables)
 
     def read(self, tables: ReadTables, tasks: Iterable[Task]) -> Iterator[None]:
         """Load the nodes, the services and these tasks, yielding after each."""
@@ -57,8 +60,10 @@ class NodeSnapshot:
 
     def demand_of(self, task: Task) -> Demand:
         """Return the task's requirements on a node."""
-        demand = self.affinities.of(task, Demand.of(task, self.strategy, self.find_network))  # type: ignore[arg-type]
-        return demand if self.tables is None else homes.bound(demand, task, self.tables)
+        service = self.tables.services.get(task.service_id) if is_replica(task) else None
+        is_single = service is not None and mode_of(service.spec) == "replicated" and replicas_of(service) == 1
+        demand = Demand.of(task, self.strategy, self.tables.networks.get, is_single=is_single)
+        return homes.bound(self.affinities.of(task, demand), task, self.tables)
 
 
 async def snapshot_of(tables: ReadTables) -> NodeSnapshot:

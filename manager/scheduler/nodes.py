@@ -6,6 +6,7 @@ NodeInfo). A task is *leaving* if its slot has a newer task that will replace it
 filters but not for ranking, so that start-first updates spread a service as evenly as stop-first ones.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -72,6 +73,7 @@ class NodeInfo:
         "active",
         "allocatable",
         "available",
+        "confined",
         "cpu",
         "expected",
         "generic",
@@ -92,6 +94,8 @@ class NodeInfo:
     def __init__(self, node: Node) -> None:
         self.id = node.id
         self.active = 0
+        # The number of services whose active tasks are all on this node.
+        self.confined = 0
         self.ports: dict[Port, int] = {}
         # The sums over the active tasks: of their `TaskSize`, and of their CPU reservations. Floats are exact in
         # this range, and quicker than large integers.
@@ -171,7 +175,7 @@ class NodeSet:
         self._oldest = (-1, "")
         self._stable_from: dict[str, float] = {}
         self._held: dict[str, Held] = {}
-        self._on_node: dict[str, set[str]] = {}
+        self._on_node = defaultdict[str, set[str]](set)
 
     def put_node(self, node: Node) -> None:
         """Record a new or changed node."""
@@ -273,14 +277,11 @@ class NodeSet:
         return min(self._stable_from.values(), default=None)
 
     def _note_presumed_lost(self, task_id: str, node_id: str, is_so: bool) -> None:
-        there = self.set_aside.get(node_id)
-        if is_so and there is None:
-            self.set_aside[node_id] = {task_id}
-            self.epoch += 1
-        elif is_so and there is not None:
-            there.add(task_id)
-        elif there is not None and task_id in there:
-            there.remove(task_id)
+        if is_so:
+            self.epoch += node_id not in self.set_aside
+            self.set_aside.setdefault(node_id, set()).add(task_id)
+        elif there := self.set_aside.get(node_id):
+            there.discard(task_id)
             if not there:
                 del self.set_aside[node_id]
                 self.epoch += 1
@@ -290,11 +291,12 @@ class NodeSet:
         """Drop a removed node, and release the resources of its tasks."""
         self.down.discard(node_id)
         self._sides.remove(node_id)
+        for task_id in list(self._on_node.get(node_id, ())):
+            self.release(task_id)
+        self._on_node.pop(node_id, None)
         info = self.nodes.pop(node_id, None)
         if info is not None:
             self._note_volumes(node_id, info.volumes, frozenset())
-        for task_id in list(self._on_node.get(node_id, ())):
-            self.release(task_id)
         self._stable_from.pop(node_id, None)
         self.epoch += 1
 
@@ -321,13 +323,15 @@ class NodeSet:
         held = self._held.get(task.id)
         if not holds:
             self.failures.note(task)
-            if held is not None:
-                self.release(task.id)
+            self.release(task.id)
             return
         active = task.desired_state <= TaskState.TASK_STATE_COMPLETE
-        if self.set_aside or not active:
-            self._note_presumed_lost(task.id, task.node_id, is_presumed_lost(task))
-        if held is not None and held.node_id == task.node_id:
+        if held is not None and held.node_id != task.node_id:
+            # An earlier commit that seemed lost has given the task another node than the assumed one.
+            self.release(task.id)
+            held = None
+        self._note_presumed_lost(task.id, task.node_id, not active and is_presumed_lost(task))
+        if held is not None:
             if held.active != active:
                 held.active = active
                 self._count(held, 1 if active else -1)
@@ -366,11 +370,7 @@ class NodeSet:
 
     def _hold(self, task_id: str, info: NodeInfo, held: Held) -> None:
         self._held[task_id] = held
-        on_node = self._on_node.get(info.id)
-        if on_node is None:
-            self._on_node[info.id] = {task_id}
-        else:
-            on_node.add(task_id)
+        self._on_node[info.id].add(task_id)
         info.cpu -= held.cpu
         info.memory -= held.memory
         for port in held.ports:
@@ -390,14 +390,17 @@ class NodeSet:
     def _count(self, held: Held, by: int) -> None:
         service_id = held.service_id
         size = self._sizes.get(service_id) or self._resize(service_id, held.memory, held.memory_limit)
-        info = self.nodes.get(held.node_id)
-        if info is not None:
-            info.active += by
-            info.expected += by * size.expected
-            info.seen += by * size.seen
-            info.reserved_cpu += by * held.cpu
+        info = self.nodes[held.node_id]
+        info.active += by
+        info.expected += by * size.expected
+        info.seen += by * size.seen
+        info.reserved_cpu += by * held.cpu
         counts = self.by_service.setdefault(service_id, {})
+        if len(counts) == 1:
+            self.nodes[next(iter(counts))].confined -= 1
         _add(counts, held.node_id, by)
+        if len(counts) == 1:
+            self.nodes[next(iter(counts))].confined += 1
         if not counts:
             del self.by_service[service_id]
             del self._sizes[service_id]
@@ -424,15 +427,14 @@ class NodeSet:
         self._note_presumed_lost(task_id, held.node_id, False)
         if held.active:
             self._count(held, -1)
-        info = self.nodes.get(held.node_id)
-        if info is not None:
-            info.cpu += held.cpu
-            info.memory += held.memory
-            info.generic.give_back(held.generic, info.offered)
-            for port in held.ports:
-                info.ports[port] -= 1
-                if not info.ports[port]:
-                    del info.ports[port]
+        info = self.nodes[held.node_id]
+        info.cpu += held.cpu
+        info.memory += held.memory
+        info.generic.give_back(held.generic, info.offered)
+        for port in held.ports:
+            info.ports[port] -= 1
+            if not info.ports[port]:
+                del info.ports[port]
         self.room += is_news
 
     @contextmanager

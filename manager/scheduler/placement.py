@@ -25,6 +25,8 @@ Why = tuple[int, int, int]
 Placed = tuple[str, NodeInfo, tuple[GenericResource, ...], Why]
 # A heap entry: the terms of a score, then a position that makes it unique, then the node or zone.
 _Entry = tuple[Any, ...]
+# The penalty for moving to a node with less memory than the task's limit. An actual failure is worse.
+_BELOW_LIMIT = 0.5
 
 
 @dataclass
@@ -123,10 +125,12 @@ class _Ranking:
     def __init__(self, nodes: NodeSet, scorer: Scorer, group: Group) -> None:
         self._nodes = nodes
         self._scorer = scorer
+        self._is_one_task = len(group.task_ids) == 1
         self._afresh = group.afresh
         self._anchors = set(group.anchors)
         self._returning = Counter(group.former.values())
         demand = group.demand
+        self._follows_first_task = demand.service_id in demand.near
         most = max(nodes.by_service.get(demand.service_id, {}).values(), default=0)
         if most + len(group.task_ids) <= DEFAULT_REPLICAS_PER_NODE:
             # No node can reach the limit, which leaves most groups without any check per node.
@@ -143,12 +147,22 @@ class _Ranking:
     def count(self, info: NodeInfo) -> None:
         """Note that the best node has got a task."""
         self._scorer.count(info.id, 1)
-        if self._returning and self._returning[info.id]:
+        if self._returning.get(info.id):
             self._returning[info.id] -= 1
             self._anchors.discard(info.id)
+        if self._follows_first_task:
+            # This is the only way in which a task changes whether other nodes fit.
+            self._follows_first_task = False
+            self._heaps.clear()
+            self.considered = 0
+            return
         candidates = self._scorer.candidates
         heap = self._heaps[candidates.zones[info.id][-1] if candidates.zones else candidates.root]
-        heapq.heapreplace(heap, self._entry(info, heap[0][-2]))
+        if not passing(self._checks, [info], self._nodes):
+            heapq.heappop(heap)
+            return
+        entry = *self._scorer.terms(info), heap[0][-2], info
+        heapq.heapreplace(heap, self._with_former_nodes(entry) if self._returning else entry)
 
     def _best_in(self, zone: Zone) -> _Entry | None:
         """Return the terms of the zone's best node within the zone, followed by its position and the node."""
@@ -158,8 +172,6 @@ class _Ranking:
             heapq.heapify(heap)
         if zone.children:
             return self._best_of_zones(heap)
-        while self._checks and heap and not passing(self._checks, [heap[0][-1]], self._nodes):
-            heapq.heappop(heap)
         return heap[0] if heap else None
 
     def _best_of_zones(self, heap: list[_Entry]) -> _Entry | None:
@@ -183,20 +195,20 @@ class _Ranking:
             return [((penalty, self._scorer.in_zone[child]), position, child) for position, child in children]
         infos = passing(self._checks, zone.nodes, self._nodes)
         self.considered += len(infos)
-        if not self._returning:
-            return list(self._scorer.all_terms(infos))
-        return list(map(self._entry, infos, range(len(infos))))
+        entries: Iterable[_Entry] = self._scorer.all_terms(infos)
+        if self._returning:
+            entries = map(self._with_former_nodes, entries)
+        return heapq.nsmallest(1, entries) if self._is_one_task else list(entries)
 
-    def _entry(self, info: NodeInfo, position: int) -> _Entry:
-        penalty, replicas, failures, load, tasks = self._scorer.terms(info)
-        if not self._returning:
-            return penalty, replicas, failures, load, tasks, position, info
+    def _with_former_nodes(self, entry: _Entry) -> _Entry:
+        """Add to a node's terms whether a task would have to move there."""
+        penalty, replicas, failures, singles, load, tasks, position, info = entry
         if info.id in self._anchors and not penalty:
             penalty = -1
         moves = not self._returning.get(info.id)
         if moves and 0 < info.allocatable < self._scorer.size.expected:
             # Without a measurement, a limit above the node's memory is reason enough not to move there.
-            penalty = max(penalty, 1)
+            penalty = max(penalty, _BELOW_LIMIT)
         if self._afresh:
-            return penalty, replicas, failures, load, tasks, moves, position, info
-        return penalty, replicas, failures, moves, load, tasks, position, info
+            return penalty, replicas, failures, singles, load, tasks, moves, position, info
+        return penalty, replicas, failures, moves, singles, load, tasks, position, info

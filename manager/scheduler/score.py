@@ -6,18 +6,19 @@ penalty, job anti-affinity). Both add weighted terms. Here they are compared in 
 outweighs redundancy.
 """
 
-from collections import Counter
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from flota.manager.scheduler.candidates import Candidates, Zone
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet, fullness
+from flota.manager.scheduler.shared_fate import SharedFate
 
 # The penalty of a node that could not hold the task even if it were empty. No number of failures is worse.
 _TOO_SMALL = 1_000_000
 # The terms of a `Score` without `zones`, as a plain tuple for the scheduler's inner loop.
-NodeTerms = tuple[float, int, float, float, int]
+NodeTerms = tuple[float, int, float, tuple[float, ...], float, int]
 
 
 class Score(NamedTuple):
@@ -31,6 +32,8 @@ class Score(NamedTuple):
     replicas: int
     # The service's recent failures on the node, also those that are too few for a penalty.
     failures: float
+    # For a single replica, the other services that would stop with it (shared_fate.py).
+    singles: tuple[float, ...]
     # The share of the node's memory or reserved CPU that would be in use with the task, whichever is higher.
     load: float
     # The tasks of all services on the node.
@@ -51,17 +54,20 @@ class Scorer:
         self.size = nodes.size_of(demand)
         self._memory = float(self.size.expected)
         self._cpu = float(demand.cpu)
-        self.in_zone = Counter[Zone]()
+        self.in_zone = defaultdict[Zone, int](int)
         self._failures = nodes.failures.by_node(demand, now)
         self._failing = _conspicuous(self._failures, candidates)
         self._unreliable = nodes.last_choice(demand, now)
         self._penalties = self._failing | {id: self._failing.get(id, 0) + 1 for id in self._unreliable}
-        # It has an entry for every node whose score depends on more than its load.
-        self._replicas = dict.fromkeys((*self._penalties, *self._failures), 0)
+        self._shared_fate = (
+            SharedFate(nodes, candidates, demand.service_id, self.size.expected) if demand.is_single else None
+        )
+        self._replicas = dict(nodes.by_service.get(demand.service_id, {}))
         # By node: how many more tasks of the service this scorer supposes than the `NodeSet` has.
         self._supposed: dict[str, int] = {}
-        for node_id, count in nodes.by_service.get(demand.service_id, {}).items():
-            self.count(node_id, count)
+        for node_id in self._replicas.keys() & candidates.zones.keys():
+            for zone in candidates.zones[node_id]:
+                self.in_zone[zone] += self._replicas[node_id]
         for node_id, count in nodes.leaving.get(demand.service_id, {}).items():
             self.suppose(node_id, -count)
 
@@ -83,9 +89,9 @@ class Scorer:
 
     def score(self, info: NodeInfo) -> Score:
         """Return the node's score for one more task."""
-        penalty, replicas, failures, load, tasks = self.terms(info)
+        penalty, replicas, failures, singles, load, tasks = self.terms(info)
         zones = tuple(self.in_zone[zone] for zone in self.candidates.zones.get(info.id, ()))
-        return Score(penalty, zones, replicas, failures, load, tasks)
+        return Score(penalty, zones, replicas, failures, singles, load, tasks)
 
     def score_in_place(self, info: NodeInfo) -> Score:
         """Return the node's score for a task that is on it already."""
@@ -103,29 +109,28 @@ class Scorer:
             penalty += _TOO_SMALL if self.size.seen > info.allocatable else 1
         failures = self._failures.get(node_id, 0)
         if self.demand.binpack:
-            return penalty, 0, failures, -fullness(info), -info.active - supposed
-        return (
-            penalty,
-            self._replicas.get(node_id, 0),
-            failures,
-            self.load(info, supposed + 1.0),
-            info.active + supposed,
-        )
+            return penalty, 0, failures, (), -fullness(info), -info.active - supposed
+        load = self.load(info, supposed + 1.0)
+        singles = self._shared_fate.term(info, load) if self._shared_fate else ()
+        return penalty, self._replicas.get(node_id, 0), failures, singles, load, info.active + supposed
 
-    def all_terms(self, infos: list[NodeInfo]) -> list[tuple[float, int, float, float, int, int, NodeInfo]]:
-        """Return each node's `terms`, followed by its position and itself.
+    def all_terms(self, infos: list[NodeInfo]) -> Iterator[tuple[*NodeTerms, int, NodeInfo]]:
+        """Yield each node's `terms`, followed by its position and itself.
 
-        This is the scheduler's inner loop, so nodes that have nothing to do with the service take a shortcut.
+        This is the scheduler's inner loop, so it inlines `terms` and `load` for the ordinary nodes.
         """
-        if self.demand.binpack:
-            return [(*self.terms(info), position, info) for position, info in enumerate(infos)]
-        replicas, seen, load = self._replicas, self.size.seen, self.load
-        return [
-            (*self.terms(info), position, info)
-            if info.id in replicas or (seen and seen > info.unused_memory)
-            else (0, 0, 0, load(info, 1.0), info.active, position, info)
-            for position, info in enumerate(infos)
-        ]
+        unusual = {*self._penalties, *self._failures, *self._supposed}
+        replicas, shared_fate, binpack = self._replicas, self._shared_fate, self.demand.binpack
+        seen, task_memory, task_cpu = self.size.seen, self._memory, self._cpu
+        for position, info in enumerate(infos):
+            if binpack or info.id in unusual or (seen and seen > info.unused_memory):
+                yield *self.terms(info), position, info
+                continue
+            memory = (info.expected + task_memory) / info.total_memory + info.outside
+            cpu = (info.reserved_cpu + task_cpu) / info.total_cpu
+            load = memory if memory > cpu else cpu
+            singles = shared_fate.term(info, load) if shared_fate else ()
+            yield 0, replicas.get(info.id, 0), 0, singles, load, info.active, position, info
 
     def load(self, info: NodeInfo, added: float) -> float:
         """Return the node's load with this many more tasks of the service."""
@@ -156,5 +161,5 @@ def _conspicuous(failures: dict[str, float], candidates: Candidates) -> dict[str
     """
     if not failures:
         return {}
-    fewest = min((failures.get(node_id, 0) for node_id in candidates.node_ids), default=0)
+    fewest = min((failures.get(node_id, 0) for node_id in candidates.nodes), default=0)
     return {node_id: count for node_id, count in failures.items() if count >= 2 * fewest + 1}

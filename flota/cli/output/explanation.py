@@ -185,12 +185,13 @@ def _scores(verdicts: Iterable[NodeVerdict], limit: int) -> list[str]:
     scored = sorted(
         (verdict for verdict in verdicts if verdict.HasField("score")), key=lambda verdict: verdict.score.rank
     )
-    rows = [["  RANK", "NODE", "PENALTY", "IN ZONE", "ON NODE", "FAILURES", "LOAD"]]
+    rows = [["  RANK", "NODE", "PENALTY", "IN ZONE", "ON NODE", "FAILURES", "SINGLES", "LOAD"]]
     for verdict in scored[:limit]:
         score = verdict.score
         penalty = ", ".join(score.drawbacks) or "-"
         zones = "/".join(map(str, score.tasks_in_zones)) or "-"
-        terms = [penalty, zones, str(verdict.tasks_of_service), f"{score.failures:g}", f"{score.load:.1%}"]
+        singles = "/".join(map(str, score.singles)) or "-"
+        terms = [penalty, zones, str(verdict.tasks_of_service), f"{score.failures:g}", singles, f"{score.load:.1%}"]
         rows.append([f"  {score.rank}", verdict.hostname or verdict.node_id, *terms])
     return ["", "best nodes for another task:", *align(rows).splitlines()] if scored else []
 
@@ -201,5 +202,6 @@ def _score_data(score: NodeVerdict.Score) -> dict[str, object]:
         "Penalties": list(score.drawbacks),
         "TasksInZones": list(score.tasks_in_zones),
         "Failures": score.failures,
+        "Singles": list(score.singles),
         "Load": score.load,
     }

@@ -239,7 +239,7 @@ class _Planner:
         if there.replicas < here.replicas:
             return f"{here.replicas + 1} of its tasks are on {old}, {there.replicas} on {new}"
         afterwards = max(scorer.load(source, -1), scorer.load(target, _SIZE_MARGIN))
-        if goal is Goal.LOAD and not there.failures and afterwards < here.load:
+        if goal is Goal.LOAD and not there.failures and there.singles <= here.singles and afterwards < here.load:
             return f"the load of {old} is {here.load:.1%}, that of {new} {scorer.load(target, 0):.1%}"
         return ""
 

@@ -1329,6 +1329,7 @@ class NodeVerdict(_message.Message):
         TASKS_IN_ZONES_FIELD_NUMBER: _builtins.int
         FAILURES_FIELD_NUMBER: _builtins.int
         LOAD_FIELD_NUMBER: _builtins.int
+        SINGLES_FIELD_NUMBER: _builtins.int
         rank: _builtins.int
         """The node's place among the eligible nodes, from 1."""
         failures: _builtins.float
@@ -1343,6 +1344,12 @@ class NodeVerdict(_message.Message):
         def tasks_in_zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
             """The service's tasks in the node's zone, for each spread preference."""
 
+        @_builtins.property
+        def singles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+            """For a single replica: the other services that run on only one node, in the node's zone if it has one, and on the
+            node itself. Empty if the node is too full for this term to count.
+            """
+
         def __init__(
             self,
             *,
@@ -1351,10 +1358,11 @@ class NodeVerdict(_message.Message):
             tasks_in_zones: _abc.Iterable[_builtins.int] | None = ...,
             failures: _builtins.float = ...,
             load: _builtins.float = ...,
+            singles: _abc.Iterable[_builtins.int] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["drawbacks", b"drawbacks", "failures", b"failures", "load", b"load", "rank", b"rank", "tasks_in_zones", b"tasks_in_zones"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["drawbacks", b"drawbacks", "failures", b"failures", "load", b"load", "rank", b"rank", "singles", b"singles", "tasks_in_zones", b"tasks_in_zones"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,5 +21,5 @@ def test_a_task_counts_with_its_measured_memory_instead_of_its_limit(make_lab):
 
     wait_until(lambda: 150 * MIB < size_of_task() < 200 * MIB, "the task is measured", 90, step=1)
     header, row = m1.flota("service", "explain", "app").splitlines()[-2:]
-    assert " ".join(header.split()) == "RANK NODE PENALTY IN ZONE ON NODE FAILURES LOAD"
+    assert " ".join(header.split()) == "RANK NODE PENALTY IN ZONE ON NODE FAILURES SINGLES LOAD"
     assert row.split()[:6] == ["1", "m1", "-", "-", "1", "0"]

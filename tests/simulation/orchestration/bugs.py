@@ -26,7 +26,7 @@ _SHUTDOWN = TaskState.TASK_STATE_SHUTDOWN
 def _asks_for_less(**less: Any) -> list[Replacement]:
     """Make the scheduler ignore some of the tasks' resource requirements."""
     read: Callable[..., demands.Demand] = demands.Demand.of
-    return [(demands.Demand, "of", staticmethod(lambda *arguments: replace(read(*arguments), **less)))]
+    return [(demands.Demand, "of", staticmethod(lambda *args, **kwargs: replace(read(*args, **kwargs), **less)))]
 
 
 def _plan_of(**other: Any) -> list[Replacement]:

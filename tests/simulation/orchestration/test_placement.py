@@ -15,10 +15,9 @@ from flota.manager.control.explain import Explaining
 from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.problems.model import View
 from flota.manager.problems.rules import placement
-from flota.manager.scheduler.loop import Scheduler
 from flota.v1.control_pb2 import RebalanceServicesRequest
 from flota.v1.objects_pb2 import NodeStatus
-from flota.v1.types_pb2 import Mount, NodeAvailability, PortConfig
+from flota.v1.types_pb2 import Mount, PortConfig
 from tests.simulation.orchestration.reboots import Fleet
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.orchestration.web import web
@@ -133,20 +132,6 @@ async def test_an_update_improves_the_spread_if_the_other_node_can_hold_the_task
     assert bool(await problems(world)) == (len(expected) == 2)
     await update(world, app)
     assert world.places(app) == expected
-
-
-@in_swarm(1)
-async def test_a_node_that_changes_between_decision_and_commit_gets_no_task(world, monkeypatch):
-    commit = Scheduler._commit
-
-    async def pause_first(*arguments):
-        await world.set_availability(world.ids["w1"], NodeAvailability.NODE_AVAILABILITY_PAUSE)
-        return await commit(*arguments)
-
-    monkeypatch.setattr(Scheduler, "_commit", pause_first)
-    db = await world.create(service("db", volume="data"))
-    await asyncio.sleep(LONG)
-    assert [task.status.error for task in world.tasks(db)] == ["no suitable node (1 node not available for new tasks)"]
 
 
 # Scarce capacity.

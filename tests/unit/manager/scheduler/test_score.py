@@ -1,5 +1,7 @@
 """The score of a node (docs/reference/placement.md)."""
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -82,7 +84,7 @@ def test_a_service_that_fails_everywhere_stays_spread_unless_one_node_stands_out
 def test_single_replicas_fill_nodes_in_proportion_to_their_size(preferences):
     cluster = Cluster(node("a", memory=2, zone="a"), node("b", memory=4, zone="b"), node("c", memory=6, zone="c"))
     for number in range(12):
-        cluster.place(service_id=f"s{number}", preferences=preferences)
+        cluster.place(service_id=f"s{number}", preferences=preferences, is_single=True)
     assert [info.active for info in cluster.set.nodes.values()] == [2, 4, 6]
 
 
@@ -143,6 +145,37 @@ def test_an_unmeasured_task_does_not_move_to_a_node_below_its_limit():
     cluster.put("large")
     group = Group(Demand("web", memory_limit=2 * GIB), ["new"], {"new": "large"})
     assert cluster.placement.best(group, 0).id == "large"
+
+
+def test_a_limit_above_every_nodes_memory_does_not_keep_a_task_where_it_fails():
+    cluster = Cluster(node("bad", memory=1), node("good", memory=1))
+    cluster.put("good")
+    fail(cluster, "bad")
+    group = Group(Demand("web", VERSION, memory_limit=2 * GIB), ["new"], {"new": "bad"})
+    assert cluster.placement.best(group, 100).id == "good"
+
+
+@pytest.mark.parametrize(("tasks_on_b", "preferences", "expected"), [(12, (), "c"), (12, ZONE, "b"), (20, ZONE, "c")])
+def test_a_single_replica_avoids_the_others_unless_a_node_gets_too_full(tasks_on_b, preferences, expected):
+    cluster = Cluster(node("a", zone="x"), node("b", zone="y"), node("c", zone="x"))
+    for name, count in (("a", 9), ("b", tasks_on_b), ("c", 11)):
+        cluster.put(name, count, service="replicated")
+    cluster.put("a", service="single")
+    assert best(cluster, preferences=preferences) == "a"
+    assert best(cluster, preferences=preferences, is_single=True) == expected
+    scores = list(map(cluster.placement.scorer(Demand("web", is_single=True), 0).score, cluster.set.nodes.values()))
+    cluster.put(expected)
+    scorer = cluster.placement.scorer(Demand("web", is_single=True), 0)
+    scorer.suppose(expected, -1)
+    assert list(map(scorer.score, cluster.set.nodes.values())) == scores
+
+
+def test_tasks_spread_over_engine_labels_and_ignore_other_descriptors():
+    nodes = [node(name) for name in "abc"]
+    nodes[0].description.engine.labels["zone"] = "x"
+    cluster = Cluster(*nodes)
+    cluster.place(4, preferences=("node.id", "engine.labels.zone"))
+    assert cluster.on() == {"a": 2, "b": 1, "c": 1}
 
 
 def test_one_large_replica_does_not_make_the_nodes_of_the_small_ones_full():
@@ -220,6 +253,7 @@ def test_each_task_of_a_group_gets_the_fitting_node_with_the_best_score(rng):
             rng.choice(["web", "db"]), VERSION, cpu, preferences=preferences, binpack=bool(cpu) and number == 2
         )
         task_ids = [f"{number}.{slot}" for slot in range(rng.randint(1, 6))]
+        demand = replace(demand, is_single=len(task_ids) == 1)
         for task_id, chosen, *_ in fast.placement.place([Group(demand, task_ids)], 100).placed:
             scorer = slow.placement.scorer(demand, 100)
             scores = {

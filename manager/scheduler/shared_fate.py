@@ -1,0 +1,38 @@
+"""The score's term that keeps services with a single replica from gathering on one node or in one zone. Pure.
+
+Such a service has no spread of its own. By load alone, an empty node would get all of them in a drain or a reboot.
+"""
+
+import math
+from collections import Counter
+
+from flota.manager.scheduler.candidates import Candidates, Zone
+from flota.manager.scheduler.nodes import NodeInfo, NodeSet
+
+# Up to this multiple of the mean load, the term outranks a node's load.
+_LOAD_TOLERANCE = 1.2
+ABOVE_TOLERANCE = (math.inf,)
+
+
+class SharedFate:
+    """Counts the other services that would stop together with a single replica of `memory` bytes."""
+
+    def __init__(self, nodes: NodeSet, candidates: Candidates, service_id: str, memory: int) -> None:
+        own = nodes.by_service.get(service_id, {})
+        self._own_node = next(iter(own)) if len(own) == 1 else ""
+        self._zones = candidates.zones
+        self._in_zone = Counter[Zone]()
+        for node_id, zones in candidates.zones.items():
+            self._in_zone[zones[0]] += nodes.nodes[node_id].confined - (node_id == self._own_node)
+        # The replica counts once, whether or not it has a node at the moment.
+        added = 1 - sum(count for node_id, count in own.items() if node_id in candidates.nodes)
+        used = added * memory + sum([info.expected for info in candidates.nodes.values()])
+        total = sum([info.total_memory for info in candidates.nodes.values()])
+        self._max_load = _LOAD_TOLERANCE * used / max(total, 1)
+
+    def term(self, info: NodeInfo, load: float) -> tuple[float, ...]:
+        """Return the one-node services in the node's outermost zone, if it has one, and on the node itself."""
+        if load > self._max_load:
+            return ABOVE_TOLERANCE
+        on_node = info.confined - (info.id == self._own_node)
+        return (self._in_zone[self._zones[info.id][0]], on_node) if self._zones else (on_node,)

@@ -1,0 +1,276 @@
+"""How the scheduler's loop reacts to events and to failed commits, on virtual time."""
+
+import asyncio
+from random import Random
+
+import pytest
+
+from flota.base.background import TaskGroup
+from flota.manager.scheduler.loop import Scheduler
+from flota.manager.scheduler.metrics import DECISIONS
+from flota.manager.store import LocalProposer, Store
+from flota.rpc.errors import Unavailable
+from flota.simulation.virtual_time import VirtualClock
+from flota.v1.features import LEVEL
+from flota.v1.objects_pb2 import Cluster, VolumeHome
+from tests.simulation.virtual_time import run
+from tests.unit.manager.scheduler.objects import (
+    BEFORE_REBOOT,
+    CPU,
+    DOWN,
+    FAILED,
+    FLAPPING,
+    NEW,
+    PAUSED,
+    PENDING,
+    PRESSURE,
+    STOPPED,
+    UNWANTED,
+    VOLUME,
+    changed,
+    node,
+    service,
+    task,
+)
+
+
+class Leader:
+    """A store, and the scheduler as its only loop."""
+
+    def __init__(self):
+        clock = VirtualClock()
+        self.store = Store(clock)
+        LocalProposer(self.store)
+        self.scheduler = Scheduler(self.store, clock, Random(1))
+
+    async def create(self, *objects):
+        await self.store.update(lambda tx: [tx.create(changed(new)) for new in objects])
+
+    async def change(self, table, id, fields):
+        """Change an object, or remove it if `fields` is None."""
+        stored = getattr(self.store, table).get(id)
+        await self.store.update(
+            lambda tx: tx.remove(stored) if fields is None else tx.update(changed(stored, **fields))
+        )
+
+    async def settled(self, task_id):
+        await asyncio.sleep(10)
+        return self.store.tasks.get(task_id)
+
+    def free_cpus(self):
+        return {id: info.cpu // CPU for id, info in self.scheduler.view().nodes.nodes.items()}
+
+
+def lead(story, *objects):
+    async def main():
+        leader = Leader()
+        await leader.create(Cluster(id="c", feature_level=LEVEL))
+        await leader.create(*objects)
+        async with TaskGroup() as group:
+            loop = group.create_task(leader.scheduler.run())
+            await asyncio.sleep(10)
+            await story(leader)
+            loop.cancel()
+
+    run(main())
+
+
+DB = task("db", "a", of="db", cpus=4)
+MOUNTS = {"spec__container__mounts": [VOLUME]}
+HOME_ON_B = [
+    node("b", description__volumes=[{"name": "data"}], **PAUSED),
+    service("web", spec__task__container__mounts=[VOLUME]),
+    VolumeHome(id="home", name="data", node_id="b", writers=["web"]),
+]
+
+
+@pytest.mark.parametrize(
+    ("state", "others", "needs", "change"),
+    [
+        (PAUSED, [], {}, ("nodes", "a", {"spec": {}})),
+        (DOWN, [], {}, ("nodes", "a", {"status__state": "NODE_STATE_READY"})),
+        (PRESSURE, [], {}, ("nodes", "a", {"description__pressures": []})),
+        (BEFORE_REBOOT, [], {}, ("nodes", "a", {"reboot": {}})),
+        ({}, [], {"constraints": ["node.role==manager"]}, ("nodes", "a", {"role": "NODE_ROLE_MANAGER"})),
+        ({}, [DB], {"cpus": 1}, ("tasks", "db", STOPPED)),
+        ({}, [DB], {"cpus": 1}, ("tasks", "db", None)),
+        ({}, [DB, service("db", "service.web==other-node")], {}, ("services", "db", None)),
+        ({}, [DB, service("db", "service.web==other-node")], {}, ("services", "db", {"spec__task": {}})),
+        (
+            {},
+            [task("db", of="db", **NEW), service("db"), service("web", "service.db==same-node")],
+            {"constraints": ["service.db==same-node"]},
+            ("tasks", "db", PENDING),
+        ),
+        (FLAPPING, [], {"standby": True}, ("tasks", "new", {"standby": False})),
+        ({}, [], NEW | {"standby": True, "spec__networks": [{"addresses": ["10.0.0.9"]}]}, ("tasks", "new", PENDING)),
+        ({}, HOME_ON_B, MOUNTS, ("services", "web", {"spec__replicated__replicas": 2})),
+        ({"description__volumes": [{"name": "data"}]}, HOME_ON_B, MOUNTS, ("volume_homes", "home", {"node_id": "a"})),
+    ],
+)
+def test_a_pending_task_is_placed_once_its_obstacle_is_gone(state, others, needs, change):
+    async def story(leader):
+        assert not (await leader.settled("new")).node_id
+        await leader.change(*change)
+        new = await leader.settled("new")
+        assert (new.node_id, new.status.error) == ("a", "")
+
+    lead(story, node("a", **state), *others, task("new", **needs))
+
+
+@pytest.mark.parametrize(
+    ("change", "is_retried"),
+    [
+        (("nodes", "a", {"spec__annotations__labels": {"disk": "ssd"}}), True),
+        (("nodes", "a", {}), False),
+        (("tasks", "new", {"desired_state": "TASK_STATE_READY"}), False),
+        (("tasks", "db", {"status__message": "running"}), False),
+        (("tasks", "db", {"bind_search": {}}), True),
+        (("services", "db", {"spec__annotations__labels": {"team": "shop"}}), False),
+    ],
+)
+def test_a_pending_task_is_retried_only_with_a_reason_and_is_not_written_again(change, is_retried):
+    def attempts():
+        return sum(
+            sample.value
+            for metric in DECISIONS.collect()
+            for sample in metric.samples
+            if sample.name.endswith("_total")
+        )
+
+    async def story(leader):
+        before = attempts()
+        await leader.change(*change)
+        index = leader.store.index
+        status = (await leader.settled("new")).status
+        assert status.message == status.error == "no suitable node (insufficient resources on 1 node)"
+        assert (attempts() - before, leader.store.index) == (is_retried, index)
+
+    lead(story, node("a"), service("db"), changed(DB, **MOUNTS), task("new", cpus=1))
+
+
+@pytest.mark.parametrize("cpus", [1, 5], ids=["assignment", "explanation"])
+@pytest.mark.parametrize(
+    ("change", "node_id"),
+    [
+        (("nodes", "a", PAUSED), "b"),
+        (("nodes", "a", None), "b"),
+        (("tasks", "new", None), None),
+        (("tasks", "new", UNWANTED), ""),
+        (("tasks", "new", {"node_id": "b", "status__state": "TASK_STATE_ASSIGNED"}), "b"),
+    ],
+)
+def test_a_change_between_decision_and_commit_wins(change, node_id, cpus, monkeypatch):
+    async def story(leader):
+        async def change_first(transaction):
+            monkeypatch.undo()
+            await leader.change(*change)
+            leader.scheduler.catch_up()
+            return await leader.store.update(transaction)
+
+        await leader.create(task("new", cpus=cpus))
+        monkeypatch.setattr(leader.store, "update", change_first)
+        new = await leader.settled("new")
+        expected = "" if cpus == 5 and change[0] == "nodes" else node_id
+        assert (new and new.node_id) == expected
+        assert not (expected and new.status.error)
+        assert all(free == 4 - cpus * (id == expected) for id, free in leader.free_cpus().items())
+
+    lead(story, node("a"), node("b"), task("spare", "b", slot=2))
+
+
+@pytest.mark.parametrize(("cpus", "node_id"), [(4, "a"), (5, "")], ids=["assignment", "explanation"])
+def test_a_failed_commit_is_repeated(cpus, node_id, monkeypatch):
+    async def lose(transaction):
+        monkeypatch.undo()
+        raise Unavailable("lost")
+
+    async def story(leader):
+        await leader.create(task("new", cpus=cpus))
+        monkeypatch.setattr(leader.store, "update", lose)
+        new = await leader.settled("new")
+        assert (new.node_id, bool(new.status.error)) == (node_id, not node_id)
+
+    lead(story, node("a"))
+
+
+@pytest.mark.parametrize(("count", "size", "transactions"), [(201, 0, 2), (3, 400_000, 2), (3, 0, 1)])
+def test_assignments_are_committed_in_bounded_transactions(count, size, transactions):
+    async def story(leader):
+        for slot in range(1, count + 1):
+            await leader.create(task(str(slot), slot=slot, spec__container__args=["x" * size]))
+        await leader.settled("1")
+        await leader.create(node("a"))
+        index = leader.store.index
+        await leader.settled("1")
+        assert (len(leader.store.tasks.by("node", "a")), leader.store.index - index) == (count, transactions)
+
+    lead(story)
+
+
+def test_the_decision_log_says_why_a_task_is_on_its_node():
+    async def story(leader):
+        assert [leader.store.tasks.get(id).decisions[-1].text for id in ("agent", "new")] == [
+            "on a, for which it was created",
+            "on b, one of 2 nodes that fit: it had 0 tasks of the service, 0 in all",
+        ]
+
+    lead(story, node("a"), node("b"), task("agent", "a", of="agent", slot=0, **PENDING), task("new"))
+
+
+def test_a_changed_strategy_applies_at_once():
+    async def story(leader):
+        await leader.change("clusters", "c", {"spec__strategy": "PLACEMENT_STRATEGY_BINPACK"})
+        await leader.create(task("new", cpus=1))
+        assert (await leader.settled("new")).node_id == "a"
+
+    lead(story, node("a"), node("b"), task("spare", "a", slot=2, cpus=1))
+
+
+@pytest.mark.parametrize(
+    ("is_stuck", "change", "needs", "is_assigned"),
+    [
+        (False, ("tasks", "db", STOPPED), {"cpus": 1}, True),
+        (True, ("tasks", "db", STOPPED), {"cpus": 1}, False),
+        (True, ("tasks", "db", STOPPED), {}, True),
+        (True, ("tasks", "db", {}), {"gib": 1}, True),
+        (False, ("tasks", "older", PENDING), {"gib": 1}, False),
+        (False, ("tasks", "db", {}), MOUNTS, False),
+    ],
+)
+def test_a_new_task_is_assigned_inline_unless_it_has_a_home_or_competes_with_older_ones(
+    is_stuck, change, needs, is_assigned
+):
+    async def story(leader):
+        await leader.change(*change)
+        leader.scheduler.catch_up()
+        new = task("new", **needs)
+        assert bool(leader.scheduler.assign_new([new], [])) == is_assigned
+        leader.scheduler.settle([new], [])
+        assert not leader.scheduler.view().nodes.holds("new")
+
+    older = task("older", of="api", cpus=1, **(PENDING if is_stuck else NEW))
+    lead(story, node("a"), service("web", spec__task__container__mounts=[VOLUME]), DB, older)
+
+
+@pytest.mark.parametrize("fields", [None, PAUSED])
+def test_an_inline_assignment_to_a_changed_node_is_undone(fields):
+    async def story(leader):
+        await leader.change("nodes", "a", fields)
+        new, replaced = [task("new")], [task("old", "a", **UNWANTED)]
+        assert not leader.scheduler.assign_new(new, replaced)
+        leader.scheduler.settle(new, replaced)
+        nodes = leader.scheduler.view().nodes
+        assert (nodes.by_service, nodes.leaving) == ({"web": {"a": 1}}, {})
+
+    lead(story, node("a"), task("old", "a"))
+
+
+@pytest.mark.parametrize(("fields", "is_leaving"), [({}, True), (FAILED, False), (UNWANTED, False)])
+def test_a_task_is_leaving_while_its_slot_has_a_newer_live_one(fields, is_leaving):
+    async def story(leader):
+        await leader.create(task("new", "b", **fields))
+        await leader.settled("new")
+        assert leader.scheduler.view().nodes.leaving == ({"web": {"a": 1}} if is_leaving else {})
+
+    lead(story, node("a"), node("b"), task("old", "a"))
