@@ -192,8 +192,6 @@ def _has_plain_networks(task: Task, find_network: FindNetwork) -> bool:
 
 def _expanded(name: str, task: Task) -> str:
     """Expand the templates in a volume's name (see flota.specs.rules.mounts)."""
-    if "{{" not in name:
-        return name
     values = {"Task.Slot": str(task.slot), "Service.Name": task.service_annotations.name, "Service.ID": task.service_id}
     return TEMPLATE.sub(lambda match: values[match[1]], name)
 

@@ -15,7 +15,7 @@ from flota.manager.control.explain import Explaining
 from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.problems.model import View
 from flota.manager.problems.rules import placement
-from flota.v1.control_pb2 import RebalanceServicesRequest
+from flota.v1.control_pb2 import ExplainServiceRequest, RebalanceServicesRequest
 from flota.v1.objects_pb2 import NodeStatus
 from flota.v1.types_pb2 import Mount, PortConfig
 from tests.simulation.orchestration.reboots import Fleet
@@ -132,6 +132,17 @@ async def test_an_update_improves_the_spread_if_the_other_node_can_hold_the_task
     assert bool(await problems(world)) == (len(expected) == 2)
     await update(world, app)
     assert world.places(app) == expected
+
+
+@in_swarm(3)
+async def test_explain_scores_only_the_nodes_that_may_take_a_replica(world):
+    await world.change_node(world.ids["w3"], lambda node: setattr(node.spec, "reserved_for", "db"))
+    for name in "abc":
+        await world.deploy(service(name), on="w1")
+    await world.deploy(service("db"), on="w2")
+    control = Explaining(world.store, world.clock, world.rng, world.members)
+    response = await control.ExplainService(ExplainServiceRequest(service_id="a"), None)
+    assert [(node.score.rank, node.score.singles) for node in response.nodes] == [(2, []), (1, [1]), (0, [])]
 
 
 # Scarce capacity.

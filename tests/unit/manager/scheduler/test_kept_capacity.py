@@ -180,3 +180,13 @@ FULL = {"status__error": "the network is full"}
 def test_a_standby_task_waits_for_addresses_that_its_predecessor_has(fields, waits):
     new = task("new", **NEW | {"standby": True, "replaces": "old"} | fields)
     assert waits_for_addresses(new, store_of(task("old", "a"), new)) == waits
+
+
+def test_a_replacement_that_is_placed_before_it_is_stored_uses_up_the_reservation():
+    old, new = task("old", "a", cpus=1, **FAILED), task("new", cpus=1)
+    view = view_of(node("a"), old)
+    reservations, info = SlotReservations(view.nodes, view.tables), view.nodes.nodes["a"]
+    reservations.note(old)
+    with reservations.opened_for([new]):
+        view.nodes.assume(new.id, info, view.demand_of(new))
+    assert info.cpu == 3 * CPU

@@ -218,6 +218,19 @@ def test_the_decision_log_says_why_a_task_is_on_its_node():
     lead(story, node("a"), node("b"), task("agent", "a", of="agent", slot=0, **PENDING), task("new"))
 
 
+def test_old_failures_are_forgotten():
+    failed = task("old", "a", **FAILED)
+
+    async def story(leader):
+        view = leader.scheduler.view()
+        assert view.nodes.failures.by_node(view.demand_of(failed), 0)
+        await leader.create(task("new"))
+        await leader.settled("new")
+        assert not view.nodes.failures.by_node(view.demand_of(failed), 0)
+
+    lead(story, node("a"), failed)
+
+
 def test_a_changed_strategy_applies_at_once():
     async def story(leader):
         await leader.change("clusters", "c", {"spec__strategy": "PLACEMENT_STRATEGY_BINPACK"})
@@ -257,7 +270,7 @@ def test_a_new_task_is_assigned_inline_unless_it_has_a_home_or_competes_with_old
 def test_an_inline_assignment_to_a_changed_node_is_undone(fields):
     async def story(leader):
         await leader.change("nodes", "a", fields)
-        new, replaced = [task("new")], [task("old", "a", **UNWANTED)]
+        new, replaced = [task("new")], [task("old", "a", **UNWANTED), task("pruned", "a", **STOPPED)]
         assert not leader.scheduler.assign_new(new, replaced)
         leader.scheduler.settle(new, replaced)
         nodes = leader.scheduler.view().nodes

@@ -178,6 +178,41 @@ def test_tasks_spread_over_engine_labels_and_ignore_other_descriptors():
     assert cluster.on() == {"a": 2, "b": 1, "c": 1}
 
 
+def test_a_service_that_was_only_scored_can_be_measured():
+    cluster = Cluster(node("small", memory=1), node("large"))
+    cluster.put("large", 20, service="other")
+    assert best(cluster) == "small"
+    measure(cluster, web=2 * GIB)
+    assert best(cluster) == "large"
+
+
+def test_a_single_replica_that_must_leave_its_node_counts_for_the_mean_load_of_the_others():
+    cluster = Cluster(node("a"), node("b"))
+    cluster.put("a")
+    scorer = cluster.placement.scorer(Demand("web", constraints=("node.id==b",), is_single=True), 0)
+    assert scorer.score(cluster.set.nodes["b"]).singles == (0,)
+
+
+def test_each_fitting_node_is_counted_once_for_the_decision_log():
+    placed = Cluster(*map(node, "abc")).place(4).placed
+    assert [why for *_, why in placed] == [(3, 0, 0)] * 3 + [(3, 1, 1)]
+
+
+def test_binpacking_also_goes_by_reserved_memory():
+    cluster = Cluster(node("a"), node("b"))
+    cluster.put("a", 2, service="small")
+    cluster.put("b", service="db", memory=GIB)
+    assert best(cluster, memory=GIB, binpack=True) == "b"
+
+
+def test_a_task_that_replaces_another_on_a_full_node_needs_no_more_memory():
+    cluster = Cluster(node("a", memory=1))
+    cluster.put("a", 2)
+    measure(cluster, web=GIB)
+    cluster.set.note_leaving("t1", True)
+    assert not cluster.placement.scorer(Demand("web"), 0).drawbacks(cluster.set.nodes["a"])
+
+
 def test_one_large_replica_does_not_make_the_nodes_of_the_small_ones_full():
     cluster, usage = Cluster(node("small", memory=2), node("large")), MemoryUsage()
     for name, used in (("small", 100 * MIB), ("large", 3 * GIB)):
