@@ -57,8 +57,7 @@ async def place(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> t
 
 class _Trial:
     def __init__(self, snapshot: NodeSnapshot, recovery: Recovery) -> None:
-        # Omit the tables, so that volume homes on lost nodes do not restrict placement.
-        self._snapshot, self._nodes, self._recovery = replace(snapshot, tables=None), snapshot.nodes, recovery
+        self._snapshot, self._nodes, self._recovery = snapshot, snapshot.nodes, recovery
         self._rng, self._count = Random(0), 0
         self._placement = Placement(self._nodes, self._rng)
         local = (one for one in recovery.volumes if not one.per_node and one.source != LostVolume.SOURCE_SHARE)
@@ -87,7 +86,8 @@ class _Trial:
 
     def _task(self, service: Service, slot: int) -> tuple[Task, Demand]:
         task = new_task(None, service, slot, "", TaskState.TASK_STATE_RUNNING, 0.0, self._rng)
-        demand = replace(self._snapshot.demand_of(task), volumes=())
+        # Volume homes on lost nodes must not restrict the placement.
+        demand = replace(self._snapshot.demand_without_homes(task), volumes=())
         if is_idle(service) or is_job(service) or (slot and not replicas_of(service)):
             demand = Demand(constraints=demand.constraints, platforms=demand.platforms)
         return task, demand

@@ -60,10 +60,14 @@ class NodeSnapshot:
 
     def demand_of(self, task: Task) -> Demand:
         """Return the task's requirements on a node."""
+        return homes.bound(self.demand_without_homes(task), task, self.tables)
+
+    def demand_without_homes(self, task: Task) -> Demand:
+        """Return the task's requirements as if its data were on no node yet."""
         service = self.tables.services.get(task.service_id) if is_replica(task) else None
         is_single = service is not None and mode_of(service.spec) == "replicated" and replicas_of(service) == 1
         demand = Demand.of(task, self.strategy, self.tables.networks.get, is_single=is_single)
-        return homes.bound(self.affinities.of(task, demand), task, self.tables)
+        return self.affinities.of(task, demand)
 
 
 async def snapshot_of(tables: ReadTables) -> NodeSnapshot:
