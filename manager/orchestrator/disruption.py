@@ -196,7 +196,6 @@ def waits_for(tasks: Collection[Task], tables: ReadTables, now: float) -> str:
         together = keys if has_storage_per_slot(service.spec) and len(keys) < len(slots) else set()
         for key in sorted(keys, key=str):
             if (wait := budget.may_stop(slots[key], together)) is not None:
-                return (
-                    wait.cause or f"service {name} to be able to spare {len(keys)} of its tasks ({budget.advice(keys)})"
-                )
+                advice = f"drain the node to move them one by one; {budget.advice(keys)}"
+                return wait.cause or f"service {name} to be able to spare {len(keys)} of its tasks ({advice})"
     return ""

@@ -3,7 +3,15 @@
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_down, may_run, should_run
+from flota.specs.rollout.lifecycle import (
+    Phase,
+    classify,
+    ended_by_itself,
+    is_down,
+    is_unschedulable,
+    may_run,
+    should_run,
+)
 from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.rollout.slots import state_word
 from flota.specs.services.service_tasks import reason
@@ -93,4 +101,7 @@ def _awaited(task: Task, replacement: Task | None, failed: Task | None, blocked_
         return task.status.error or "it waits for its turn"
     if failed is not None:
         return f"its replacement task failed: {reason(failed)}"
+    if is_unschedulable(replacement) and not replacement.moves:
+        advice = f"to go on: flota service rollback {task.service_annotations.name}"
+        return f"it waits for its update, which finds no node: {replacement.status.error} ({advice})"
     return replacement.status.error or f"its replacement task is {state_word(replacement)}"

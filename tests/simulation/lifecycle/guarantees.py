@@ -101,7 +101,9 @@ def connections_wait(record: Record) -> Violations:
         # After the failure of a task that got traffic, the lack of tasks is no longer planned.
         failures = (other.failed for other in record.runs if other.failed > time and record.routings_to(other))
         end = min(successor.answers_from, successor.answers_until, *failures)
-        if record.during(time, end + _LATENCY, *_OUTAGES, "crash", "stop", "remove"):
+        if record.during(time, end + _LATENCY, *_OUTAGES, "stop", "remove"):
+            continue
+        if record.during(time - _LATENCY, end + _LATENCY, "crash"):
             continue
         for routing in record.routings:
             if time <= routing.start < min(end, routing.end) and not routing.targets and not routing.holds:

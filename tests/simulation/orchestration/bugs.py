@@ -52,6 +52,11 @@ def _deletes_what_runs() -> list[Replacement]:
     return [(reaper, "surplus", surplus)]
 
 
+class _StoppedTimers(loop.Timers):
+    def set(self, id: str, at: float) -> None:
+        pass
+
+
 def _stays_when_down(node: Any) -> bool:
     return node is None or node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
 
@@ -71,7 +76,7 @@ STORMS: dict[str, Callable[[], list[Replacement]]] = {
     "DeletesWhatRuns": _deletes_what_runs,
     "GivesAddressesTwice": lambda: [(addresses.Subnet, "give", _always_the_tenth)],
     "LeavesTasksOnNodesThatAreDown": lambda: [(slots, "must_leave", _stays_when_down)],
-    "NeverWakes": lambda: [(loop.Orchestrator, "_wake_at", lambda *_: None)],
+    "NeverWakes": lambda: [(loop, "Timers", _StoppedTimers)],
     "NeverEndsAnUpdate": lambda: [(replacement, "hand_over", lambda *_: [])],
 }
 # Bugs that violate the update configuration's disruption budget (test_budget.py).

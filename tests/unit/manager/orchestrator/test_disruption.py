@@ -170,3 +170,12 @@ def test_an_eviction_waits_until_a_global_service_can_spare_the_task():
     tables.turn(other, RUNNING)
     tables.decide()
     assert is_being_replaced(tables, leaving)
+
+
+@pytest.mark.parametrize("moves", [False, True])
+def test_a_drain_names_the_update_that_finds_no_node(moves):
+    tables = swarm(web(), 1)
+    add(tables, 1, {"status": UNSCHEDULABLE, "replaces": tables.task(1).id, "moves": moves})
+    [(_, why)] = drain_of(tables.node("n1", availability=DRAIN), list(tables.tasks)).left
+    assert "no suitable node" in why
+    assert ("flota service rollback" in why) != moves
