@@ -120,3 +120,11 @@ async def test_a_found_address_holds_until_the_members_configured_address_change
     assert (transport.address_of(PEER), transport.reachable(PEER)) == ("", False)
     with pytest.raises(Unavailable, match="no member"):
         await transport.deliver_snapshot(message(to=PEER), None)
+
+
+async def test_members_tell_each_other_how_slow_they_are(machines, first):
+    second = machines.make("m2")
+    await machines.start(second, join=first.address)
+    await eventually(lambda: second.node.transport.timings_of(first.node.raft.id) is not None)
+    first.node.timings.record_lag(2)
+    await eventually(lambda: second.node.quorum.lag > 0)

@@ -2,8 +2,12 @@
 
 import re
 
-from flota.manager.store.references import FIELDS
+from flota.manager.store.references import FIELDS, IMAGE, USER, keys_of
 from flota.manager.store.schema import KINDS
+from flota.specs.image_ownership import image_key
+from flota.specs.ownership import HOOK, HOOK_USER
+from flota.v1.objects_pb2 import Config, Service
+from flota.v1.stack_records import RECORD
 
 # A string field may be a reference if its name contains one of these words.
 SUSPECT = re.compile(r"(^|_)(secret|config|network|image|user|owner|page|target|by)s?(_|$)")
@@ -68,3 +72,17 @@ def test_the_lists_name_fields_that_exist():
     stored = stored_fields()
     assert {(word, path) for word, paths in FIELDS.items() for path in paths} <= stored.keys()
     assert {field.full_name for field in stored.values()} >= EXEMPT
+
+
+def test_a_service_refers_to_the_images_that_it_mounts():
+    container = {"image": "web:1", "mounts": [{"type": "TYPE_IMAGE", "source": "assets:1"}]}
+    keys = keys_of("service")(Service(spec={"task": {"container": container}}))
+    assert keys == {(IMAGE, image_key("web:1")), (IMAGE, image_key("assets:1"))}
+
+
+def test_only_a_webhook_with_a_user_refers_to_that_user():
+    def keys(labels):
+        return keys_of("config")(Config(spec={"annotations": {"labels": labels}}))
+
+    assert keys({RECORD: HOOK, HOOK_USER: "u1"}) == {(USER, "u1")}
+    assert keys({RECORD: HOOK}) == keys({HOOK_USER: "u1"}) == set()

@@ -45,3 +45,10 @@ def test_data_that_ends_inside_a_field_is_refused(cut: int) -> None:
 def test_malformed_data_is_refused(data: bytes) -> None:
     with pytest.raises(DecodeError):
         list(whole_fields([data]))
+
+
+def test_an_overlong_number_is_refused_before_more_is_read() -> None:
+    pieces = iter([b"\xff" * 11, b"unread"])
+    with pytest.raises(DecodeError):
+        list(whole_fields(pieces))
+    assert list(pieces) == [b"unread"]
