@@ -13,6 +13,7 @@ import click
 
 from flota.base.durable_files import sync_directory
 from flota.cli import completion
+from flota.cli.arguments.destinations import check_replaceable
 from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
@@ -91,6 +92,7 @@ def replacing(file: Path) -> Iterator[BinaryIO]:
 
     Raises CommandFailed.
     """
+    check_replaceable(file)
     draft = file.with_name(f"{file.name}.part")
     try:
         with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as output:

@@ -12,6 +12,7 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.content import open_file
+from flota.cli.arguments.destinations import check_replaceable
 from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
@@ -162,6 +163,7 @@ async def save(session: Session, images: tuple[str, ...], path: str) -> None:
 @contextmanager
 def _atomic_file(path: str) -> Iterator[BinaryIO]:
     """A file that is created only if the block succeeds. Raises CommandFailed."""
+    check_replaceable(Path(path))
     unfinished = Path(f"{path}.unfinished")
     try:
         with unfinished.open("wb") as file:
