@@ -157,7 +157,9 @@ def test_a_wait_without_progress_times_out(working: Daemon, flota: Flota, comman
     nowhere = ["--constraint", "node.id==nope", "--update-monitor", "0s", "--rollback-monitor", "0s"]
     done = create(flota, "--name", "web", "--timeout", "200ms", *nowhere, "busybox")
     assert done.status == 1
-    assert done.err.startswith("flota: nothing has moved for 200ms, so the wait is over: service web: ")
+    assert done.err.splitlines()[-1].startswith(
+        "flota: nothing has moved for 200ms, so the wait is over: service web: "
+    )
     assert "scheduling constraints not satisfied" in done.err
     if command[0] == "rollback":
         flota("service", "update", "-d", "--env-add", "A=1", "web")

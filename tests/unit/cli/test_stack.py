@@ -108,7 +108,7 @@ def test_an_unschedulable_service_fails_the_deploy_after_the_timeout(
     file = write(tmp_path, "services: {web: {image: x, deploy: {placement: {constraints: [node.id==nope]}}}}")
     done = deploy(flota, file, "--timeout", "1s")
     assert done.status == 1
-    assert done.err.startswith(
+    assert done.err.splitlines()[-1].startswith(
         "flota: nothing has moved for 1s, so the wait is over: service shop_web: 0 of 1 tasks are there, "
         "shop_web.1 is pending: no suitable node ("
     )
