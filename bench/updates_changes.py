@@ -11,8 +11,8 @@ import subprocess
 import tempfile
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import grpc
@@ -32,6 +32,7 @@ SERVICES = {
     "node-1": ("node", 1, 8003),
     "node-3": ("node", 3, 8004),
 }
+_WORKERS = ("w1", "w2")
 _COMMANDS = {
     "gunicorn": ("/usr/bin/python3", "-m", "gunicorn", "--bind", "0.0.0.0:80", "--chdir", "/srv", "app:app"),
     "node": ("/usr/bin/node", "/srv/app.js"),
@@ -60,7 +61,7 @@ def measure() -> Results:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as name:
         folder = Path(name)
         _prepare(folder)
-        with Lab.up(f"b{os.getpid()}", managers=1, workers=2) as lab:
+        with Lab.up(f"b{os.getpid()}", managers=1, workers=len(_WORKERS)) as lab:
             _deploy(lab, folder)
             start = time.time()
             for change in _changes(lab):
@@ -148,11 +149,25 @@ def _changes(lab: Lab) -> Iterator[str]:
     for change, added in (("scale up", 1), ("scale down", 0)):
         flota("service", "scale", *(f"{name}={replicas + added}" for name, (_, replicas, _) in SERVICES.items()))
         yield change
-    for node in ("w1", "w2"):
+    for node in _WORKERS:
         flota("node", "update", "--availability", "drain", "--wait", node)
         flota("node", "update", "--availability", "active", node)
     yield "drain"
     flota("service", "rebalance", *SERVICES)
+    _wait_for_rebalance(lab)
+    yield "rebalance"
+    _reboot(lab, _WORKERS)
+    yield "reboot"
+    # The load is constant, so the target changes: first it needs the maximum of replicas, then the minimum.
+    for target, added in ((updates_load.RATE / 10, 1), (updates_load.RATE * 10, 0)):
+        for name, (_, replicas, _) in SERVICES.items():
+            limits = f"--replicas-min={replicas}", f"--replicas-max={replicas + 1}", "--scale-down-after=10s"
+            flota("service", "update", "--detach", f"--target-requests={target}", *limits, name)
+        _wait_for_replicas(lab, added)
+    yield "autoscaling"
+
+
+def _wait_for_rebalance(lab: Lab) -> None:
     with grpc.insecure_channel(lab.nodes["m1"].host, [("grpc.default_authority", "localhost")]) as channel:
 
         def is_balanced() -> bool:
@@ -161,7 +176,29 @@ def _changes(lab: Lab) -> Iterator[str]:
 
         if until(is_balanced) is None:
             raise TimeoutError("the rebalance did not end")
-    yield "rebalance"
+
+
+def _reboot(lab: Lab, nodes: Sequence[str]) -> None:
+    """Run a rolling reboot. A lab's reboot command only switches a node off, so start each again."""
+    with ThreadPoolExecutor(1) as pool:
+        command = pool.submit(lab.nodes["m1"].flota, "node", "reboot", *nodes, timeout=600)
+        while not wait([command], timeout=0.5).done:
+            for node in nodes:
+                if not lab.nodes[node].running:
+                    lab.start(node)
+        command.result()
+
+
+def _wait_for_replicas(lab: Lab, added: int) -> None:
+    """Wait until each service runs `added` replicas more than it was created with."""
+    wanted = {f"{name} {replicas + added}/{replicas + added}" for name, (_, replicas, _) in SERVICES.items()}
+
+    def is_scaled() -> bool:
+        listing = lab.nodes["m1"].flota("service", "ls", "--format", "{{.Name}} {{.Replicas}}")
+        return all(line in listing for line in wanted)
+
+    if until(is_scaled) is None:
+        raise TimeoutError(f"autoscaling did not reach {', '.join(sorted(wanted))}")
 
 
 def _outcomes(log: Path, start: float) -> dict[str, Counter[str]]:
