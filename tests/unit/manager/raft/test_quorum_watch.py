@@ -95,9 +95,9 @@ def test_a_failed_disk_stops_a_leader_and_a_member_without_one(member, monkeypat
         group.watch.next_check_in(group.now)
 
 
-@pytest.mark.parametrize(("silent_for", "may_be_pause"), [(2, True), (500, False)])
-def test_a_lost_quorum_names_the_missing_members(group, silent_for, may_be_pause):
-    group.heard = {2: group.now - silent_for}
+@pytest.mark.parametrize(("idle_time", "may_be_pause"), [(2, True), (500, False)])
+def test_a_lost_quorum_names_the_missing_members(group, idle_time, may_be_pause):
+    group.heard = {2: group.now - idle_time}
     group.problems[3] = "EIO"
     with pytest.raises(NoQuorum, match="1 of 3 managers") as raised:
         group.watch.next_check_in(group.now)
