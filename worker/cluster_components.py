@@ -280,13 +280,13 @@ class Enrolment:
             self._network.encryption.confirmed(message.node.description.tunnel_keys)
             self._addresses.on_message(message)
             self._images.use_registries(message.registry_mirrors, message.insecure_registries)
-            self._bridges.offer(message.local_subnets)
             if message.node.id:
                 self._log_archive.configure(message)
             self._listeners.pop(_MANAGER_PORT, None)
             host, _, port = message.node.manager_status.address.rpartition(":")
             if port.isdecimal():
                 self._listeners[_MANAGER_PORT] = host.strip("[]"), int(port)
+            await self._bridges.offer(message.local_subnets)
 
     async def _in_force(self) -> list[str]:
         """Wait until neither the kernel nor the reverse proxy sends connections to withdrawn tasks.

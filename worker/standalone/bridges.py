@@ -17,6 +17,7 @@ from typing import Protocol
 
 import structlog
 
+from flota.base.background import in_thread
 from flota.overlay import NotAttached, Sandbox
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.networks.subnets import is_chosen
@@ -99,14 +100,14 @@ class Bridges:
                 self._swarm.hold(task.id, [one.network_id for one in given])
         self._keep_bridge_clear()
 
-    def offer(self, offered: LocalSubnets) -> None:
+    async def offer(self, offered: LocalSubnets) -> None:
         """Set the subnets that the managers offer for local networks. An empty list means no offer, and is ignored."""
         if not offered.subnets or offered == self._offered:
             return
         self._offered = offered
         try:
-            self._offers.save("offered", offered)
             self._keep_bridge_clear()
+            await in_thread(self._offers.save, "offered", offered)
         except OSError as error:
             _log.warning("cannot store the subnets for networks of this node", reason=str(error))
 

@@ -5,7 +5,8 @@ from flota.manager.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, whole_swarm
 from flota.manager.problems.reports import Report, by_service, finding, grouped, observers, some_of
 from flota.specs.node_names import node_name
-from flota.v1.objects_pb2 import Node, NodeCondition
+from flota.v1.objects_pb2 import Node, NodeCondition, Service
+from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState
 
 # Seconds within which a node notices that a path works again (overlay/data_path/loss.py).
@@ -78,7 +79,7 @@ def path_findings(view: View) -> Findings:
 lossy_paths = whole_swarm("node", every=10)(path_findings)
 
 
-@whole_swarm("node", "service", every=3600)
+@whole_swarm("node", "service", every=10)
 def lossy_balancers(view: View) -> Findings:
     """Attribute a loss to the service if several nodes observe it, and otherwise to the observing node."""
     hung = {service.id for service, _ in by_service(view, conditions.Code.TASK_NOT_ACCEPTING)}
@@ -87,7 +88,9 @@ def lossy_balancers(view: View) -> Findings:
         service = view.store.services.by_name(name)
         if service is not None and service.id in hung:
             continue
-        if service is not None and len({one.node.id for one in reports}) > 1:
+        if service is not None and _has_unsteady_backend(view, service):
+            yield from map(BALANCER_LOSS.undecided, (service, *(report.node for report in reports)))
+        elif service is not None and len({one.node.id for one in reports}) > 1:
             first = reports[0].condition
             text = f"{first.subject} loses traffic on {observers(reports)}: {first.cause}"
             fix = f"flota network doctor; to replace the tasks: flota service update --force {name}"
@@ -102,6 +105,13 @@ def lossy_balancers(view: View) -> Findings:
         text = f"node {node_name(node)}: {first.subject} loses traffic: {first.cause}{more}"
         fix = f"flota network doctor; to load the rules again on {node_name(node)}: systemctl restart flota"
         yield finding(BALANCER_LOSS, node, reports, text, fix)
+
+
+def _has_unsteady_backend(view: View, service: Service) -> bool:
+    """Whether the outage of a node that gets the service's traffic explains the loss."""
+    tasks = (task for task in view.store.tasks.by("service", service.id) if not is_terminal(task))
+    nodes = filter(None, (view.store.nodes.get(task.node_id) for task in tasks))
+    return any(node.status.may_serve if _is_down(node) else not _is_steady(node, view.now) for node in nodes)
 
 
 def _service_name(condition: NodeCondition) -> str:

@@ -124,13 +124,17 @@ async def test_a_lossy_path_is_undecided_while_one_of_its_nodes_registers_again(
     assert evaluator.findings()[problem.id] == Undecided(problem.id)
 
 
-async def test_a_lossy_path_counts_only_once_a_paused_node_has_been_back_for_a_while(swarm):
+@pytest.mark.parametrize("code", [Code.PATH_LOSS, Code.BALANCER_LOSS])
+async def test_lost_probes_count_only_once_a_paused_node_has_been_back_for_a_while(swarm, code):
+    task = Task(id="t", service_id=await swarm.add_web(), node_id=swarm.node("w2").id)
+    await swarm.store.update(lambda tx: tx.create(task))
+    await swarm.report("w3", (Code.BALANCER_LOSS, "published port 80 of service web", "lost"))
     await swarm.loses("w1", "w2")
     node = Node.FromString(swarm.node("w2").SerializeToString())
     node.status.since.seconds = returned_at = int(time.time())
     await swarm.put(node)
-    assert not await found(swarm.store, returned_at + 17, Code.PATH_LOSS)
-    assert await found(swarm.store, returned_at + 20, Code.PATH_LOSS)
+    assert not await found(swarm.store, returned_at + 17, code)
+    assert await found(swarm.store, returned_at + 20, code)
 
 
 async def test_a_hanging_proxy_is_not_also_reported_as_load_balancer_loss(swarm):
