@@ -158,6 +158,9 @@ def test_a_network_waits_for_the_removal_of_the_one_that_has_its_subnet():
         status = store.tasks.get("t").status
         assert (status.message, status.error) == ("waits for its service's endpoint", "")
         assert not leader.allocator.is_at_work_on(web)
+        waiting = store.tasks.get("t")
+        await leader.change(network("unrelated"))
+        assert store.tasks.get("t") == waiting
         await leader.change(remove=[store.networks.get("old")])
         assert store.tasks.get("t").status.state == PENDING
         assert not leader.allocator.is_at_work_on(store.services.get("web"))
@@ -183,9 +186,10 @@ def test_a_network_grows_although_the_first_commit_of_its_new_subnet_fails():
     async def story(leader, store):
         web = service("web")
         cluster = Cluster(id="c", address_pools=["10.9.0.0/24"], subnet_length=29, feature_level=3)
-        await leader.change(cluster, network("app"), web, *(task(f"t{slot}", web, slot) for slot in range(1, CAPACITY)))
+        tasks = (task(f"t{slot}", web, slot) for slot in range(1, CAPACITY))
+        await leader.change(cluster, network("app", ipv6_enabled=True), web, *tasks)
         await leader.change(task("last", web, CAPACITY), failures=1)
-        assert store.tasks.get("last").networks[0].addresses == ["10.9.0.10/29"]
+        assert store.tasks.get("last").networks[0].addresses[0] == "10.9.0.10/29"
 
     play(story)
 
@@ -236,5 +240,35 @@ def test_a_stable_address_is_taken_from_a_task_whose_node_was_removed():
         assert not store.tasks.get("new").networks
         await leader.change(remove=[store.nodes.get("n")])
         assert store.tasks.get("new").networks == store.tasks.get("old").networks
+
+    play(story)
+
+
+def test_a_task_stops_waiting_when_its_services_refused_change_is_reverted():
+    async def story(leader, store):
+        ports = [{"target_port": 80, "published_port": 8080}]
+        web = service("web")
+        await leader.change(network("app"), service("other", ports=ports), web)
+        refused = edited(store.services.get("web"), spec=service("web", ports=ports).spec)
+        await leader.change(task("t", web), update=[refused])
+        assert store.tasks.get("t").status.state == NEW
+        await leader.change(update=[edited(store.services.get("web"), spec=web.spec)])
+        assert store.tasks.get("t").status.state == PENDING
+
+    play(story)
+
+
+def test_a_small_stack_is_in_the_first_batch_and_batches_follow_without_a_pause(monkeypatch):
+    monkeypatch.setattr("flota.manager.allocator.loop._AT_ONCE", 4)
+
+    async def story(leader, store):
+        web = service("web")
+        await leader.change(network("app"), web)
+        large = (task(f"t{slot}", web, slot, service_annotations={"name": "large"}) for slot in range(1, 13))
+        await leader.change(
+            *large, task("small", web, 13, service_annotations={"labels": {"com.docker.stack.namespace": "small"}})
+        )
+        assert store.tasks.get("small").meta.version == store.tasks.get("t1").meta.version
+        assert len({task.status.timestamp.ToMilliseconds() for task in store.tasks}) == 1
 
     play(story)
