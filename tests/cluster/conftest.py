@@ -4,6 +4,7 @@ A test that uses `lab` may leave services, partitions, and dead or drained nodes
 These tests form the xdist group "lab", so that the lab boots once.
 """
 
+import os
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,7 +16,7 @@ from tests.cluster import evidence
 from tests.cluster.labs import lab_up
 from tests.cluster.manager.processes import ManagerProcess
 from tests.cluster.swarm import Swarm
-from tests.needs import require
+from tests.needs import is_there, require
 
 # Attach diagnostics to only this many failures: on a broken machine, many tests fail for the same reason.
 _MAX_SHOWN = 20
@@ -54,6 +55,15 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
         except Exception as error:  # noqa: BLE001
             report.sections.append(("no evidence", repr(error)))
     return report
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _cheap_restic_keys() -> Iterator[None]:
+    """See backups/cheap_keys.py."""
+    with pytest.MonkeyPatch.context() as patched:
+        if is_there("restic"):
+            patched.setenv("PATH", str(Path(__file__).with_name("backups") / "bin"), prepend=os.pathsep)
+        yield
 
 
 @pytest.fixture

@@ -1,5 +1,6 @@
 """Retention and verification with real restic, on a directory and without daemons."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -81,6 +82,14 @@ async def test_a_backup_that_lacks_files_is_removed(repository, tmp_path, monkey
     with pytest.raises(ResticError, match="some files could not be read"):
         await repository.save(tmp_path / "data", BackupSnapshot(cluster_id="ours"), "db")
     assert not list(tmp_path.glob("target/volumes/db/snapshots/*"))
+
+
+async def test_restic_itself_creates_a_repository_in_a_directory(tmp_path):
+    # cheap_keys.py leaves an existing directory to restic.
+    (tmp_path / "swarm").mkdir()
+    assert await Repository(BackupRepository(url=str(tmp_path), password=b"secret")).prepare({})
+    [key] = tmp_path.glob("swarm/keys/*")
+    assert "created" in json.loads(key.read_text())
 
 
 async def test_a_missing_target_directory_is_not_created(tmp_path):
