@@ -42,6 +42,14 @@ _NAMESPACES = {
     # Enter the mount namespace last, because it has a different /proc.
     "mnt": kernel.CLONE_NEWNS,
 }
+# Commands import these packages' modules on demand. Every further module makes each fork slower.
+_COMMAND_PACKAGES = (
+    "flota.cli",
+    "flota.cli.commands",
+    "flota.cli.output",
+    "flota.client.stacks",
+    "flota.stacks.translation",
+)
 # The PID is written with this fixed width, so that reading it does not consume the exit status.
 _DIGITS = 12
 # Higher than any file descriptor of a test process.
@@ -238,16 +246,17 @@ def _parent() -> socket.socket:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         number = theirs.fileno()
-        subprocess.Popen(
-            [sys.executable, "-m", "tests.cluster.forking", str(number), _ROOM], pass_fds=[number], cwd=ROOT
-        )
+        command = [sys.executable, "-m", "tests.cluster.forking", str(number), _ROOM]
+        # The server outlives the current test, so it must not load that test's sitecustomize.py.
+        subprocess.Popen(command, pass_fds=[number], cwd=ROOT, env=os.environ | {"PYTHONPATH": ""})
     return ours
 
 
 def _serve(requests: socket.socket) -> None:
-    commands = importlib.import_module("flota.cli.commands")
-    for module in ("flota.cli.main", *(f"{commands.__name__}.{one.name}" for one in iter_modules(commands.__path__))):
-        importlib.import_module(module)
+    for package in map(importlib.import_module, _COMMAND_PACKAGES):
+        for module in iter_modules(package.__path__):
+            if module.name != "__main__":
+                importlib.import_module(f"{package.__name__}.{module.name}")
     importlib.import_module("flota.node.__main__").prepare()
     gc.freeze()
     while True:

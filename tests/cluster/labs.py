@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from flota.lab import Lab, cgroups, layout, machine
 from flota.lab.lab import LabNode
@@ -17,7 +18,6 @@ Run = Callable[[Sequence[str], str | None, float | None], subprocess.CompletedPr
 # The name prefix of this process's labs.
 PREFIX = f"t{os.getpid()}-"
 _numbers = itertools.count(1)
-machine.Launcher.start = staticmethod(forking.launch)  # type: ignore[method-assign]
 
 
 def lab_name() -> str:
@@ -29,7 +29,21 @@ def lab_up(managers: int, workers: int, *, forked: bool = True, **options: objec
     """Call Lab.up with a unique name."""
     lab = Lab.up(lab_name(), managers, workers, forked=forked, **options)  # type: ignore[arg-type]
     fork_commands(lab)
+    if forked and not options.get("command"):
+        lab._boot = partial(_boot_again, lab)  # type: ignore[method-assign,assignment]
     return lab
+
+
+def _boot_again(lab: Lab, names: Sequence[str]) -> None:
+    """Fork the daemon of a node that `Lab.start` boots, unless the node runs another release."""
+    forked = not any(layout.interpreter(lab.nodes[name].disk) for name in names)
+    with lab._launcher(forked) as boot:
+        Lab._boot(lab, names, boot, forked=forked)
+
+
+def _launch(*arguments: Any, execute: Callable[..., Any] = machine.Launcher.start) -> Any:
+    """Start a lab's launcher. Only a new interpreter loads a test's sitecustomize.py from PYTHONPATH."""
+    return execute(*arguments) if "PYTHONPATH" in os.environ else forking.launch(*arguments)
 
 
 def fork_commands(lab: Lab) -> None:
@@ -42,9 +56,22 @@ def _run(
     node: LabNode, run: Run, argv: Sequence[str], input: str | None, timeout: float | None
 ) -> subprocess.CompletedProcess[str]:
     """Like LabNode.run, but fork `flota`: tests run hundreds of commands, and imports take most of their time."""
-    if argv[0] != "flota" or layout.interpreter(node.disk):
+    command, variables = list(argv), node.variables()
+    if command[0] == "env":
+        assignments = list(itertools.takewhile(lambda word: "=" in word, command[1:]))
+        variables.update(word.split("=", 1) for word in assignments)
+        del command[: 1 + len(assignments)]
+    if command[:1] != ["flota"] or layout.interpreter(node.disk):
         return run(argv, input, timeout)
-    return forking.run("flota.cli", argv, input, timeout, node.variables(), node.pid)
+    return forking.run("flota.cli", command, input, timeout, variables, _pid(node))
+
+
+def _pid(node: LabNode) -> int:
+    """Like LabNode.pid, without a search of all processes: a running node's /run is a link to /proc/PID/root/run."""
+    with suppress(OSError):
+        if (node.run_directory / ".lab-hosts").exists():
+            return int(node.run_directory.readlink().parts[2])
+    return node.pid
 
 
 def _cpu_seconds() -> float:
@@ -67,5 +94,6 @@ def _down(lab: Lab, down: Callable[[Lab], None] = Lab.down) -> None:
 
 _ACCOUNTING_TREES = [tree for tree in cgroups.hierarchies() if tree.unified or "cpuacct" in tree.options.split(",")][:1]
 _cpu_by_lab: dict[str, float] = {}
+machine.Launcher.start = staticmethod(_launch)  # type: ignore[method-assign]
 Lab.down = _down  # type: ignore[assignment]
 cpu.other_sources.append(_cpu_seconds)

@@ -55,7 +55,7 @@ def boot(name: str) -> Lab:
         for file in disks.glob(f"*/{BUSYBOX}"):
             file.write_bytes(program)
 
-    lab = Lab.up(name, managers, workers, subnet=subnet, furnish=furnish)
+    lab = Lab.up(name, managers, workers, subnet=subnet, furnish=furnish, forked=True)
     fork_commands(lab)
     return lab
 
@@ -69,6 +69,7 @@ def release(directory: Path, commit: str = FIRST) -> Path:
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extraction_filter = lambda member, _: member
         files.extractall(source)
+    _share_bytecode(source, ROOT / "build/bytecode" / commit)
     venv.create(environment, symlinks=True, with_pip=False)
     libraries = Path(sysconfig.get_path("purelib"))
     own = environment / libraries.relative_to(sys.prefix)
@@ -80,6 +81,14 @@ def release(directory: Path, commit: str = FIRST) -> Path:
     )
     command.chmod(0o755)
     return environment
+
+
+def _share_bytecode(source: Path, cache: Path) -> None:
+    """Let all copies of a release compile each module only once. Their files have the same times and sizes."""
+    for package in source.rglob("__init__.py"):
+        shared = cache / package.parent.relative_to(source)
+        shared.mkdir(parents=True, exist_ok=True)
+        package.with_name("__pycache__").symlink_to(shared)
 
 
 def give_own_version(directory: Path) -> None:

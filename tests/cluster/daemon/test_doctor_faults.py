@@ -128,7 +128,7 @@ def test_doctor_probes_the_reverse_proxy_and_reports_udp_ports_as_untested(
     make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
-    m1, w1 = make_lab(1, 1, forked=False).nodes.values()
+    m1, w1 = make_lab(1, 1).nodes.values()
     m1.flota("service", "create", "-q", "--name", "web", "--route", "shop.example.com", *SERVER)
 
     def wait_for_verdict(verdict):

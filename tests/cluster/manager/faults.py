@@ -32,4 +32,4 @@ def lab_with_faults(managers, workers, folder):
     """A lab whose managers obey `LoopFaults(folder)`."""
     variables = {"FLOTA_TEST_FAULTS": str(folder), "PYTHONPATH": str(Path(__file__).with_name("injection"))}
     with patch.dict(os.environ, variables):
-        return lab_up(managers, workers, forked=False)
+        return lab_up(managers, workers)
