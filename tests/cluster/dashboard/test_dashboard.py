@@ -4,9 +4,7 @@ All tests share one lab, so each must leave the services and nodes usable. No te
 browser's console.
 """
 
-import http.client
 import re
-import ssl
 from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
@@ -16,7 +14,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from flota.lab import Lab
 from tests.cluster.dashboard import team
-from tests.cluster.dashboard.scene import check_legible, chromium, dashboard, deploy, flota_at, visit
+from tests.cluster.dashboard.scene import check_legible, chromium, dashboard, deploy, visit
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("browser")
@@ -36,7 +34,7 @@ services:
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    with team.lab_with_doors(managers=3, workers=2) as lab:
+    with team.lab_with_doors(managers=1, workers=1) as lab:
         deploy(lab, tmp_path_factory.mktemp("shop"))
         yield lab
 
@@ -160,27 +158,6 @@ def test_a_held_release_is_aborted_and_promoted(page: Page, lab: Lab, tmp_path: 
     m1.flota("stack", "rm", "gated")
 
 
-def test_a_rollback_to_a_revision_shows_its_changes(page: Page) -> None:
-    page.goto("/services/shop_mail/revisions")
-    expect(page.locator(".changes ins").first).to_have_text("3")
-    page.get_by_text("Go back to 1").click()
-    expect(page.locator("details[open] ins")).to_have_text("2")
-    page.get_by_role("button", name="Roll back to 1").click()
-    expect(page.locator("#notes")).to_contain_text("goes back to revision 1")
-    expect(page.locator("tbody .cell.ok, tbody .cell.new")).to_have_count(2)
-
-
-def test_buttons_update_to_the_newest_image_and_create_a_webhook(page: Page) -> None:
-    page.goto("/services/shop_mail")
-    page.get_by_role("button", name="Take the newest image").click()
-    page.get_by_role("button", name="Yes").click()
-    # The lab loads the image from a file, so no registry has a newer one.
-    expect(page.locator("#notes")).to_contain_text("has the newest image")
-    page.get_by_text("More", exact=True).click()
-    page.get_by_role("button", name="Make a webhook").click()
-    expect(page.locator("#command")).to_contain_text("curl -X POST http://127.0.0.1")
-
-
 def test_a_shell_in_a_task(page: Page) -> None:
     page.goto("/services/shop_db")
     page.get_by_role("link", name="Shell").click()
@@ -198,25 +175,6 @@ def test_usage_charts_of_service_task_and_node(page: Page) -> None:
     page.goto("/services/shop_web")
     page.locator("tbody").get_by_role("link", name="shop_web.1").click()
     expect(page.locator(".plot b").first).to_contain_text("%")
-
-
-def test_scale_stop_start_restart(page: Page) -> None:
-    page.keyboard.press("g")
-    page.keyboard.press("s")
-    page.get_by_role("link", name="shop_mail").click()
-    page.get_by_role("button", name="One more").click()
-    page.get_by_role("button", name="Scale").click()
-    running = page.locator("tbody .cell.ok")
-    expect(running).to_have_count(3)
-    page.get_by_role("button", name="Stop").click()
-    page.get_by_role("button", name="Yes").click()
-    expect(page.locator("h1")).to_contain_text("Stopped")
-    page.get_by_role("button", name="Start", exact=True).click()
-    expect(running).to_have_count(3)
-    page.get_by_role("button", name="Restart").click()
-    page.get_by_role("button", name="Yes").click()
-    expect(page.locator("h1")).to_contain_text("Updating")
-    expect(page.locator("h1")).to_contain_text("Running")
 
 
 def test_the_form_updates_a_service_and_the_stack_editor_warns_of_the_drift(page: Page, lab: Lab) -> None:
@@ -237,34 +195,17 @@ def test_the_form_updates_a_service_and_the_stack_editor_warns_of_the_drift(page
     expect(page.locator(".warning")).to_contain_text("differs from this file in shop_mail.")
 
 
-def test_nodes_are_drained_labelled_promoted_and_added(page: Page) -> None:
-    page.keyboard.press("g")
-    page.keyboard.press("n")
-    page.get_by_role("button", name="Add a worker").click()
-    expect(page.locator("#command")).to_contain_text("flota swarm join --token SWMTKN-1-")
-    page.goto("/nodes/w2")
-    page.get_by_label("New label").fill("zone=a")
-    page.get_by_role("button", name="Add").click()
-    expect(page.locator(".labels")).to_contain_text("zone=a")
-    page.get_by_role("button", name="Drain").click()
-    page.get_by_role("button", name="Yes").click()
-    expect(page.get_by_text("Nothing runs here")).to_be_visible()
-    page.get_by_role("button", name="Activate").click()
-    expect(page.locator("h1")).to_contain_text("Ready")
-    page.get_by_role("button", name="Promote").click()
-    expect(page.get_by_role("button", name="Demote")).to_be_visible()
-    page.get_by_role("button", name="Demote").click()
-    page.get_by_role("button", name="Yes").click()
-    expect(page.get_by_role("button", name="Promote")).to_be_visible()
-
-
 @pytest.mark.slow
 def test_live_updates_keep_form_input_and_pending_confirmations(page: Page, lab: Lab) -> None:
     m1 = lab.nodes["m1"]
-    page.goto("/nodes/m3")
+    for key, path in (("s", "/services"), ("n", "/nodes")):
+        page.keyboard.press("g")
+        page.keyboard.press(key)
+        page.wait_for_url(path)
+    page.goto("/nodes/w1")
     page.get_by_label("New label").fill("half=")
     page.get_by_role("heading", name="Labels").click()
-    m1.flota("node", "update", "--label-add", "rack=7", "m3")
+    m1.flota("node", "update", "--label-add", "rack=7", "w1")
     expect(page.locator(".labels")).to_contain_text("rack=7")
     expect(page.get_by_label("New label")).to_have_value("half=")
     m1.flota("service", "create", "-d", "--name", "idle", "--replicas", "0", "--constraint", "node.id==no", "busybox")
@@ -297,58 +238,13 @@ def test_resource_pages_list_the_services_that_use_each_resource(page: Page) -> 
         expect(page.locator("tr", has_text=name).first).to_contain_text(user)
 
 
-def test_all_pages_are_legible(lab: Lab, browser: Browser) -> None:
-    with dashboard(lab.nodes["m2"].host) as link:
-        page = visit(browser, link)
-        for path in ("/", "/services", "/services/shop_web", "/services/shop_web/logs", "/services/shop_web/placement",
-                     "/services/shop_mail/revisions", "/stacks", "/stacks/shop", "/stacks/shop/edit", "/nodes",
-                     "/services/shop_web/change",
-                     "/nodes/w1", "/resources/networks", "/resources/secrets", "/users", "/audit"):  # fmt: skip
-            page.goto(path)
-            for width, theme in product((375, 1440), ("light", "dark")):
-                page.set_viewport_size({"width": width, "height": 900})
-                page.emulate_media(color_scheme=theme)
-                check_legible(page)
-        assert page.errors == []  # type: ignore[attr-defined]
-        page.context.close()
-
-
-def test_managers_serve_the_dashboard_to_users(lab: Lab, tmp_path: Path) -> None:
-    m1, m3 = lab.nodes["m1"], lab.nodes["m3"]
-    m1.flota("swarm", "update", "--dashboard", "8443")
-    flota_at(lab.nodes["m1"].host)("user", "create", "ann", str(tmp_path / "ann"), "--role", "viewer")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.load_cert_chain(tmp_path / "ann/cert.pem", tmp_path / "ann/key.pem")
-
-    def page() -> str:
-        connection = http.client.HTTPSConnection(m3.address, 8443, context=context, timeout=30)
-        try:
-            connection.request("GET", "/services")
-            return connection.getresponse().read().decode()
-        except OSError:
-            return ""
-        finally:
-            connection.close()
-
-    wait_until(lambda: "shop_web" in page(), "m3 shows the services to ann")
-
-
-def test_an_invitation_works_once_through_the_reverse_proxy(lab: Lab) -> None:
-    """test_team.py covers roles, single sign-on and the loss of a manager."""
-    root = team.give_route(lab)
-    path = team.invite(lab, "vera", "--role", "viewer").removeprefix(f"https://{team.HOST}")
-    assert [team.ask(lab, root, team.HOST, path, method) for method in ("GET", "POST", "POST")] == [200, 303, 401]
-
-
-def test_without_a_quorum_the_dashboard_shows_stale_data_with_a_warning(page: Page, lab: Lab) -> None:
-    lab.kill("m2")
-    expect(page.locator(".tile", has_text="m2")).to_contain_text(re.compile("cannot be reached|Down"))
-    lab.kill("m3")
-    stale = page.locator("#stale")
-    expect(stale).to_contain_text("This may be old")
-    expect(stale).to_contain_text("Missing: m2, m3")
-    expect(page.locator(".tile")).to_have_count(5)
-    lab.start("m2")
-    lab.start("m3")
-    expect(stale).to_have_count(0, timeout=60_000)
+def test_all_pages_are_legible(page: Page) -> None:
+    for path in ("/", "/services", "/services/shop_web", "/services/shop_web/logs", "/services/shop_web/placement",
+                 "/services/shop_mail/revisions", "/stacks", "/stacks/shop", "/stacks/shop/edit", "/nodes",
+                 "/services/shop_web/change",
+                 "/nodes/w1", "/resources/networks", "/resources/secrets", "/users", "/audit"):  # fmt: skip
+        page.goto(path)
+        for width, theme in product((375, 1440), ("light", "dark")):
+            page.set_viewport_size({"width": width, "height": 900})
+            page.emulate_media(color_scheme=theme)
+            check_legible(page)

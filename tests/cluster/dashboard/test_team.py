@@ -1,6 +1,8 @@
 """A viewer, a stack's operator and an admin at the dashboard's route, by invitation and by a provider."""
 
+import http.client
 import re
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -18,6 +20,13 @@ from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("browser"), pytest.mark.slow]
 expect.set_options(timeout=60_000)
+ACTIONS = "main :is(form[method=post] button, a[href$='/edit'], a[href$='/shell'], a[href^='/new-'])"
+# Fetching a page costs much less than rendering it.
+STATUS_AND_MATCHES = """async ([path, selector]) => {
+  const response = await fetch(path);
+  const fetched = new DOMParser().parseFromString(await response.text(), "text/html");
+  return [response.status, [...fetched.querySelectorAll(selector)].map((element) => element.textContent)];
+}"""
 
 
 @pytest.fixture(scope="module")
@@ -34,22 +43,29 @@ def root(lab: Lab) -> str:
 
 
 @pytest.fixture(scope="module")
-def browser(lab: Lab, root: str) -> Iterator[Browser]:
+def shared_browser(lab: Lab, root: str) -> Iterator[Browser]:
     with chromium(*team.resolving(lab)) as browser:
         yield browser
+
+
+@pytest.fixture
+def browser(shared_browser: Browser) -> Iterator[Browser]:
+    """Close the test's pages afterwards, because every change in the swarm renders an open page again."""
+    yield shared_browser
+    for context in shared_browser.contexts:
+        context.close()
 
 
 def offered(page: Page, path: str) -> list[str]:
     """Return the labels of the page's buttons and links that modify something."""
     page.goto(path)
-    found = page.locator("main :is(form[method=post] button, a[href$='/edit'], a[href$='/shell'], a[href^='/new-'])")
-    return [text.strip() for text in found.all_text_contents()]
+    return [text.strip() for text in page.locator(ACTIONS).all_text_contents()]
 
 
 def check_viewer(page: Page) -> None:
     for path in ("/", "/services", "/services/shop_web", "/services/shop_web/revisions", "/stacks", "/stacks/shop",
                  "/nodes", "/nodes/w1", "/resources/secrets", "/resources/backups"):  # fmt: skip
-        assert offered(page, path) == [], path
+        assert page.evaluate(STATUS_AND_MATCHES, [path, ACTIONS]) == [200, []], path
     expect(page.get_by_role("link", name="Team")).to_have_count(0)
     assert page.goto("/audit").status == 403
 
@@ -66,6 +82,27 @@ def check_operator(page: Page) -> None:
 def check_admin(page: Page) -> None:
     assert "Drain" in offered(page, "/nodes/w1")
     assert "Invite" in offered(page, "/users")
+
+
+def test_managers_serve_the_dashboard_to_users(lab: Lab, tmp_path: Path) -> None:
+    m1, m3 = lab.nodes["m1"], lab.nodes["m3"]
+    m1.flota("swarm", "update", "--dashboard", "8443")
+    flota_at(lab.nodes["m1"].host)("user", "create", "ann", str(tmp_path / "ann"), "--role", "viewer")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.load_cert_chain(tmp_path / "ann/cert.pem", tmp_path / "ann/key.pem")
+
+    def page() -> str:
+        connection = http.client.HTTPSConnection(m3.address, 8443, context=context, timeout=30)
+        try:
+            connection.request("GET", "/services")
+            return connection.getresponse().read().decode()
+        except OSError:
+            return ""
+        finally:
+            connection.close()
+
+    wait_until(lambda: "shop_web" in page(), "m3 shows the services to ann")
 
 
 def test_a_viewer_sees_routes_and_crashes_but_cannot_change_anything(lab: Lab, root: str, browser: Browser) -> None:
@@ -320,9 +357,12 @@ def test_a_session_survives_manager_failures(lab: Lab, browser: Browser) -> None
     page.get_by_role("button", name="Scale").click()
     expect(page.locator("#notes")).to_contain_text("is scaled to 3")
     other.goto("/")
+    expect(other.locator(".tile", has_text="m2")).to_contain_text(re.compile("cannot be reached|Down"))
     lab.kill("m1")
     wait_until(lambda: other.goto("/").status == 200 and other.locator("#stale").count(), "the last one serves")
     expect(other.locator("#stale")).to_contain_text("This may be old")
+    expect(other.locator("#stale")).to_contain_text("Missing: m1, m2")
+    expect(other.locator(".tile")).to_have_count(4)
     for path in ("/services/shop_web", "/stacks/shop", "/nodes/w1", "/resources/volumes"):
         other.goto(path)
         expect(other.locator("#stale")).to_contain_text("This may be old")
@@ -330,6 +370,7 @@ def test_a_session_survives_manager_failures(lab: Lab, browser: Browser) -> None
     assert logs.numbers()[0] == 1, "the lines stay"
     lab.start("m1")
     logs.goes_on()
+    expect(other.locator("#stale")).to_have_count(0)
     lab.kill("m1")
     wait_until(lambda: other.goto("/").status == 200 and other.locator("#stale").count(), "the quorum is lost again")
     other.get_by_role("button", name="Log out").click()

@@ -109,6 +109,7 @@ def test_an_admin_restores_a_volume_in_place(lab: Lab, browser: Browser) -> None
     wait_until(lambda: m1.flota("exec", "wiki_db", "ls", "/data", check=False).split() == ["pages"], "the task is back")
     kept = re.findall(r"is in volume (\S+)", admin.locator(".job").inner_text())[0]
     m1.flota("volume", "rm", kept)
+    admin.context.close()
 
 
 def test_runs_have_their_results_and_logs(operator: Page) -> None:

@@ -1,5 +1,6 @@
 """Fixtures: the real dashboard server and control API, with simulated agents."""
 
+import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -16,6 +17,7 @@ from flota.v1.control_pb2 import CreateServiceRequest
 from flota.v1.specs_pb2 import ServiceSpec
 from tests.addresses import free_address
 from tests.unit.cli.daemon import Daemon
+from tests.unit.dashboard.forms import Forms
 
 NODES = ("w1", "w2")
 
@@ -62,6 +64,16 @@ class Site:
         async with self.client.post(self.url(path), data={"csrf": self.csrf, "back": "/", **fields}) as answer:
             assert answer.status == 200, await answer.text()
             return await answer.text()
+
+    async def press(self, path: str, button: str, **typed: str) -> str:
+        """Wait until the page has the button, submit its form as a browser would, and return the resulting page."""
+        async with asyncio.timeout(60):
+            async for _ in self.cluster.changes(1):
+                if form := Forms(await self.get(path)).by_button.get(button):
+                    break
+        action, fields = form
+        assert {"csrf", *typed} <= fields.keys()
+        return await self.post(action, **(fields | typed))
 
     async def deploy(self, text: str, **fields: str) -> str:
         """Plan and deploy `text` as the stack shop, and wait for completion. Return the plan page."""

@@ -16,6 +16,7 @@ from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream, SubscribeLogsMe
 from flota.v1.problems_pb2 import Problem
 from flota.v1.types_pb2 import NodeAvailability, NodeRole
 from tests.unit.dashboard.conftest import Site
+from tests.unit.dashboard.forms import Forms
 
 SHOP = """services:
   web:
@@ -54,16 +55,16 @@ async def test_the_overview_lists_advice_with_its_remedy(site: Site, monkeypatch
 
 async def test_scale_restart_stop_start(site: Site) -> None:
     await site.create("web")
-    assert "web is scaled to 4" in await site.post("/services/web/scale", replicas="4")
+    assert "web is scaled to 4" in await site.press("/services/web", "Scale", replicas="4")
     await site.until(lambda: site.running("web") == 4)
     assert "a whole number is needed" in await site.post("/services/web/scale", replicas="-1")
     before = set(site.cluster.tables.tasks)
-    await site.post("/services/web/restart")
+    await site.press("/services/web", "Restart")
     await site.until(lambda: set(site.cluster.tables.tasks) > before)
-    assert "web is stopped" in await site.post("/services/web/stop")
+    assert "web is stopped" in await site.press("/services/web", "Stop")
     await site.until(lambda: site.running("web") == 0)
     assert "Stopped" in await site.get("/services/web")
-    await site.post("/services/web/start")
+    await site.press("/services/web", "Start")
     await site.until(lambda: site.running("web") == 4)
 
 
@@ -82,16 +83,17 @@ async def test_roll_back_to_a_revision_with_its_differences(site: Site) -> None:
     text = await site.get("/services/web/revisions")
     assert "deploy.replicas" in text
     assert "<del>2</del><ins>3</ins>" in text
-    assert "goes back to revision 1" in await site.post("/services/web/rollback", revision="1")
+    assert "<del>3</del><ins>2</ins>" in text.partition("Go back to 1")[2]
+    assert "goes back to revision 1" in await site.press("/services/web/revisions", "Roll back to 1")
     await site.until(lambda: site.running("web") == 2)
 
 
 async def test_a_button_or_a_webhook_updates_to_the_newest_image(site: Site) -> None:
     site.daemon.agent.registry = {"shop/web:1": "sha256:" + "1" * 64}
     await site.create("web", "shop/web:1")
-    assert "web is updated to the newest image" in await site.post("/services/web/newest")
-    assert "web has the newest image" in await site.post("/services/web/newest")
-    page = await site.post("/services/web/hook")
+    assert "web is updated to the newest image" in await site.press("/services/web", "Take the newest image")
+    assert "web has the newest image" in await site.press("/services/web", "Take the newest image")
+    page = await site.press("/services/web", "Make a webhook")
     address = re.findall(r"curl -X POST (\S+)</code>", page)[0]
     await site.until(lambda: "/hook/remove" in page or site.cluster.tables.configs)
     # A CI job calls the webhook without a session.
@@ -106,7 +108,7 @@ async def test_a_button_or_a_webhook_updates_to_the_newest_image(site: Site) -> 
 
 async def test_a_removed_service_leaves_no_webhook(site: Site) -> None:
     await site.create("web")
-    await site.post("/services/web/hook")
+    await site.press("/services/web", "Make a webhook")
     await site.until(lambda: site.cluster.tables.configs)
     assert "type web to remove it" in await site.post("/services/web/remove", name="")
     await site.post("/services/web/remove", name="web")
@@ -183,15 +185,20 @@ async def test_a_stack_from_the_editor_cannot_read_local_files_or_variables(site
 
 
 async def test_nodes_are_drained_labelled_promoted_and_added(site: Site) -> None:
-    assert "w1 is drained" in await site.post("/nodes/w1/availability", availability="drain")
+    assert "w1 is drained" in await site.press("/nodes/w1", "Drain")
     assert site.daemon.cluster.node("w1").spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
-    await site.post("/nodes/w1/label", label="zone=a")
+    assert "Nothing runs here" in await site.get("/nodes/w1")
+    await site.press("/nodes/w1", "Activate")
+    assert site.daemon.cluster.node("w1").spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+    await site.press("/nodes/w1", "Add", label="zone=a")
     assert site.daemon.cluster.node("w1").spec.annotations.labels["zone"] == "a"
     assert "KEY" in await site.post("/nodes/w1/label", label="=")
-    await site.post("/nodes/w1/role", role="manager")
+    await site.press("/nodes/w1", "Promote to manager")
     assert site.daemon.cluster.node("w1").spec.desired_role == NodeRole.NODE_ROLE_MANAGER
+    action, fields = Forms(await site.get("/nodes/m1")).by_button["Demote to worker"]
+    assert (action.endswith("/role"), fields["role"]) == (True, "worker")
     assert "SWMTKN" not in await site.get("/nodes")
-    assert "flota swarm join --token SWMTKN-1-" in await site.post("/nodes", role="worker")
+    assert "flota swarm join --token SWMTKN-1-" in await site.press("/nodes", "Add a worker")
 
 
 async def test_the_placement_page_counts_the_eligible_nodes(site: Site) -> None:
