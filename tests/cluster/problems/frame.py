@@ -20,6 +20,7 @@ The rows of one lab and stage run at the same time, so each must use objects of 
 import json
 import os
 import re
+import shlex
 import threading
 import time
 from collections.abc import Callable, Generator
@@ -29,13 +30,16 @@ from importlib import import_module
 from pathlib import Path
 from pkgutil import iter_modules
 
+import grpc
 from prometheus_client.parser import text_string_to_metric_families
 
 from flota.lab import Lab, LabError
 from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.model import ADVICE
 from flota.specs.problems import NO_LEADER_CODE
+from flota.v1.control_pb2 import ListProblemsRequest
 from tests.cluster.problems.printed import commands
+from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
 _TIMEOUT = 240
@@ -99,6 +103,7 @@ class Scene:
     def __init__(self, lab: Lab, folder: Path, messages: list[dict]):
         self.lab, self.nodes, self.folder, self.messages = lab, lab.nodes, folder, messages
         self._lock, self._listed, self._listed_at = threading.Lock(), [], 0.0
+        self._listed_for = None
         self._starting = threading.Semaphore(_MAX_STARTING)
 
     def flota(self, *words, input=None, check=True):
@@ -138,7 +143,10 @@ class Scene:
             "NODE_FAULTS": self.folder / "faults" / node.name,
         }
         environment = [f"{key}={value}" for key, value in variables.items()]
-        done = node.exec(["env", *environment, "sh", "-c", line], input=input, check=False)
+        # A line in which a shell has nothing to expand runs without one, so that `flota` is forked.
+        words = shlex.split(line)
+        command = words if words[0] == "flota" and shlex.join(words) == line else ["sh", "-c", line]
+        done = node.exec(["env", *environment, *command], input=input, check=False)
         assert done.returncode in statuses, f"{line}: exit status {done.returncode}: {done.stdout}{done.stderr}"
         return done
 
@@ -156,15 +164,29 @@ class Scene:
         return output
 
     def listed(self):
-        """All problems in `status`. The rows share one call each second."""
+        """All problems in `status`. The command runs at most once a second, and only after a change."""
         with self._lock:
             if time.monotonic() - self._listed_at > 1:
-                # A call that fails during an election says nothing about the problems.
-                with suppress(json.JSONDecodeError, LabError):
-                    status = json.loads(self.flota("status", "--format", "json", check=False))
-                    self._listed = [*status["Attention"], *status["Advice"]]
+                self._refresh()
                 self._listed_at = time.monotonic()
             return self._listed
+
+    def _refresh(self):
+        problems = self._leaders_problems()
+        if problems is not None and problems == self._listed_for:
+            return
+        # A call that fails during an election says nothing about the problems.
+        with suppress(json.JSONDecodeError, LabError):
+            status = json.loads(self.flota("status", "--format", "json", check=False))
+            self._listed = [*status["Attention"], *status["Advice"]]
+            is_same = problems is not None and len(problems) == len(self._listed)
+            self._listed_for = problems if is_same and problems == self._leaders_problems() else None
+
+    def _leaders_problems(self):
+        """Return the problems from the API, which is much cheaper than a command. Return None without an answer."""
+        with Swarm(self.lab) as swarm, suppress(grpc.RpcError):
+            return list(swarm.control().ListProblems(ListProblemsRequest(detailed=True), timeout=2).detailed)
+        return None
 
     def series(self):
         """The labels of `flota_problems` on all managers."""

@@ -24,6 +24,7 @@ LABS = {
     "services": (1, 1),
     "advice": (1, 3),
     "nodes": (1, 7),
+    # Only this lab sends its messages with Apprise. The others use injection/plain_sender.py.
     "managers": (3, 0),
     # This lab's leader loops fail on demand, through `LoopFaults(scene.folder)`.
     "controllers": (1, 0),
@@ -45,7 +46,9 @@ def table_lab(name, folder):
         patched.setenv("FLOTA_TEST_TABLE", str(folder / "faults"))
         if name == "controllers":
             patched.setenv("FLOTA_TEST_FAULTS", str(folder))
-        with _upgraded(folder) if name == "upgraded" else lab_up(managers, workers, forked=False) as lab:
+        if name == "managers":
+            patched.setenv("FLOTA_TEST_APPRISE", "1")
+        with _upgraded(folder) if name == "upgraded" else lab_up(managers, workers) as lab:
             yield lab
 
 

@@ -1,6 +1,6 @@
 """Prepares the Python processes of a lab's nodes for the table of problems. Python imports this file from PYTHONPATH.
 
-It shortens timeouts of several minutes, and injects the faults that nodes sharing one kernel cannot have on their own.
+It shortens long timeouts, and injects the faults that nodes sharing one kernel cannot have on their own.
 A fault lasts while its file exists in $FLOTA_TEST_TABLE/HOSTNAME (`Scene.fault`):
 
 - `clock` contains the seconds by which the node's wall clock is ahead.
@@ -23,33 +23,48 @@ SHORTENED = {
     "flota.worker.building.calls": {"STALL_TIMEOUT": 15.0},
     "flota.manager.problems.rules.stalls": {"STALL_TIMEOUT": 30.0},
     "flota.manager.problems.rules.past_outages": {"LISTED_FOR": 30.0, "LONG_WITHOUT_LEADER": 10.0},
+    "flota.base.background": {"_RECOVERED_AFTER": 30.0},
+    "flota.node.supervisor": {"_RECOVERED_AFTER": 30.0},
+    "flota.node.cluster_sync": {"_MAX_RETRY": 10.0},
+    "flota.overlay.dns.outages": {"_EXPIRY": 30.0},
     "flota.manager.controllers.features": {"WAY_BACK": 1.0},
     # The rows of a lab cause more messages, and longer ones, than a notifier's limits allow.
-    # Each message starts a process, so a shorter period would starve the rows that run restic.
-    "flota.manager.controllers.notifications.outbox": {"PERIOD": 8.0, "_MAX_LINES": 200},
+    "flota.manager.controllers.notifications.outbox": {"PERIOD": 4.0, "_MAX_LINES": 200},
     "flota.manager.controllers.notifications.decide": {"_MAX_CONSEQUENCE_LENGTH": 300},
 }
-# A code's grace period or delay is shortened if it is longer than _MAX_WAIT.
-_MAX_WAIT, _SHORTENED_WAIT = 60.0, 30.0
-_FAULTS = Path(os.environ.get("FLOTA_TEST_TABLE", os.devnull), os.uname().nodename)
+if "FLOTA_TEST_APPRISE" not in os.environ:
+    _SENDER = (sys.executable, "-I", "-S", str(Path(__file__).with_name("plain_sender.py")))
+    SHORTENED["flota.manager.controllers.notifications.delivery"] = {"_SENDER": _SENDER}
+# The longest grace period and delay of a code, in seconds.
+_MAX_GRACE, _MAX_DELAY = 30.0, 15.0
+_FAULTS = os.environ.get("FLOTA_TEST_TABLE", os.devnull)
 _real_time, _real_fdatasync = time.time, os.fdatasync
 _real_listdir = os.listdir
 
 
+def fault_file(name):
+    # Nodes are forked after this module is imported, and get their hostnames later.
+    return f"{_FAULTS}/{os.uname().nodename}/{name}"
+
+
+def has_fault(name):
+    return os.access(fault_file(name), os.F_OK)
+
+
 def shifted_time():
     # Libraries such as gRPC compare their deadlines with the kernel's clock.
-    if sys._getframe(1).f_globals.get("__name__", "").startswith("flota."):
+    if sys._getframe(1).f_globals.get("__name__", "").startswith("flota.") and has_fault("clock"):
         try:
-            return _real_time() + float((_FAULTS / "clock").read_text() or 0)
+            return _real_time() + float(Path(fault_file("clock")).read_text() or 0)
         except FileNotFoundError:
             pass
     return _real_time()
 
 
 def hanging_fdatasync(descriptor):
-    while (_FAULTS / "disk-hangs").exists():
+    while has_fault("disk-hangs"):
         time.sleep(0.1)
-    if (_FAULTS / "disk-is-slow").exists():
+    if has_fault("disk-is-slow"):
         time.sleep(1.2)
     _real_fdatasync(descriptor)
 
@@ -60,7 +75,7 @@ def listdir_with_one_plugin(path="."):
 
 
 def injected_rule(view):
-    if (_FAULTS / "rule-raises").exists():
+    if has_fault("rule-raises"):
         raise ZeroDivisionError("injected")
     return iter(())
 
@@ -68,7 +83,7 @@ def injected_rule(view):
 def prepare_catalogue(catalogue):
     catalogue.SWARM_RULES.append(catalogue.SwarmRule(injected_rule, (), 0))
     for code in catalogue.ALL_CODES:
-        vars(code).update({wait: _SHORTENED_WAIT for wait in ("grace", "delay") if getattr(code, wait) > _MAX_WAIT})
+        vars(code).update(grace=min(code.grace, _MAX_GRACE), delay=min(code.delay, _MAX_DELAY))
 
 
 class Finder:
@@ -88,10 +103,9 @@ class Finder:
         return spec
 
 
-# Processes outside the lab inherit the variables too, and some of them outlive the test.
-if _FAULTS.is_dir():
-    if os.getppid() == 1 and (_FAULTS / "daemon-hangs").exists():
-        (_FAULTS / "daemon-hangs").unlink()
+if os.path.isdir(_FAULTS):
+    if os.getppid() == 1 and has_fault("daemon-hangs"):
+        os.unlink(fault_file("daemon-hangs"))
         signal.pause()
     time.time, os.fdatasync = shifted_time, hanging_fdatasync
     if "flota.manager.controllers.notifications.sender" in sys.orig_argv:
