@@ -258,21 +258,6 @@ def test_a_new_volume_of_the_same_name_does_not_expire_the_old_volumes_backups(l
 
 
 @pytest.mark.slow
-def test_a_new_leader_retries_an_interrupted_backup(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
-    lab = make_lab(3, 1)
-    m1, m2, data = lab.nodes["m1"], lab.nodes["m2"], data_of(lab.nodes["w1"], "slow")
-    target(m1, "nas", str(tmp_path))
-    plan = "to=nas,schedule=@every 5s,before=[ -e /d/began ] || { touch /d/began; sleep 1d; },after=touch /d/after"
-    flags = ("--backup", plan, "--constraint", "node.hostname==w1", "--mount", "source=slow,target=/d")
-    m1.flota("service", "create", "--name", "slow", *QUICK, *flags, "busybox:latest", "sleep", "1d")
-    wait_until((data / "began").exists, "the first job")
-    wait_until(lambda: status(m2, "slow")["State"] == "overdue", "an overdue backup", limit=120, step=2)
-    lab.kill("m1")
-    wait_until((data / "after").exists, "the command after")
-    wait_until(lambda: " ok" in m2.flota("volume", "backup", "ls", check=False), "a backup", limit=120, step=1)
-
-
-@pytest.mark.slow
 def test_postgresql_under_load_survives_the_loss_of_its_node(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(1, 1, load=[image.archive()])
     m1 = lab.nodes["m1"]

@@ -10,6 +10,19 @@ from tests.cluster.git_sync.repository import Repository
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
+COMPOSE = """
+x-quick: &quick {init: true, deploy: {update_config: {monitor: 500ms}, rollback_config: {monitor: 0s}}}
+services:
+  web: {<<: *quick, image: "busybox:latest", command: "${COMMAND:-sleep 1000}", environment: [VERSION, HOME]}
+  built: {<<: *quick, build: app, image: "shop:1", command: sleep 1000}
+"""
+FIRST = {
+    "compose.yml": COMPOSE,
+    ".env": "VERSION=1\n",
+    "app/Dockerfile": "FROM busybox:latest\nCOPY page /page\n",
+    "app/page": "one\n",
+}
+
 
 class Shop:
     """The stack `shop`, which follows a git repository on w1 with an operator's rights."""

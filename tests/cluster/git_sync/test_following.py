@@ -1,10 +1,5 @@
 """Stacks that follow a real git server, and services that follow a real registry."""
 
-import hashlib
-import hmac
-import http.client
-import json
-import ssl
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -15,25 +10,13 @@ from flota.lab import Lab, busybox
 from flota.v1.control_pb2 import GetServiceRequest
 from flota.v1.types_pb2 import UpdateStatus
 from tests.cluster.git_sync.repository import Repository
-from tests.cluster.git_sync.shop import Shop
+from tests.cluster.git_sync.shop import COMPOSE, FIRST, Shop
 from tests.cluster.images.registry import Registry
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.unit.worker.images.making import MadeImage, tar
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("git")]
-COMPOSE = """
-x-quick: &quick {init: true, deploy: {update_config: {monitor: 500ms}, rollback_config: {monitor: 0s}}}
-services:
-  web: {<<: *quick, image: "busybox:latest", command: "${COMMAND:-sleep 1000}", environment: [VERSION, HOME]}
-  built: {<<: *quick, build: app, image: "shop:1", command: sleep 1000}
-"""
-FIRST = {
-    "compose.yml": COMPOSE,
-    ".env": "VERSION=1\n",
-    "app/Dockerfile": "FROM busybox:latest\nCOPY page /page\n",
-    "app/page": "one\n",
-}
 
 
 def check_builds_on_the_worker(shop: Shop) -> None:
@@ -143,36 +126,6 @@ def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., La
         shop.flota("stack", "rm", "shop")
         assert shop.flota("stack", "ls", "--format", "{{.Name}}") == ""
         wait_until(lambda: not list(swarm.lab.nodes["m1"].disk.glob("flota/checkouts/*")), "the trees are deleted")
-
-
-@pytest.mark.slow
-def test_a_webhook_triggers_a_poll_and_a_new_leader_finishes_the_deploy(make_lab, tmp_path: Path) -> None:
-    with Swarm(make_lab(3, 1)) as swarm:
-        shop = Shop(swarm, tmp_path)
-        shop.via = "m2"
-        shop.repository.commit(FIRST)
-        shop.as_operator("secret", "create", "shop_hook", "-", input="sesame\n")
-        shop.flota("swarm", "update", "--dashboard", "8443")
-        flags = ("--git", shop.url, "--every", "1h", "--webhook-secret", "shop_hook")
-        assert shop.as_operator("stack", "follow", "shop", *flags).returncode == 0
-        images = {task.spec.container.image for task in swarm.tasks("shop_built", "m2")}
-        second = shop.repository.commit({".env": "VERSION=2\n", "compose.yml": COMPOSE.replace("500ms", "5s")})
-
-        def call(key: bytes) -> int:
-            context, body = ssl._create_unverified_context(), json.dumps({"after": second}).encode()
-            connection = http.client.HTTPSConnection(swarm.lab.nodes["m2"].address, 8443, context=context, timeout=30)
-            signature = "sha256=" + hmac.new(key, body, hashlib.sha256).hexdigest()
-            connection.request("POST", "/hooks/stacks/shop", body, {"X-Hub-Signature-256": signature})
-            return connection.getresponse().status
-
-        assert (call(b"guess"), call(b"sesame")) == (404, 202)
-        wait_until(lambda: shop.status().run.id, "the deploy begins")
-        swarm.lab.kill("m1")
-        shop.runs(second)
-        third = shop.repository.commit({".env": "VERSION=3\n"})
-        assert third in shop.as_operator("stack", "sync", "shop").stdout
-        assert shop.variables() == ["VERSION=3"]
-        assert {task.spec.container.image for task in swarm.tasks("shop_built", "m2")} == images
 
 
 @pytest.mark.slow

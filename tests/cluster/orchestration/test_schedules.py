@@ -1,14 +1,11 @@
 """Scheduled jobs and notifications with real daemons, containers, Apprise, and a receiver on a node of the lab."""
 
 import json
-import sys
-from pathlib import Path
 
 import docker
-import pytest
 
-from flota.v1.control_pb2 import GetServiceRequest
 from flota.v1.schedules_pb2 import JobRun
+from tests.cluster.orchestration.jobs import JOB, history
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.cluster.webhook import receiver
@@ -27,13 +24,7 @@ services:
       restart_policy: {condition: none}
       labels: [swarm.cronjob.enable=true, swarm.cronjob.schedule=0 0 3 29 2 *]
 """
-JOB = ("service", "create", "--mode", "replicated-job", "--restart-condition", "none")
 NEVER = ("--schedule", "0 3 29 2 *", "--time-zone", "Europe/Madrid")
-
-
-def history(swarm, name, via="m1"):
-    service = swarm.control(via).GetService(GetServiceRequest(service_id=name), timeout=60).service
-    return list(service.schedule_status.history)
 
 
 def test_runs_and_their_notifications(lab):
@@ -76,40 +67,3 @@ def test_runs_and_their_notifications(lab):
             m1.flota("stack", "rm", "nightly")
         finally:
             m1.flota("notify", "rm", "hook")
-
-
-@pytest.mark.slow
-def test_a_dead_leader_is_reported_once_and_no_run_is_duplicated(make_lab):
-    with Swarm(make_lab(3, 1)) as swarm, receiver(swarm.lab.nodes["w1"]) as (url, messages):
-        lab, m2 = swarm.lab, swarm.lab.nodes["m2"]
-        m2.flota("notify", "add", "--name", "hook", url)
-        m2.flota("notify", "add", "--name", "wrong", "--on", "disk", f"{url}-of-old")
-        m2.flota("notify", "test", "hook")
-        refused = m2.exec(["flota", "notify", "test", "wrong"], check=False)
-        assert (refused.returncode, "403" in refused.stderr) == (1, True)
-        flags = ("--name", "tick", "--schedule", "@every 10s", "--constraint", "node.role==worker")
-        m2.flota("swarm", "update", "--task-history-limit", "50")
-        m2.flota(*JOB, *flags, "busybox", "sh", "-c", "echo $FLOTA_RUN")
-        wait_until(lambda: history(swarm, "tick"), "a first run")
-
-        assert swarm.nodes()["m1"].manager_status.leader
-        lab.kill("m1")
-        wait_until(lambda: len(messages) == 2, "the new leader reports the old one", 120)
-        lab.start("m1")
-        wait_until(lambda: "m1" in swarm.ready("m2"), "m1 is back")
-        leader = next(name for name, node in swarm.nodes("m2").items() if node.manager_status.leader)
-        lab.upgrade(leader, Path(sys.prefix))
-        wait_until(lambda: len(messages) == 3, "the return is reported", 120)
-        lost = messages[1]["message"]
-        assert lost.startswith("node m1 is lost")
-        assert [one["message"] for one in messages[1:]] == [lost, f"Resolved: {lost.splitlines()[0]}"]
-
-        runs = history(swarm, "tick", "m2")
-        assert {run.state for run in runs} == {JobRun.STATE_SUCCEEDED}
-        scheduled_times = [run.planned_at.seconds for run in runs]
-        assert scheduled_times == list(range(scheduled_times[0], scheduled_times[-1] + 1, 10))
-        said = m2.flota("service", "logs", "--raw", "tick").split()
-        assert len(runs) <= len(said) == len(set(said))
-        for command in (("notify", "ls"), ("audit",), ("secret", "inspect", "notify-hook")):
-            assert "t0ken" not in m2.flota(*command)
-        assert not any("t0ken" in (node.disk / "log").read_text() for node in lab.nodes.values())

@@ -72,7 +72,7 @@ def test_a_volume_moves_by_command_and_by_drain_and_stays_after_a_failure(make_l
 
 
 @pytest.mark.slow
-def test_a_move_checks_the_target_and_rolls_back_when_the_task_fails_there(make_lab) -> None:
+def test_a_volume_stays_if_the_target_is_unsuitable_fails_the_task_or_dies(make_lab) -> None:
     with Swarm(make_lab(1, 1)) as swarm:
         m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
 
@@ -99,32 +99,15 @@ def test_a_move_checks_the_target_and_rolls_back_when_the_task_fails_there(make_
         wait_until(lambda: swarm.running("db") == {"m1": 1}, "it runs again")
         assert (m1.disk / "flota/volumes/data/_data/starts").read_text() == "good bad good"
 
+        def states() -> list[str]:
+            return m1.flota("volume", "moves", "--format", "{{.State}}").split()
 
-@pytest.mark.slow
-def test_a_move_fails_when_its_target_dies_and_survives_a_leader_failover(make_lab) -> None:
-    with Swarm(make_lab(3, 2)) as swarm:
-        lab, m2 = swarm.lab, swarm.lab.nodes["m2"]
-
-        def state() -> str:
-            return m2.flota("volume", "moves", "--format", "{{.State}} {{.To}}", check=False).strip()
-
-        def begin(target: str) -> None:
-            m2.flota("volume", "move", "--detach", "--bwlimit", "1m", "data", target)
-            part = lab.nodes[target].disk / "flota/volumes/data.copy/_data/table"
-            wait_until(lambda: part.exists() and part.stat().st_size, "a part has arrived")
-
-        mount = ("--mount", "source=data,target=/data", "--constraint", "node.hostname==w1")
-        m2.flota("service", "create", "--name", "db", "--init", *mount, "busybox", "sh", "-c", WRITER)
-        m2.flota("service", "update", "--constraint-rm", "node.hostname==w1", "db")
-        (lab.nodes["w1"].disk / "flota/volumes/data/_data/table").write_bytes(table := os.urandom(8 << 20))
+        (m1.disk / "flota/volumes/data/_data/table").write_bytes(os.urandom(8 << 20))
         [task] = swarm.tasks("db")
-        begin("w2")
-        lab.kill("w2")
-        wait_until(lambda: state() == "failed w2", "the move has failed")
-        assert [one.id for one in swarm.tasks("db")] == [task.id]
-
-        begin("m3")
-        lab.kill("m1")
-        wait_until(lambda: state() == "done m3", "the next leader has finished it", 120, 0.5)
-        assert swarm.running("db", "m2") == {"m3": 1}
-        assert (lab.nodes["m3"].disk / "flota/volumes/data/_data/table").read_bytes() == table
+        m1.flota("volume", "move", "--detach", "--bwlimit", "500k", "data", "w1")
+        part = w1.disk / "flota/volumes/data.copy/_data/table"
+        wait_until(lambda: part.exists() and part.stat().st_size, "a part has arrived")
+        assert states() != ["failed"]
+        swarm.lab.kill("w1")
+        wait_until(lambda: states() == ["failed"], "the move has failed")
+        assert [running.id for running in swarm.tasks("db")] == [task.id]

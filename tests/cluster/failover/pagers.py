@@ -7,11 +7,9 @@ import threading
 import time
 from contextlib import contextmanager
 
-import pytest
-
 from flota.lab import machine
 from flota.manager.controllers.notifications.outbox import HEARTBEAT_RETRY
-from tests.cluster.swarm import Swarm
+from tests.cluster.failover.stages import Stage
 from tests.cluster.waiting import wait_until
 
 # A fake GoAlert server, since a goalert:// URL can name any host. It refuses heartbeats to /busy, so the leader retries
@@ -49,18 +47,14 @@ def server(node):
             reader.join()
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_the_next_leader_resolves_an_incident_and_heartbeats_end_with_the_quorum(make_lab):
-    lab = make_lab(3, 1)
-    with Swarm(lab) as swarm, server(lab.nodes["w1"]) as (address, requests):
+def next_leader_resolves_an_incident_and_heartbeats_end_with_the_quorum(swarm, folder):
+    lab = swarm.lab
+    with server(lab.nodes["w1"]) as (address, requests):
 
         def sent(path):
             return [one for one in list(requests) if one["path"].startswith(path)]
 
-        leader = next(name for name, node in swarm.nodes().items() if node.manager_status.leader)
-        others = [name for name in ("m1", "m2", "m3") if name != leader]
-        flota = lab.nodes[others[0]].flota
+        flota = lab.nodes["m2"].flota
         flota("notify", "add", "--name", "pager", "--on", "run", f"goalert://{address}/{KEY}")
         assert flota("notify", "heartbeat", f"http://{address}/s3cret") == "heartbeat\n"
         flota("notify", "heartbeat", "--name", "busy", f"http://{address}/busy")
@@ -68,20 +62,22 @@ def test_the_next_leader_resolves_an_incident_and_heartbeats_end_with_the_quorum
         flota("service", "create", "-d", *job, "--constraint", "node.role==worker", "busybox", "false")
         (trigger,) = wait_until(lambda: sent("/api"), "the incident is opened", 120)
         wait_until(lambda: sent("/s3cret"), "a heartbeat")
+        wait_until(lambda: "status 503" in flota("notify", "ls"), "the refused heartbeat is listed")
         listed = flota("notify", "ls")
-        assert "status 503" in listed
-        assert "s3cret" not in listed + flota("audit") + (lab.nodes[leader].disk / "log").read_text()
+        assert "s3cret" not in listed + flota("audit") + (lab.nodes["m1"].disk / "log").read_text()
 
-        lab.kill(leader)
+        yield Stage.KILLED
         wait_until(lambda: sent("/busy")[-1]["from"] != trigger["from"], "the next leader sends heartbeats", 120)
         flota("service", "rm", "bad")
         (resolve,) = wait_until(lambda: sent("/api")[1:], "the incident is resolved", 120)
         assert (trigger.get("action"), resolve["action"], resolve["dedup"]) == (None, "close", trigger["dedup"])
 
-        # Both managers still reach the monitor. The partition begins right after a heartbeat, so none is in flight.
+        yield Stage.LAST
+        # The managers still reach the monitor. The partition begins right after a heartbeat, so none is in flight.
         count = len(sent("/busy"))
         wait_until(lambda: len(sent("/busy")) > count, "another heartbeat")
-        lab.partition(others[:1], others[1:])
+        lab.partition(["m1"], ["m2", "m3"])
+        lab.partition(["m2"], ["m3"])
         time.sleep(2 * HEARTBEAT_RETRY)
         assert len(sent("/busy")) == count + 1
         lab.heal()
