@@ -21,7 +21,7 @@ from flota.manager.orchestrator.tasks import is_active, is_node_ready, is_shutti
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.store import ReadTables
 from flota.specs.rollout.lifecycle import Phase, classify, is_at_work, is_down
-from flota.specs.rollout.monitoring import is_crash_looping, ran_since
+from flota.specs.rollout.monitoring import is_crash_looping, monitor, ran_since
 from flota.specs.rollout.slots import host_of, is_global
 from flota.specs.rollout.updates import is_rolling_back, is_under_way
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, place_of
@@ -109,7 +109,7 @@ class Budget:
         for slot in self._slots:
             ready = self._ready_task(slot)
             is_available = ready is not None
-            if is_quorum and ready is not None and self._is_in_doubt(ready):
+            if is_quorum and ready is not None and (self._may_crash_again(ready) or self._is_in_doubt(ready)):
                 disrupted[slot.key] = ready
             for task in slot.live:
                 is_planned = self._is_planned(task)
@@ -123,6 +123,12 @@ class Budget:
 
     def _ready_task(self, slot: Slot) -> Task | None:
         return next((task for task in slot.live if is_at_work(task, self._world.node(task.node_id))), None)
+
+    def _may_crash_again(self, task: Task) -> bool:
+        """Whether the task follows a crash, and has not passed the monitor time. A crash loop is ready at times."""
+        until = monitor(task, self._plan.trial, self._world.now).until
+        is_restart = task.restarts.attempts > 0 and task.HasField("not_before")
+        return is_restart and not self._decision.has_passed(until, self._world)
 
     def _is_in_doubt(self, task: Task) -> bool:
         """Whether the task's last report predates its node's session. The machine may have lost power since."""

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.tasks import serves
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.rollout.lifecycle import is_down, should_run
 from flota.specs.sort_keys import slot_order
@@ -52,7 +53,7 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
     if samples:
         # Versions with different target ports may have no port in common.
         samples = [other for other in samples if tcp_target_ports(other) == tcp_target_ports(samples[-1])]
-        common = set.intersection(*(set(other.status.container.listening_ports) for other in samples))
+        common = _common_ports(samples) | _late_ports(own, started)
         choice.predecessor_ports[:] = sorted(common)
         fixed = common - _ephemeral_ports(started)
     elif tasks and not tasks[-1].HasField("running_since"):
@@ -67,6 +68,19 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
     if choice.must_listen and (service := tables.services.get(task.service_id)) is not None:
         choice.listen_deadline = max(service.spec.update.deadline.seconds, service.spec.rollback.deadline.seconds, 0)
     return choice
+
+
+def _common_ports(tasks: Sequence[Task]) -> set[int]:
+    return set.intersection(*(set(task.status.container.listening_ports) for task in tasks)) if tasks else set()
+
+
+def _late_ports(own: Sequence[Task], started: Sequence[Task]) -> set[int]:
+    """The ports that older replicas reported only after the version's own tasks were created, which may lack them."""
+    if not own:
+        return set()
+    older = (task for task in started[: started.index(own[0])] if serves(task))
+    ports = _common_ports([task for task in older if tcp_target_ports(task) == tcp_target_ports(own[0])])
+    return ports.difference(*(task.predecessor_ports for task in own))
 
 
 def _source_of_targets(task: Task, tasks: Sequence[Task], tables: ReadTables) -> Task:

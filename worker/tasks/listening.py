@@ -14,6 +14,7 @@ import structlog
 from flota.overlay import OverlayError
 from flota.overlay.ingress.proxy_protocol import leads_to, proxied
 from flota.overlay.sandbox import is_on_host
+from flota.specs.volumes.writers import is_slot_storage
 from flota.v1.objects_pb2 import Task
 from flota.v1.target_ports import EPHEMERAL_PORTS, tcp_target_ports
 from flota.v1.task_states import is_canary, is_replica
@@ -64,6 +65,8 @@ class Expectation:
     may_be_passive: bool
     # The least time in seconds before the verdict FAILED.
     deadline: float
+    # The task may belong to a quorum, whose next member stops as soon as this one counts as started.
+    is_member: bool
 
     @classmethod
     def of(cls, task: Task, is_checked: bool = False) -> "Expectation | None":
@@ -73,7 +76,8 @@ class Expectation:
         targets = frozenset(tcp_target_ports(task))
         # Leaders before 0.5.0 set no `awaited_ports`.
         ports = frozenset(task.awaited_ports) or targets.intersection(task.predecessor_ports)
-        expected = cls(ports, targets, task.must_listen, is_checked, is_checked and task.on_trial, task.listen_deadline)
+        is_passive = is_checked and task.on_trial
+        expected = cls(ports, targets, task.must_listen, is_checked, is_passive, task.listen_deadline, _is_member(task))
         return None if is_checked and not expected.served else expected
 
     @property
@@ -96,7 +100,7 @@ class Expectation:
     def timeout(self, listening: Collection[int], on_loopback: Collection[int]) -> float:
         """Seconds from the program's start after which the wait ends."""
         if not self._is_unable(listening, on_loopback):
-            return SHORT_TIMEOUT
+            return LONG_TIMEOUT if self.is_member else SHORT_TIMEOUT
         return max(self.deadline, SHORT_TIMEOUT if self._listens_elsewhere(listening, on_loopback) else LONG_TIMEOUT)
 
     def missing(self, listening: Collection[int]) -> str:
@@ -138,6 +142,10 @@ class Expectation:
 def _in_words(ports: Collection[int]) -> str:
     named = ", ".join(map(str, sorted(ports)[:_MAX_NAMED_PORTS])) + ", …" * (len(ports) > _MAX_NAMED_PORTS)
     return f"port{'s' * (len(ports) > 1)} {named}"
+
+
+def _is_member(task: Task) -> bool:
+    return bool(task.slot) and any(map(is_slot_storage, task.spec.container.mounts))
 
 
 def is_server(task: Task) -> bool:
@@ -195,6 +203,9 @@ class PortMonitor:
             if (self.ports, self.are_served_closed) != before:
                 on_change()
             pause = max(age / 4, _SERVER_PAUSE if has_targets and not self.ports else _MIN_RUNNING_PAUSE)
+            if age < LONG_TIMEOUT and _is_member(self._task()):
+                # Such a program often opens its last port late, and the next update has to wait for that port.
+                pause = min(pause, _MIN_RUNNING_PAUSE)
             age += pause
 
     async def _poll(self) -> set[int] | None:

@@ -124,7 +124,12 @@ def is_only_writer(spec: ServiceSpec, mount: Mount) -> bool:
 
 def has_storage_per_slot(spec: ServiceSpec) -> bool:
     """Whether each slot keeps its own data, as the members of a replicated database do."""
-    return not is_global(spec) and any(".Task.Slot" in source for source in written_storage(spec))
+    return not is_global(spec) and any(map(is_slot_storage, spec.task.container.mounts))
+
+
+def is_slot_storage(mount: Mount) -> bool:
+    """Whether the mount, before its templates are expanded, holds the data of one slot."""
+    return ".Task.Slot" in mount.source and is_written_storage(mount)
 
 
 def written_alone(spec: ServiceSpec) -> list[Mount]:

@@ -145,10 +145,13 @@ def failure_action_runs(record: Record) -> Violations:
             continue
         end = min(command.end, record.end)
         state = record.claim_at(end).update_state
-        if command.status != 1 or not state.startswith("rollback" if action == "rollback" else "paused"):
+        has_failed = command.status == 1 and state.startswith("rollback" if action == "rollback" else "paused")
+        # Guarantee 2 outranks `continue`: a quorum gives up no further member.
+        is_blocked = action == "continue" and _is_quorum(record) and command.status != 0 and state == "updating"
+        if not has_failed and not is_blocked:
             yield end, f"`{command}` exits with {command.status}, and the update is {state}"
         stopped = [run for run in before if not run.answers(end)]
-        if action != "continue" and len(stopped) > int(record.flags.get("parallelism", 1)):
+        if (action != "continue" or _is_quorum(record)) and len(stopped) > int(record.flags.get("parallelism", 1)):
             yield end, f"`{command}` has stopped {len(stopped)} good replicas"
 
 
@@ -267,6 +270,10 @@ def _is_disturbed(record: Record, time: float) -> bool:
     return bool(record.during(time - _RECOVERY_TIME, time, *_FAULTS))
 
 
+def _is_quorum(record: Record) -> bool:
+    return "volume_per_slot" in record.flags and "global" not in record.flags
+
+
 def _admitted_failures(record: Record, claim: Claim) -> int:
     """As in Swarm, the failure action `continue` completes an update with failed slots. It has to say how many."""
     remark = re.search(r"(\d+) of \d+ new tasks failed", claim.update_message)
@@ -336,7 +343,7 @@ def _is_awaited(record: Record, run: Run, time: float) -> bool:
         return False
     if not time < run.answers_from < run.answers_until:
         return False
-    if "volume_per_slot" in record.flags and "global" not in record.flags:
+    if _is_quorum(record):
         return True
     if run.created > time:
         return False

@@ -27,6 +27,7 @@ HISTORIES = [
     "create ignores-sigterm --route --start-first; update quick --port=8003; update wrong-port",
     "create very-slow --replicas=3 --health; reboot n1 n2 n3; drain n2 &; sleep 3; drain n1",
     "create slow --replicas=3 --volume-per-slot; sleep 7; power-off n2 60 &; sleep 40; update slow",
+    "create quick --replicas=3 --volume-per-slot --on-failure=continue; sleep 1; update crashes",
     "create crashes; update quick; rollback",
     "create crashes --on-failure=rollback; stop; start; update exits",
 ]

@@ -121,3 +121,14 @@ def test_a_new_version_gets_the_explicit_deadline_to_listen(tables: Tables) -> N
     spec.update.deadline.seconds = 1800
     tables.service(replicas=1, spec=spec)
     assert new_task(tables).listen_deadline == 1800
+
+
+@pytest.mark.parametrize(("first_awaited", "awaited"), [([4369], [4369, 5672]), ([4369, 5672], [4369])])
+def test_a_version_drops_only_a_port_for_which_one_of_its_tasks_has_waited(tables, first_awaited, awaited) -> None:
+    tables.service(replicas=2, spec=version("old"))
+    tables.task(2).status.container.listening_ports[:] = [4369, 5672]
+    tables.service(replicas=2, spec=version("new"))
+    first = tables.task(1, age=20)
+    first.predecessor_ports[:] = first_awaited
+    first.status.container.listening_ports[:] = [4369]
+    assert new_task(tables).awaited_ports == awaited

@@ -7,7 +7,7 @@ import pytest
 
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import failed_to_listen
-from flota.v1.types_pb2 import HealthConfig, PortConfig, TaskState, TaskStatus
+from flota.v1.types_pb2 import HealthConfig, Mount, PortConfig, TaskState, TaskStatus
 from flota.worker.runtime.container import Phase
 from flota.worker.tasks.listening import LONG_TIMEOUT, SHORT_TIMEOUT, Expectation, Verdict
 from tests.unit.worker.node import Life, Node, found, task, virtual
@@ -182,3 +182,18 @@ def test_a_healthy_task_may_stay_passive_beside_its_predecessor() -> None:
     assert Expectation.of(new).judge([], 300) is Verdict.FAILED
     expected = Expectation.of(new, is_checked=True)
     assert [expected.judge(ports, 60) for ports in ([], [3000])] == [Verdict.READY_WITH_WARNING, Verdict.FAILED]
+
+
+@virtual
+async def test_a_member_of_a_quorum_is_awaited_longer_and_reports_a_late_port_at_once() -> None:
+    node, member = Node(), replacement([4369])
+    member.slot = 1
+    member.spec.container.mounts.add(type=Mount.TYPE_VOLUME, source="data-{{.Task.Slot}}", target="/data")
+    asyncio.get_running_loop().call_later(100, node.listening.add, 4369)
+    life = Life(node, member)
+    await asyncio.sleep(99)
+    assert life.controller.status.state == TaskState.TASK_STATE_STARTING
+    await asyncio.sleep(120)
+    node.listening.add(5672)
+    await asyncio.sleep(1.1)
+    assert life.controller.status.container.listening_ports == [4369, 5672]
