@@ -12,6 +12,7 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.rollout.lifecycle import is_down, should_run
+from flota.specs.rollout.monitoring import ran_for
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Task
 from flota.v1.target_ports import EPHEMERAL_PORTS, tcp_target_ports
@@ -49,7 +50,9 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
     running = [other for other in candidates if not is_terminal(other)]
     # The last report of an unreachable task may date from before it had opened all its ports.
     current = [other for other in running if should_run(other) and not is_down(tables.nodes.get(other.node_id))]
-    samples = current or running or candidates[-1:]
+    # Of the tasks that have ended, the one that ran longest has had the most time to open its ports.
+    ended = (other for other in candidates if other.spec == candidates[-1].spec)
+    samples = current or running or sorted(ended, key=lambda other: ran_for(other) or 0.0)[-1:]
     if samples:
         # Versions with different target ports may have no port in common.
         samples = [other for other in samples if tcp_target_ports(other) == tcp_target_ports(samples[-1])]

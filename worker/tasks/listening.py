@@ -202,9 +202,12 @@ class PortMonitor:
             await self._poll()
             if (self.ports, self.are_served_closed) != before:
                 on_change()
-            pause = max(age / 4, _SERVER_PAUSE if has_targets and not self.ports else _MIN_RUNNING_PAUSE)
-            if age < LONG_TIMEOUT and _is_member(self._task()):
-                # Such a program often opens its last port late, and the next update has to wait for that port.
+            is_closed = has_targets and not self.ports
+            pause = max(age / 4, _SERVER_PAUSE if is_closed else _MIN_RUNNING_PAUSE)
+            # An update may follow as soon as a slow program has opened its last port, and has to wait for that port.
+            if is_closed and age < SHORT_TIMEOUT:
+                pause = min(pause, _MAX_PAUSE)
+            elif age < LONG_TIMEOUT and _is_member(self._task()):
                 pause = min(pause, _MIN_RUNNING_PAUSE)
             age += pause
 

@@ -319,12 +319,12 @@ def _monitor(rollout: Rollout, service: Service, survey: Survey, previous: Rollo
         completed += is_terminal(slot.task)
         yield
     stable_at = now + (0.0 if is_proven else period)
+    rollout.stable_at.FromNanoseconds(round(stable_at * 1e9))
     # A newly started task restarts the monitor time. An old task that stops does not.
-    if is_converged(previous) and newest <= seconds_of(previous.last_progress_at):
-        stable_at = min(stable_at, seconds_of(previous.stable_at))
+    is_continued = is_converged(previous) and newest <= seconds_of(previous.last_progress_at)
+    if is_continued and seconds_of(previous.stable_at) <= stable_at:
+        stable_at = seconds_of(previous.stable_at)
         rollout.stable_at.CopyFrom(previous.stable_at)
-    if stable_at != seconds_of(rollout.stable_at):
-        rollout.stable_at.FromNanoseconds(round(stable_at * 1e9))
     rollout.step = Rollout.STEP_MONITORING
     if stable_at <= now:
         rollout.phase = Rollout.PHASE_SUCCEEDED

@@ -179,3 +179,18 @@ def test_a_drain_names_the_update_that_finds_no_node(moves):
     [(_, why)] = drain_of(tables.node("n1", availability=DRAIN), list(tables.tasks)).left
     assert "no suitable node" in why
     assert ("flota service rollback" in why) != moves
+
+
+def test_a_global_service_does_not_wait_for_a_node_that_is_down():
+    tables = swarm(web(**{"global": {}}), None)
+    tables.task("down")
+    assert not waits_for([tables.task("n1")], tables, tables.now)
+
+
+@pytest.mark.parametrize("state", [READY, RUNNING])
+def test_a_drain_blames_a_failed_move_only_until_its_retry_is_ready(state):
+    tables = swarm(web())
+    tables.task(1)
+    tables.task(2, state, node="n2", failed_move=True)
+    [(_, why)] = drain_of(tables.node("n1", availability=DRAIN), list(tables.tasks)).left
+    assert ("which has moved" in why) == (state == READY)

@@ -132,3 +132,10 @@ def test_a_version_drops_only_a_port_for_which_one_of_its_tasks_has_waited(table
     first.predecessor_ports[:] = first_awaited
     first.status.container.listening_ports[:] = [4369]
     assert new_task(tables).awaited_ports == awaited
+
+
+def test_a_task_that_ended_half_started_does_not_define_the_ports(tables: Tables) -> None:
+    tables.service(replicas=1)
+    tables.task(1, SHUTDOWN, SHUTDOWN).status.container.listening_ports[:] = [80, 9100]
+    tables.task(1, FAILED, age=2).status.container.listening_ports[:] = [9100]
+    assert new_task(tables).awaited_ports == [80, 9100]

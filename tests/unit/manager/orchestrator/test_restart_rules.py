@@ -189,3 +189,13 @@ def test_a_global_services_task_is_restarted_on_its_node_and_on_no_other() -> No
     tables.turn(first, FAILED)
     tables.decide("agent")
     assert [task.node_id for task in tables.wanted("agent")] == ["n1", "n2"]
+
+
+@pytest.mark.parametrize(("max_attempts", "ending"), [(0, "starts 5 s later"), (3, "restart 1 of 3")])
+def test_restarts_are_numbered_only_if_they_are_limited(max_attempts, ending) -> None:
+    tables = Tables()
+    tables.node("n1")
+    tables.service(replicas=1, spec=ServiceSpec(task={"restart": {"max_attempts": max_attempts}}))
+    tables.task(1, FAILED)
+    tables.decide()
+    assert tables.wanted()[0].decisions[0].text.endswith(ending)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from flota.manager.orchestrator import dependencies
 from flota.manager.orchestrator.enforcer import evicted
 from flota.manager.orchestrator.reaper import limit_for, surplus
 from flota.v1.objects_pb2 import Cluster, Task
@@ -306,3 +307,13 @@ def test_only_terminated_unwanted_tasks_are_deleted_oldest_first() -> None:
     assert [task.id for task in surplus(slot, 3, tables)] == [oldest.id]
     assert [task.id for task in surplus(slot, 0, tables)] == [oldest.id, older.id]
     assert surplus(slot, -1, tables) == []
+
+
+def test_a_scheduled_job_meets_a_dependency_between_its_runs() -> None:
+    tables = Tables()
+    job = tables.service("report", spec=ServiceSpec(replicated_job={"total_completions": 1}))
+    job.schedule_status.SetInParent()
+    web = tables.service(spec=ServiceSpec(depends_on=[{"service": "report", "condition": "CONDITION_COMPLETED"}]))
+    assert dependencies.waits_for(web, tables) == "service report to complete"
+    job.schedule_status.succeeded_at.seconds = 1
+    assert not dependencies.waits_for(web, tables)

@@ -1,5 +1,6 @@
 """Tests how `Convergence` derives a service's progress and failures from its tasks."""
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,7 +12,17 @@ from flota.specs.services.convergence import Convergence, Goal
 from flota.specs.services.service_tasks import reason
 from flota.specs.services.stability import Stability
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, RestartPolicy, TaskState, UpdateStatus
+from flota.v1.releases_pb2 import Gate
+from flota.v1.rollouts_pb2 import Rollout
+from flota.v1.types_pb2 import (
+    NodeAvailability,
+    NodeRole,
+    NodeState,
+    RestartPolicy,
+    RolloutCause,
+    TaskState,
+    UpdateStatus,
+)
 
 RUNNING, FAILED, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_SHUTDOWN
 STARTING = TaskState.TASK_STATE_STARTING
@@ -440,3 +451,69 @@ def test_a_wait_warns_of_closed_ports(ports: list[int], worker: str, monitor: in
     convergence.progress(0.0)
     convergence.progress(5.0)
     assert [text.partition(";")[0].split()[-1] for text in convergence.warnings()] == closed
+
+
+def rollout_of(of: Service, *tasks: Task) -> Rollout:
+    return evaluate(of, tasks, {"n1": Node(id="n1")}, None, 0.0).rollout
+
+
+def test_a_job_is_done_when_a_replaced_task_completes_after_all() -> None:
+    job = service()
+    job.spec.replicated_job.total_completions = 1
+    task = Tasks(job)
+    assert rollout_of(job, task(1, COMPLETE, SHUTDOWN), task(1, STARTING, COMPLETE)).ready == 1
+
+
+@pytest.mark.parametrize(("state", "is_blocked"), [(STARTING, True), (RUNNING, False), (FAILED, False)])
+def test_a_crash_loop_blocks_only_while_the_next_task_waits(state, is_blocked) -> None:
+    web = service(1)
+    task = Tasks(web)(1, state)
+    task.MergeFrom(Task(on_trial=True, restarts={"short_runs": 3}))
+    assert (rollout_of(web, task).cause == RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP) == is_blocked
+
+
+def test_a_change_of_a_scheduled_job_waits_only_to_stop_its_run() -> None:
+    job = service(1)
+    job.spec.replicated_job.total_completions = 1
+    job.schedule_status.SetInParent()
+    running = Tasks(job)(1, desired=COMPLETE)
+    progress = watch(job, running).progress()
+    assert (progress.converged, progress.wanted) == (True, 0)
+    job.spec.stopped = True
+    assert rollout_of(job, running).phase == Rollout.PHASE_PROGRESSING
+
+
+@pytest.mark.parametrize(("by_user", "why", "hint"), [(True, "message", "To go on"), (False, "crash", "To try again")])
+def test_a_paused_update_says_why_and_how_to_resume(by_user, why, hint) -> None:
+    web = service(1)
+    status = UpdateStatus(state=UpdateStatus.STATE_PAUSED, paused_by_user=by_user, message="message", failure="crash")
+    web.update_status.CopyFrom(status)
+    assert rollout_of(web).message == f"service update paused: {why}"
+    assert watch(web).advice() == [f"{hint}: flota service resume web"]
+
+
+def test_a_service_that_is_stopped_at_its_gate_waits_for_its_tasks() -> None:
+    web = service(1)
+    web.MergeFrom(Service(spec={"stopped": True}, gate={"stage": Gate.STAGE_CANARY}))
+    assert rollout_of(web, Tasks(web)(1, desired=SHUTDOWN)).message.endswith("to stop")
+
+
+def test_a_running_task_with_another_error_causes_no_warning_about_ports() -> None:
+    web = service(1)
+    assert not rollout_of(web, Tasks(web)(1, error="assigned node no longer meets constraints")).skipped
+
+
+def test_a_task_that_has_done_its_work_is_no_shortfall() -> None:
+    web = service(1)
+    web.spec.task.restart.condition = RestartPolicy.CONDITION_NONE
+    convergence = watch(web, Tasks(web)(1, COMPLETE))
+    assert not convergence.shortfall(convergence.progress())
+
+
+def test_a_dependency_is_shown_at_once() -> None:
+    web, shown = service(1), []
+    web.waits_for = "service db"
+    assert watch(web).progress().message == "waits for service db"
+    observer = SimpleNamespace(show=lambda name, progress, _: shown.append(progress.message))
+    Stability({"s": watch(web)}, 0.0, None).check(0.0, observer)
+    assert shown == ["waits for service db"]

@@ -197,3 +197,13 @@ async def test_a_member_of_a_quorum_is_awaited_longer_and_reports_a_late_port_at
     node.listening.add(5672)
     await asyncio.sleep(1.1)
     assert life.controller.status.container.listening_ports == [4369, 5672]
+
+
+@virtual
+async def test_a_slow_first_task_reports_its_published_port_at_once() -> None:
+    node = Node()
+    life = Life(node, replacement([], [80]))
+    await asyncio.sleep(50)
+    node.listening.add(80)
+    await asyncio.sleep(0.6)
+    assert life.controller.status.container.listening_ports == [80]
