@@ -25,13 +25,13 @@ from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, TaskState, TaskStatus
 from flota.worker import metrics
 from flota.worker.agent.description import Description, describe
-from flota.worker.agent.disk_facts import DiskFactsReader
 from flota.worker.agent.link import BulkCompanion
 from flota.worker.agent.listener_certificates import watch_listeners
 from flota.worker.agent.managers import Managers
 from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.node_pressure import Gauge
 from flota.worker.agent.reporter import Reporter
+from flota.worker.disk_facts import DiskFactsReader
 from flota.worker.floating_addresses import AddressHolder
 from flota.worker.images.peer_transfer import serving
 from flota.worker.images.peer_transfer.fetching import OtherNodes

@@ -78,7 +78,7 @@ LAYERS = {
         volumes.store volumes.leases
         runtime volumes tasks disk restore_tests building calls standalone
         floating_addresses local_failure_detection container_metrics handover
-        load_reports memory kernel_settings host_checks node_checks cluster_components process __main__
+        load_reports memory kernel_settings host_checks node_checks disk_facts cluster_components process __main__
     """.split(),  # noqa: SIM905
 }
 
