@@ -88,7 +88,7 @@ def lossy_balancers(view: View) -> Findings:
         service = view.store.services.by_name(name)
         if service is not None and service.id in hung:
             continue
-        if service is not None and _has_unsteady_backend(view, service):
+        if service is not None and _has_interrupted_backend(view, service):
             yield from map(BALANCER_LOSS.undecided, (service, *(report.node for report in reports)))
         elif service is not None and len({one.node.id for one in reports}) > 1:
             first = reports[0].condition
@@ -107,7 +107,7 @@ def lossy_balancers(view: View) -> Findings:
         yield finding(BALANCER_LOSS, node, reports, text, fix)
 
 
-def _has_unsteady_backend(view: View, service: Service) -> bool:
+def _has_interrupted_backend(view: View, service: Service) -> bool:
     """Whether the outage of a node that gets the service's traffic explains the loss."""
     tasks = (task for task in view.store.tasks.by("service", service.id) if not is_terminal(task))
     nodes = filter(None, (view.store.nodes.get(task.node_id) for task in tasks))
