@@ -36,6 +36,18 @@ def apply_additions(stack: Stack, existing: Mapping[str, Service], cluster: Clus
     return findings
 
 
+def withhold_host_network(stack: Stack, existing: Mapping[str, Service]) -> list[Finding]:
+    """Ignore a new `network_mode: host` of a user who may not use it. Earlier releases deployed such a file."""
+    findings = []
+    for name, additions in sorted(stack.additions.items()):
+        networks = existing.get(name, Service()).spec.task.networks
+        if additions.host_network and not any(network.target == HOST for network in networks):
+            stack.additions[name] = copy.deepcopy(additions)
+            stack.additions[name].host_network = False
+            findings.append(Finding("network_mode: host is ignored, because it needs the role admin", service=name))
+    return findings
+
+
 def _merged(original: ServiceSpec, additions: StackSpec.Additions) -> ServiceSpec:
     spec = copy.deepcopy(original)
     networks = {network.target: network for network in additions.networks}

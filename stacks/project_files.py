@@ -26,8 +26,12 @@ _NOTES = frozenset({"readme", "readme.md", "readme.txt"})
 _CONFIGURATION = re.compile(
     r"(Caddy|Core)file|\.env\..*|.*\.(cfg|cnf|conf|crt|env|htpasswd|ini|key|pem|php|properties|py|sh|sql|toml|xml|ya?ml)"
 )
-# Folders that tools fill from a project's sources.
-_GENERATED = re.compile(r"__pycache__|node_modules|vendor|dist|build|target|\.?venv|\.(idea|vscode|next|\w+_cache)")
+# What tools and editors create beside a project's sources.
+_GENERATED = re.compile(
+    r"__pycache__|node_modules|vendor|dist|build|target|coverage|htmlcov|\.?venv"
+    r"|\.(idea|vscode|next|nuxt|svelte-kit|gradle|tox|coverage|[\w.-]*cache)"
+    r"|.*(\.(class|egg-info|iml|log|o|pid|pyc|swp|tsbuildinfo)|~)"
+)
 
 
 class Origin(Protocol):

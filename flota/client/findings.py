@@ -15,10 +15,11 @@ def findings_of(response: Any, unchecked: str = "") -> list[Finding]:
     """
     if response.HasField("findings"):
         return [Finding.from_message(message) for message in response.findings.items]
+    findings = [Finding(text) for text in getattr(response, "warnings", ())]
     if unchecked:
         text = f"could not check the effects of {unchecked}: the leader runs an earlier release"
-        return [Finding(text, remedy="upgrade the managers")]
-    return [Finding(text) for text in getattr(response, "warnings", ())]
+        findings.append(Finding(text, remedy="upgrade the managers"))
+    return findings
 
 
 def report(response: Any, warn: Callable[[str], None], unchecked: str = "") -> None:

@@ -30,7 +30,9 @@ async def change(
             return False
         request = UpdateNodeRequest(node_id=found.id, version=found.meta.version, spec=found.spec)
         is_drain = before.availability != found.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
-        report(await session.control.UpdateNode(request), warn or session.warn, "the drain" if is_drain else "")
+        is_relabelled = not set(before.annotations.labels.items()) <= set(found.spec.annotations.labels.items())
+        unchecked = "the drain" if is_drain else "the changed labels" if is_relabelled else ""
+        report(await session.control.UpdateNode(request), warn or session.warn, unchecked)
         return True
 
     with session.typed_errors():

@@ -12,7 +12,7 @@ from flota.manager.access.audit import describing
 from flota.manager.availability import is_restarting, set_spec
 from flota.manager.ca.service import refusing
 from flota.manager.control.base import ControlBase
-from flota.manager.controllers.reboots.checks import Facts
+from flota.manager.controllers.reboots.checks import Facts, tasks_on
 from flota.manager.findings import nodes as node_findings
 from flota.manager.operations.lookup import find, matching, name_of
 from flota.manager.operations.operation import check_version
@@ -20,7 +20,7 @@ from flota.manager.operations.rules import check_annotations
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
-from flota.specs.findings import Finding, to_message
+from flota.specs.findings import to_message
 from flota.v1 import features
 from flota.v1.control_pb2 import (
     GetNodeRequest,
@@ -32,7 +32,7 @@ from flota.v1.control_pb2 import (
     UpdateNodeRequest,
     UpdateNodeResponse,
 )
-from flota.v1.objects_pb2 import ManagerStatus, Node
+from flota.v1.objects_pb2 import ManagerStatus, Node, Service, Task
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 
@@ -76,10 +76,18 @@ class Nodes(ControlBase):
         if not request.HasField("spec"):
             raise InvalidArgument("the request has no node spec")
         check_node_spec(request.spec)
+        # Check first, because tasks begin to leave with the commit.
+        store, facts = self._store, Facts(self._members(), self._open_calls)
+        await store.catch_up()
+        checked = find(store.nodes, "node", request.node_id)
+        is_current = checked.meta.version.index == request.version.index
+        findings = await node_findings.of_update(store, self._clock, checked, request.spec, facts) if is_current else []
 
         def change(tx: Transaction) -> str:
             stored = find(tx.nodes, "node", request.node_id)
-            check_version(f"node {name_of(stored) or stored.id}", request.version, stored.meta.version)
+            # The node's own reports during the check must not make the request outdated.
+            if not is_current or stored.spec != checked.spec:
+                check_version(f"node {name_of(stored) or stored.id}", request.version, stored.meta.version)
             if stored.spec.desired_role != request.spec.desired_role == NodeRole.NODE_ROLE_WORKER:
                 check_demotion(stored, tx.nodes, self._members())
             for feature in features.used_by(request.spec, stored.spec):
@@ -91,10 +99,6 @@ class Nodes(ControlBase):
                 tx.update(changed)
             return stored.id
 
-        # Check first, because tasks begin to leave with the commit.
-        store, facts = await self._fresh(), Facts(self._members(), self._open_calls)
-        node = find(store.nodes, "node", request.node_id)
-        findings = await node_findings.of_update(store, self._clock, node, request.spec, facts)
         id = await self._commit(describing(change))
         return UpdateNodeResponse(node=self._shown_node(find(store.nodes, "node", id)), findings=to_message(findings))
 
@@ -104,20 +108,22 @@ class Nodes(ControlBase):
         Raises NotFound, FailedPrecondition (still a manager, or still up).
         """
 
-        def change(tx: Transaction) -> list[Finding]:
+        def change(tx: Transaction) -> tuple[Node, list[tuple[Service, Task]]] | None:
             if request.node_id and any(node.replaced_node_id == request.node_id for node in tx.nodes):
                 # The node was already replaced when its machine rejoined. Report success, because scripts remove the
                 # old node after a rejoin.
-                return []
+                return None
             node = find(tx.nodes, "node", request.node_id)
             check_removal(node, self._members(), request.force)
             cluster = next(iter(tx.clusters), None)
             if cluster is not None:
                 tx.update(refusing(cluster, node, self._clock.now()))
             tx.remove(node)
-            return node_findings.of_removal(self._store, node)
+            return node, list(tasks_on(node, tx))
 
-        return RemoveNodeResponse(findings=to_message(await self._commit(change)))
+        removed = await self._commit(change)
+        findings = [] if removed is None else await node_findings.of_removal(self._store, *removed)
+        return RemoveNodeResponse(findings=to_message(findings))
 
     def _shown_node(self, node: Node) -> Node:
         return self._with_clones(with_member(node, self._members()))

@@ -1,9 +1,11 @@
 """Findings about data that a change leaves behind, or no longer protects."""
 
+import asyncio
 import json
 from collections.abc import Iterator
 from posixpath import normpath
 
+from flota.manager.findings.change import Change
 from flota.manager.store import ReadTables
 from flota.manager.volumes import forecast, lineages
 from flota.specs.constraints import service_fits
@@ -15,6 +17,7 @@ from flota.specs.volumes.backup_syntax import plan_tree
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import (
     data_binds,
+    holds_dependencies,
     is_written_storage,
     lasting_volumes,
     may_be_local,
@@ -78,17 +81,21 @@ def unmounted(tables: ReadTables, before: Service, after: ServiceSpec) -> Iterat
             yield _loss(text, "to keep the data, mount it again")
 
 
-def of_tasks(tables: ReadTables, before: Service, after: Service | None) -> Iterator[Finding]:
+async def of_tasks(tables: ReadTables, change: Change) -> list[Finding]:
     """Describe the data that stays on the nodes which a new placement excludes."""
-    if after is None or after.spec.task.placement == before.spec.task.placement or not written_storage(after.spec):
-        return
-    if not any(service_fits(after.spec, node) for node in tables.nodes):
-        return
+    before, after = change
+    if before is None or after is None or after.spec.task.placement == before.spec.task.placement:
+        return []
+    if not written_storage(after.spec) or not any(service_fits(after.spec, node) for node in tables.nodes):
+        return []
+    findings = []
     for task in tables.tasks.by("service", before.id):
         node = tables.nodes.get(task.node_id)
         is_running = is_replica(task) and task.status.state == TaskState.TASK_STATE_RUNNING
         if is_running and task.slot and node is not None and not service_fits(after.spec, node):
-            yield from (finding.but(key="deploy.placement") for finding in left_behind(tables, after.spec, task, node))
+            findings += [finding.but(key="deploy.placement") for finding in left_behind(tables, after.spec, task, node)]
+            await asyncio.sleep(0)
+    return findings
 
 
 def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -> Iterator[Finding]:
@@ -110,7 +117,7 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
         path = expand(mount.source, task, node)
         yield _loss(f"bind source {path} does not move: unless it is shared, its data stays on {hostname}", remedy)
     for mount in mounts:
-        if mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only):
+        if mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only or holds_dependencies(mount)):
             yield _loss(
                 f"the anonymous volume at {mount.target} does not move: {without}", "keep data in a named volume"
             )

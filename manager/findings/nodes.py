@@ -8,6 +8,7 @@ from flota.manager.clock import Clock
 from flota.manager.controllers.reboots.checks import Facts, short_name, tasks_on
 from flota.manager.controllers.reboots.plan import plan_drain
 from flota.manager.findings import data, interruptions
+from flota.manager.findings.failures import checking
 from flota.manager.store import Store
 from flota.specs.constraints import service_fits
 from flota.specs.findings import Finding, Severity, by_severity
@@ -22,6 +23,13 @@ from flota.v1.types_pb2 import NodeAvailability
 
 async def of_update(store: Store, clock: Clock, node: Node, spec: NodeSpec, facts: Facts) -> list[Finding]:
     """Check a new spec before it is stored."""
+    findings: list[Finding] = []
+    with checking("the effects on the node's tasks", findings.append):
+        findings += await _of_update(store, clock, node, spec, facts)
+    return findings
+
+
+async def _of_update(store: Store, clock: Clock, node: Node, spec: NodeSpec, facts: Facts) -> list[Finding]:
     changed = copy.deepcopy(node)
     changed.spec.CopyFrom(spec)
     tasks = [(service, task) for service, task in tasks_on(node, store) if is_wanted(task)]
@@ -32,7 +40,7 @@ async def of_update(store: Store, clock: Clock, node: Node, spec: NodeSpec, fact
     )
     findings = [Finding(swap, Severity.DATA_LOSS, remedy="to keep the data, restore the label") for swap in swaps]
     if tasks and node.spec.availability != spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
-        return by_severity([*findings, *of_drain(store, node, await plan_drain(store, clock, node, facts))])
+        return by_severity([*findings, *await of_drain(store, node, await plan_drain(store, clock, node, facts))])
     for service, task in tasks:
         if service_fits(service.spec, node) and not service_fits(service.spec, changed):
             findings += _of_eviction(store, service, task, node)
@@ -40,7 +48,7 @@ async def of_update(store: Store, clock: Clock, node: Node, spec: NodeSpec, fact
     return by_severity(findings)
 
 
-def of_drain(store: Store, node: Node, plan: MaintenancePlan) -> list[Finding]:
+async def of_drain(store: Store, node: Node, plan: MaintenancePlan) -> list[Finding]:
     """Return the findings in the plan of a drain."""
     findings: list[Finding] = []
     remedy = f"keep {node_name(node)} active"
@@ -61,11 +69,19 @@ def of_drain(store: Store, node: Node, plan: MaintenancePlan) -> list[Finding]:
             findings += _about(service, interruptions.of_move(service))
         if _has_other_node(store, service, node):
             findings += _about(service, data.left_behind(store, service.spec, task, node))
+        await asyncio.sleep(0)
     return by_severity(findings)
 
 
-def of_removal(store: Store, node: Node) -> list[Finding]:
-    """Check the removal of a node before it is made."""
+async def of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]]) -> list[Finding]:
+    """Check the removal of a node that had these tasks."""
+    findings: list[Finding] = []
+    with checking("the effects on the node's tasks", findings.append):
+        findings += await _of_removal(store, node, tasks)
+    return findings
+
+
+async def _of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]]) -> list[Finding]:
     findings: list[Finding] = []
     # A machine that has joined again under its hostname takes its volumes over.
     successors = (other for other in store.nodes if other.id != node.id and node_name(other) == node_name(node))
@@ -73,10 +89,11 @@ def of_removal(store: Store, node: Node) -> list[Finding]:
     if names := sorted({home.name for home in store.volume_homes if home.node_id == node.id} - taken_over):
         text = f"volume {', '.join(names)} stays on {node_name(node)}"
         findings.append(Finding(text, Severity.DATA_LOSS, remedy="`flota service ps` shows which tasks wait for it"))
-    for service, task in tasks_on(node, store):
+    for service, task in tasks:
         if is_wanted(task):
             # A constraint to a removed node would not help.
             findings += (finding.but(remedy="") for finding in _of_eviction(store, service, task, node))
+            await asyncio.sleep(0)
     return by_severity(findings)
 
 

@@ -1,7 +1,7 @@
 """Findings about tasks for which no node is found. The scheduler's own rules place them on a copy of its view."""
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from random import Random
 
@@ -22,6 +22,7 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
 from flota.specs.volumes.writers import is_global
 from flota.v1.objects_pb2 import Service
+from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodeState, PortConfig, TaskState
 
 # Tasks to place before yielding to the event loop, and in all for one service.
@@ -30,23 +31,32 @@ _BATCH_SIZE, _MAX_TASKS = 200, 10_000
 
 async def without_node(tx: Transaction, changes: Sequence[Change], now: float) -> list[Finding]:
     """Return a finding for each service that would have pending tasks once all changes have completed."""
-    resized = [after for before, after in changes if after and (before is None or _needs(before) != _needs(after))]
-    # A constraint with an unknown key has a finding of its own.
-    services = [
-        service
-        for service in resized
-        if _task_count(service) and not unknown_keys(service.spec.task.placement) and not _fits_one_node(service, tx)
-    ]
+    services: list[Service] = []
+    # By service id: the tasks that keep their nodes. The service's other tasks release theirs.
+    kept: dict[str, set[str]] = {}
+    for before, after in changes:
+        if before and after and (_task_count(before), _needs(before)) == (_task_count(after), _needs(after)):
+            continue
+        staying = _staying(after, tx) if before and after and _needs(before) == _needs(after) else set()
+        if service := after or before:
+            kept[service.id] = staying
+        # A constraint with an unknown key has a finding of its own.
+        if after and _task_count(after) > len(staying) and not unknown_keys(after.spec.task.placement):
+            services += [] if _fits_one_node(after, tx) else [after]
+        await asyncio.sleep(0)
     if not services:
         return []
-    released = {service.id for service in resized} | {before.id for before, after in changes if before and not after}
-    tasks = list(tx.tasks) if any(map(_competes, services)) else []
+    if any(map(_competes, services)):
+        tasks = list(tx.tasks)
+    else:
+        tasks = [task for service in services for task in tx.tasks.by("service", service.id)]
+    remaining = (task for task in tasks if task.service_id not in kept or task.id in kept[task.service_id])
     snapshot = NodeSnapshot.empty(tx, Random(0))
-    await go_through(snapshot.read(tx, (task for task in tasks if task.service_id not in released)))
+    await go_through(snapshot.read(tx, remaining))
     findings = []
     # The services with the least choice go first, so that others do not take their only nodes.
     for service in sorted(services, key=lambda service: not service.spec.task.placement.constraints):
-        if finding := await _place_service(service, snapshot, tx, now):
+        if finding := await _place_service(service, kept, snapshot, tx, now):
             findings.append(finding.but(service=service.spec.annotations.name))
     return findings
 
@@ -60,7 +70,14 @@ def _task_count(service: Service) -> int:
 
 def _needs(service: Service) -> tuple[object, ...]:
     task = service.spec.task
-    return _task_count(service), task.placement, task.resources.reservations, service.spec.endpoint
+    return task.placement, task.resources.reservations, service.spec.endpoint
+
+
+def _staying(service: Service, tx: Transaction) -> set[str]:
+    """The ids of the replicas that a scaling leaves on their nodes, even where a node accepts no new task."""
+    tasks = [] if is_job(service) else tx.tasks.by("service", service.id)
+    by_slot = {task.slot: task.id for task in tasks if task.node_id and is_replica(task) and is_wanted(task)}
+    return {by_slot[slot] for slot in sorted(by_slot)[: _task_count(service)]}
 
 
 def _competes(service: Service) -> bool:
@@ -79,18 +96,23 @@ def _fits_one_node(service: Service, tx: Transaction) -> bool:
     return any(node.status.state == NodeState.NODE_STATE_READY and service_fits(service.spec, node) for node in active)
 
 
-async def _place_service(service: Service, snapshot: NodeSnapshot, tx: Transaction, now: float) -> Finding | None:
+async def _place_service(
+    service: Service, kept: Mapping[str, set[str]], snapshot: NodeSnapshot, tx: Transaction, now: float
+) -> Finding | None:
     slot = 0 if is_global(service.spec) else 1
     task = new_task(tx.cluster, service, slot, "", TaskState.TASK_STATE_RUNNING, now, Random(0))
     # The ports of a trial are not allocated.
     task.endpoint.ClearField("ports")
     task.endpoint.ports.extend(service.spec.endpoint.ports)
-    # Volumes can move with their task, and the services that it follows may not have started yet.
-    demand = replace(snapshot.demand_of(task), homes=(), volumes=(), near=())
+    demand = snapshot.demand_without_homes(task)
+    # A service that the task follows counts only if its nodes are known. Volumes can move with their task.
+    near = tuple(id for id in demand.near if id not in kept and id in snapshot.nodes.by_service)
+    demand = replace(demand, volumes=(), near=near)
     count = _task_count(service)
     if count > _MAX_TASKS:
         return Finding(f"could not check whether more than {_MAX_TASKS:,} tasks find nodes", key="deploy.replicas")
-    placed = await _place(snapshot, demand, range(count), now)
+    staying = kept[service.id]
+    placed = [*staying, *await _place(snapshot, demand, range(count - len(staying)), now)]
     if len(placed) == count:
         if is_job(service):
             _release(snapshot, placed)

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from flota.manager.access.permissions import is_admin
 from flota.manager.findings import data, interruptions, placement, settings, task_files
 from flota.manager.findings.change import Change
+from flota.manager.findings.failures import checking
 from flota.manager.operations import Operation
 from flota.manager.store import Transaction
 from flota.manager.volumes import bind_sources, forecast
@@ -28,22 +29,29 @@ async def of_changes(tx: Transaction, op: Operation, changes: Sequence[Change], 
     specs = {change.name: None if change.after is None else change.after.spec for change in changed}
     findings: list[str] = []
     for change in changed:
-        findings += [Finding.of(text).but(service=change.name) for text in _of_change(tx, change, specs, is_deploy)]
+        with checking(f"the change of service {change.name}", findings.append):
+            texts = [*_of_change(tx, change, specs, is_deploy), *await data.of_tasks(tx, change)]
+            findings += [Finding.of(text).but(service=change.name) for text in texts]
         await asyncio.sleep(0)
     remaining = [change.after for change in changes if change.after is not None]
-    findings += settings.of_references(tx, remaining)
-    findings += await placement.without_node(tx, changed, op.now())
+    with checking("the objects that routes and policies name", findings.append):
+        findings += await settings.of_references(tx, remaining)
+    with checking("whether the tasks find nodes", findings.append):
+        findings += await placement.without_node(tx, changed, op.now())
     empty_copies: list[Finding] = []
     for spec in (service.spec for service in remaining if service.spec.task.container.mounts):
         name = spec.annotations.name
-        copies = forecast.empty_copies(spec, before.get(name), specs, tx, op.measure_volumes)
-        empty_copies += [finding.but(service=name) async for finding in copies]
+        # A failure of this check holds a deploy from git, as its findings do.
+        with checking(f"whether replicas of {name} get empty volumes", empty_copies.append):
+            copies = forecast.empty_copies(spec, before.get(name), specs, tx, op.measure_volumes)
+            empty_copies += [finding.but(service=name) async for finding in copies]
         await asyncio.sleep(0)
-    # Check bind mount sources only for admins. Other users may not add a bind mount, and must not learn which paths a
-    # node has.
-    if op.check_task is not None and is_admin(op.caller_in(tx)):
-        findings += await bind_sources.missing(specs, before, tx, op.check_task)
-    findings += await task_files.lost(changed, tx, op.check_task)
+    with checking("the bind sources", findings.append):
+        # Only admins may add a bind mount, and other users must not learn which paths a node has.
+        if op.check_task is not None and is_admin(op.caller_in(tx)):
+            findings += await bind_sources.missing(specs, before, tx, op.check_task)
+    with checking("the files of running tasks", findings.append):
+        findings += await task_files.lost(changed, tx, op.check_task)
     return Forecast(by_severity([*empty_copies, *findings]), empty_copies)
 
 
@@ -51,7 +59,6 @@ def _of_change(tx: Transaction, change: Change, specs: forecast.Changes, is_depl
     before, after = change
     if before is not None:
         yield from data.ended_protection(before.spec, None if after is None else after.spec)
-        yield from data.of_tasks(tx, before, after)
     if after is None:
         return
     yield from settings.of_service(tx, after)

@@ -1,5 +1,6 @@
 """Findings about settings of a service that cannot take effect."""
 
+import asyncio
 from collections.abc import Iterator, Sequence
 
 from flota.manager.operations.address_capacity import too_small
@@ -33,13 +34,13 @@ def of_service(tx: Transaction, service: Service) -> Iterator[str]:
     yield from route_warnings(proxies, on_proxy_ports(tx), spec)
 
 
-def of_references(tx: Transaction, services: Sequence[Service]) -> Iterator[Finding]:
+async def of_references(tx: Transaction, services: Sequence[Service]) -> list[Finding]:
     """Check the objects that routes and policies name. They may change although the service does not."""
-    for service, text in resolution_warnings(tx, services):
-        yield Finding(text, service=service.spec.annotations.name)
+    warnings = list(resolution_warnings(tx, services))
     for service in services:
-        for text in policy_warnings(service.spec, tx.services, tx.nodes):
-            yield Finding(text, service=service.spec.annotations.name)
+        warnings += [(service, text) for text in policy_warnings(service.spec, tx.services, tx.nodes)]
+        await asyncio.sleep(0)
+    return [Finding(text, service=service.spec.annotations.name) for service, text in warnings]
 
 
 def _of_placement(spec: ServiceSpec) -> list[str]:

@@ -18,21 +18,24 @@ from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import is_one_off
 from flota.v1.types_pb2 import NodeState
 
+_MAX_NAMED = 5
+
 
 def sources_of(task: Task, tables: ReadTables) -> frozenset[str]:
     """The paths to look for before the task is placed: its own, and those of services that will follow its volumes."""
-    if task.node_id or is_one_off(task) or len(tables.nodes) < 2:
+    if task.node_id or is_one_off(task):
         return frozenset()
     if not any(features.supports(cluster, features.BIND_PLACEMENT) for cluster in tables.clusters):
         return frozenset()
     specs = [task.spec, *(spec.task for spec in common_homes.linked_specs(task, tables))]
     sources = required_sources(mount for spec in specs for mount in spec.container.mounts)
-    return frozenset(sources - {FLOTA_SOCKET, *DOCKER_SOCKETS})
+    sources -= {FLOTA_SOCKET, *DOCKER_SOCKETS}
+    return frozenset(sources if sources and len(tables.nodes) > 1 else ())
 
 
 def is_restricted(task: Task, tables: ReadTables) -> bool:
     """Whether bind sources may restrict the task's placement, or have done so."""
-    return bool(task.bind_search.lacking_node_ids or sources_of(task, tables))
+    return bool(task.bind_search.suitable_node_ids or sources_of(task, tables))
 
 
 def candidates(task: Task, tables: ReadTables) -> list[Node]:
@@ -50,7 +53,10 @@ def bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
     paths = ", ".join(sorted(sources))
     if not task.HasField("bind_search"):
         yield Binding(paths, (), ("any node",), obstacle="the nodes are being checked")
-    elif lacking := set(task.bind_search.lacking_node_ids):
-        allowed = (node for node in candidates(task, tables) if all(node.id in other.node_ids for other in common))
-        if nodes := [node for node in allowed if node.id not in lacking]:
-            yield Binding(paths, tuple(sorted(node.id for node in nodes)), tuple(sorted(map(node_name, nodes))))
+        return
+    # The scheduler calls this for each task of a batch, so it must not read all nodes.
+    suitable = set(task.bind_search.suitable_node_ids).intersection(*(other.node_ids for other in common))
+    if node_ids := tuple(sorted(suitable)):
+        names = sorted(map(node_name, filter(None, map(tables.nodes.get, node_ids[:_MAX_NAMED]))))
+        more = [f"{len(node_ids) - len(names)} more"] if len(node_ids) > len(names) else []
+        yield Binding(paths, node_ids, (*names, *more))

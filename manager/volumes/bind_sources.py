@@ -1,7 +1,6 @@
 """Asks nodes whether the sources of new bind mounts exist, so that a deploy can warn before it changes anything."""
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice, starmap
@@ -67,28 +66,32 @@ async def missing(
     changes: Changes, before: Mapping[str, ServiceSpec], tables: ReadTables, check: CheckTask
 ) -> list[Finding]:
     """Describe each new bind source that some nodes lack, that is Docker's, or that services may fail to share."""
-    deadline, limiter = asyncio.get_running_loop().time() + TIMEOUT, asyncio.Semaphore(_SOURCES_AT_ONCE)
     specs = [spec for spec in {**before, **changes}.values() if spec is not None and _binds(spec)]
-    lacking: dict[str, set[str]] = defaultdict(set)
-
-    async def describe(spec: ServiceSpec, source: str) -> list[Finding]:
-        name = spec.annotations.name
-        async with limiter:
-            answers = await ask(_nodes_of(spec, tables), [source], check, deadline)
-        lacking[name].update(node.id for node in answers.lacking)
-        is_placed = _is_placed_by_sources(spec, before.get(name), tables)
-        return [finding.but(service=name, key="volumes") for finding in _of_source(source, answers, is_placed)]
-
     new = [
         (spec, source)
         for spec in specs
         for source in sorted(_binds(spec) - _binds(before.get(spec.annotations.name, ServiceSpec())))
     ]
+    nodes: dict[str, list[Node]] = {}
+    for spec in specs if new else ():
+        nodes[spec.annotations.name] = _nodes_of(spec, tables)
+        await asyncio.sleep(0)
+    usable = {name: {node.id for node in candidates} for name, candidates in nodes.items()}
+    deadline, limiter = asyncio.get_running_loop().time() + TIMEOUT, asyncio.Semaphore(_SOURCES_AT_ONCE)
+
+    async def describe(spec: ServiceSpec, source: str) -> list[Finding]:
+        name = spec.annotations.name
+        async with limiter:
+            answers = await ask(nodes[name], [source], check, deadline)
+        usable[name].difference_update(node.id for node in answers.lacking)
+        is_placed = _is_placed_by_sources(spec, before.get(name), tables)
+        return [finding.but(service=name, key="volumes") for finding in _of_source(source, answers, is_placed)]
+
     asked = [(spec, source) for spec, source in new if source in required_sources(spec.task.container.mounts)]
     findings = list(chain.from_iterable(await asyncio.gather(*starmap(describe, asked))))
     described: set[str] = set()
     for spec, source in new:
-        if source not in described and (finding := _unshared(spec, source, specs, lacking, tables)):
+        if source not in described and (finding := _unshared(spec, source, specs, usable)):
             described.add(source)
             findings.append(finding)
         await asyncio.sleep(0)
@@ -130,7 +133,7 @@ def _of_source(source: str, answers: Answers, is_placed: bool) -> Iterator[Findi
 
 
 def _unshared(
-    spec: ServiceSpec, source: str, specs: list[ServiceSpec], lacking: Mapping[str, set[str]], tables: ReadTables
+    spec: ServiceSpec, source: str, specs: list[ServiceSpec], usable: Mapping[str, set[str]]
 ) -> Finding | None:
     """Return a finding if the service shares a written folder with services that may run on other nodes."""
     if is_global(spec) or "{{" in source:
@@ -147,10 +150,7 @@ def _unshared(
     if all(mount.bind_create_source and mount.source == source and has_one_replica(other) for other, mount in uses):
         # common_homes.py keeps these together.
         return None
-    nodes = {
-        node.id for name, other in users.items() for node in _nodes_of(other, tables) if node.id not in lacking[name]
-    }
-    if len(nodes) < 2:
+    if len({node_id for name in users for node_id in usable[name]}) < 2:
         return None
     others = ", ".join(sorted(users.keys() - {spec.annotations.name}))
     return Finding(

@@ -97,7 +97,8 @@ class BindTracker(KeyedController[str]):
         own = sources & required_sources(task.spec.container.mounts)
         if len(lacking) == len(nodes) and own != sources:
             lacking = await self._lacking(nodes, own)
-        search = BindSearch(lacking_node_ids=lacking)
+        suitable = {node.id for node in nodes}.difference(lacking)
+        search = BindSearch(suitable_node_ids=sorted(suitable) if lacking else ())
         if not task.HasField("bind_search") or task.bind_search != search:
             await self._store.update(partial(_record, task_id=task.id, search=search))
         return _INTERVAL * (1 + len(nodes) // _NODES_AT_ONCE)

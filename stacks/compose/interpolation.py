@@ -29,6 +29,7 @@ _REFERENCE = re.compile(rf"\$\$|\$\{{?({_NAME.pattern})")
 _BRACED = re.compile(rf"\$\{{({_NAME.pattern})")
 _WORD = re.compile(rf"(?:(?<![A-Za-z0-9])|(?=\$[A-Z_]+\b))\$({_NAME.pattern})")
 _CONVENTIONAL = re.compile(r"(?<![^\s=:/@,])\$([A-Z]+(?:\d*_[A-Z0-9_]+)?)\b")
+_CREDENTIAL = re.compile(r"PASS|PWD|SECRET|TOKEN|KEY|SALT", re.IGNORECASE)
 
 
 def variables_in(text: str) -> set[str]:
@@ -90,7 +91,7 @@ class Variables:
             if self.is_confidential or (is_private and not isinstance(error, RequiredVariable)):
                 raise BadTemplate("a ${…} is invalid or needs a variable that is not set ($$ is a dollar)") from None
             raise
-        shown = set() if self.is_confidential else _deliberate(text, is_private=is_private)
+        shown = set() if self.is_confidential else _deliberate(text, key, is_private=is_private)
         for name in self._missing:
             if name in shown or not key:
                 self.unset.setdefault(name, place)
@@ -164,9 +165,12 @@ class Variables:
         return value or ""
 
 
-def _deliberate(text: str, *, is_private: bool) -> set[str]:
+def _deliberate(text: str, key: str, *, is_private: bool) -> set[str]:
     """The names that look like variables, rather than like the rest of a password after a dollar."""
-    return {*_BRACED.findall(text), *(_CONVENTIONAL if is_private else _WORD).findall(text)}
+    bare = (_CONVENTIONAL if is_private else _WORD).findall(text)
+    if _CREDENTIAL.search(key.rpartition(".")[2]):
+        bare = [name for name in bare if _CREDENTIAL.search(name)]
+    return {*_BRACED.findall(text), *bare}
 
 
 def _closing_brace(text: str, start: int) -> int:

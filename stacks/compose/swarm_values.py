@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
-from flota.specs.findings import Severity
+from flota.specs.findings import Finding, Severity
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import read_raw
 from flota.stacks.compose.interpolation import BadTemplate, Variables, variables_in
@@ -17,6 +17,12 @@ from flota.stacks.errors import ComposeError
 
 # Characters of names in one finding. A revision cuts longer findings.
 _MAX_LISTED = 250
+_SWARM = "`docker stack deploy`"
+
+
+def compares_with_swarm(finding: str) -> bool:
+    """Whether the finding is one of this module. Such a finding is no fault of the file."""
+    return Finding.of(finding).severity == Severity.NOTE and _SWARM in finding
 
 
 def note_interpreted(text: str, path: str, values: Mapping[str, str | None]) -> None:
@@ -26,7 +32,7 @@ def note_interpreted(text: str, path: str, values: Mapping[str, str | None]) -> 
     with suppress(ComposeError):
         literal = read_raw(text, path)
         for names in _listed(name for name, value in plain.items() if literal.get(name) not in (None, value)):
-            message = f"quotes, $ or comments are interpreted in {names}, unlike with `docker stack deploy`"
+            message = f"quotes, $ or comments are interpreted in {names}, unlike with {_SWARM}"
             note(Place(path), message, Severity.NOTE, "for literal values, write env_file: [{path: FILE, format: raw}]")
 
 
@@ -51,8 +57,9 @@ class DotenvUse:
                 if value is None and name in self._names:
                     self._used.setdefault(name, service.place_of("environment"))
         for names in _listed(self._used):
-            text = f".env sets {names}, but `docker stack deploy` would not read that file"
-            note(next(iter(self._used.values())), text, Severity.NOTE, "to ignore it, deploy with --env-file /dev/null")
+            text = f".env sets {names}, but {_SWARM} would not read that file"
+            remedy = "to ignore it, remove it, or give `stack deploy` the flag --env-file /dev/null"
+            note(next(iter(self._used.values())), text, Severity.NOTE, remedy)
 
     def _visit(self, value: object, place: Place) -> None:
         if isinstance(value, Map):

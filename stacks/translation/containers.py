@@ -11,6 +11,7 @@ from flota.specs.services.hooks import HOOKS
 from flota.specs.syntax.devices import parse_device
 from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
+from flota.specs.volumes.writers import holds_dependencies
 from flota.stacks.compose.canonical.mounts import mount_of
 from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.translation.names import NAMESPACE, labels, object_name
@@ -69,7 +70,8 @@ class Containers:
                     f"each task gets a new anonymous volume at {mount.target}, so an update "
                     "does not keep its data (give the volume a name)"
                 )
-                self._warnings.append(Finding(text, Severity.DATA_LOSS, service=name, key="volumes"))
+                severity = Severity.NOTE if holds_dependencies(mount) else Severity.DATA_LOSS
+                self._warnings.append(Finding(text, severity, service=name, key="volumes"))
             container.mounts.append(mount)
         for text in service.get("tmpfs", ()):
             mount, ignored = parse_short_tmpfs(text)

@@ -29,6 +29,7 @@ def config(
 ) -> None:
     """Print the resulting Compose file: merged, checked, with variables substituted and short forms expanded."""
     from flota.cli.output.objects import print_compose
+    from flota.stacks.compose.swarm_values import compares_with_swarm
     from flota.stacks.compose.writing import to_yaml
     from flota.stacks.errors import ComposeError
     from flota.stacks.translation.stack import translate
@@ -43,4 +44,5 @@ def config(
             raise CommandFailed(str(error)) from None
     print_compose(to_yaml(project.tree, escape=not skip_interpolation), form)
     for warning in warnings:
-        click.echo(f"Warning: {warning}", err=True)
+        if not compares_with_swarm(warning):
+            click.echo(f"Warning: {warning}", err=True)

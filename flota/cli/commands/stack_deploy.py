@@ -77,6 +77,7 @@ async def deploy(
     from flota.cli.stack.reporting import printing
     from flota.client.stacks import actions
     from flota.client.stacks.reporting import Options
+    from flota.specs.findings import Severity, at_least
 
     stack = load_stack(files, env_files, profiles, name, building=building, preview=plan, shipping=shipping)
     shown = warn_of_files(stack.warnings)
@@ -98,5 +99,6 @@ async def deploy(
 
         await build_stack(session, stack, quiet=quiet)
     with printing(stack.name, quiet) as printer:
-        printer.warned.update(shown)
+        # A build has printed the warnings that it added.
+        printer.warned.update(at_least(Severity.WARNING, stack.warnings))
         await actions.deploy(session, stack, options, printer)

@@ -67,6 +67,7 @@ def _found(
 ) -> list[Finding]:
     """Return all structural errors in the files; otherwise the first other error; otherwise the lint findings."""
     from flota.stacks.compose.loading import documents_of, project_folder, read_filled, with_env_files
+    from flota.stacks.compose.swarm_values import compares_with_swarm
     from flota.stacks.compose.validation import problems
     from flota.stacks.errors import ComposeError
     from flota.stacks.lint import Finding, find_all
@@ -93,7 +94,8 @@ def _found(
             errors.append(error)
     if errors:
         return sorted(Finding(each.file, each.line, each.key, "error", each.message) for each in errors)
-    return [*(_of_warning(text, paths[0]) for text in stack.warnings), *find_all(project, documents)]
+    warnings = [_of_warning(text, paths[0]) for text in stack.warnings if not compares_with_swarm(text)]
+    return [*warnings, *find_all(project, documents)]
 
 
 def _of_warning(text: str, file: str) -> Finding:

@@ -24,6 +24,7 @@ from flota.client.stacks.progress import RunWatcher, submit
 from flota.client.stacks.releases import check_supported
 from flota.client.stacks.reporting import Options, Reporter, SessionReporter
 from flota.specs.findings import Finding, Severity, at_least
+from flota.stacks.additions import apply_additions
 from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
 from flota.stacks.plan import Plan
 from flota.stacks.records import stack_of
@@ -192,11 +193,13 @@ async def _run(
 async def _of_files(session: Session, stack: Stack) -> list[Finding]:
     """The findings from reading the files. The notes are left to a leader that knows which of them are new."""
     warnings = at_least(Severity.WARNING, stack.warnings)
-    if stack.notes and not stack.is_too_large_for_leader:
-        cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-        if features.supports(cluster, features.SHOWN_NOTES):
-            return warnings
-    return [*warnings, *stack.notes]
+    if stack.is_too_large_for_leader or not (stack.notes or stack.additions):
+        return [*warnings, *stack.notes]
+    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+    if features.supports(cluster, features.STACK_RUNS):
+        # A leader before 0.5.0 drops the additions without a finding.
+        warnings += apply_additions(copy.copy(stack), {}, cluster)
+    return warnings if features.supports(cluster, features.SHOWN_NOTES) else [*warnings, *stack.notes]
 
 
 def _preparer(session: Session, stack: Stack, options: Options, reporter: Reporter) -> Callable[[], Awaitable[Stack]]:
@@ -254,7 +257,7 @@ async def _check_external(session: Session, stack: Stack, why: str) -> None:
 
 async def _ask_for_plan(session: Session, name: str, given: api.DeployInput) -> tuple[Plan, list[str]]:
     answer = await session.control.PlanStack(api.PlanStackRequest(name=name, input=given))
-    return Plan.from_message(name, answer.plan), list(findings_of(answer.plan))
+    return Plan.from_message(name, answer.plan), list(findings_of(answer.plan, "the deploy"))
 
 
 def _input(stack: Stack, options: Options) -> api.DeployInput:

@@ -66,6 +66,11 @@ def required_sources(spec_mounts: Iterable[Mount]) -> set[str]:
     return {mount.source for mount in binds if "{{" not in mount.source}.difference(_ON_EVERY_NODE)
 
 
+def holds_dependencies(mount: Mount) -> bool:
+    """Whether an anonymous volume only keeps a mount of source code from hiding the image's packages."""
+    return mount.target.rstrip("/").endswith(("/node_modules", "/vendor", "/.venv"))
+
+
 def _is_storage_path(source: str) -> bool:
     return not source.endswith(".sock") and not f"{source}/".startswith(_NOT_STORAGE)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
-from flota.manager.access.permissions import may_read_secret
+from flota.manager.access.permissions import is_admin, may_read_secret
 from flota.manager.controllers.stacks import network_modes
 from flota.manager.controllers.stacks.data_guard import check_data_kept
 from flota.manager.controllers.stacks.history import revisions
@@ -23,7 +23,7 @@ from flota.specs.errors import BadValue
 from flota.specs.findings import Finding, Severity
 from flota.specs.rollout.slots import has_failed_for_good
 from flota.specs.services.service_tasks import is_scheduled
-from flota.stacks.additions import apply_additions
+from flota.stacks.additions import apply_additions, withhold_host_network
 from flota.stacks.changes import WRITES, with_hint
 from flota.stacks.difference import Baseline
 from flota.stacks.fingerprint import LABEL
@@ -118,6 +118,8 @@ async def make_plan(
         # An older leader would expose the Compose source to users with the viewer role.
         stack.source = None
     state = state_of(store, name)
+    if not is_admin(op.caller_in(tx)):
+        warnings += withhold_host_network(stack, state.services)
     # Work that grows with the stack's size runs in a thread, because the event loop sends Raft heartbeats.
     warnings += await asyncio.to_thread(apply_additions, stack, state.services, store.cluster)
     await asyncio.to_thread(_check, stack)

@@ -3059,24 +3059,24 @@ class BindSearch(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_IDS_FIELD_NUMBER: _builtins.int
-    LACKING_NODE_IDS_FIELD_NUMBER: _builtins.int
+    SUITABLE_NODE_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For a task that has to leave its home: the nodes that have all of them."""
 
     @_builtins.property
-    def lacking_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For a task without a home: the nodes that lack one. Feature level 7."""
+    def suitable_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a task without a home: the nodes that lack none, if other nodes lack one. Feature level 7."""
 
     def __init__(
         self,
         *,
         node_ids: _abc.Iterable[_builtins.str] | None = ...,
-        lacking_node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        suitable_node_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lacking_node_ids", b"lacking_node_ids", "node_ids", b"node_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_ids", b"node_ids", "suitable_node_ids", b"suitable_node_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

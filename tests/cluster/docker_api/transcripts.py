@@ -156,7 +156,7 @@ _NORMAL = (
     (r"(?m)^(Error: )?[Nn]o such", "Error: no such"),
     (r"(?m)^error: ", "Error: "),
     # Only flota predicts pending tasks and interruptions.
-    (r"(?m)^.*(tasks cannot be placed: |tasks stop before their replacements start).*$", ""),
+    (r"(?m)^.*(tasks cannot be placed: |tasks stop before their ).*$", ""),
     # Only older clients print this.
     (r"(?m)^Status: (.*), Code: \d+$", r"\1"),
 )

@@ -79,7 +79,9 @@ def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., La
         refused = shop.as_operator("stack", "follow", "shop", "--git", shop.url, "--branch", "nope")
         assert "it has no branch nope" in refused.stderr
         followed = shop.as_operator("stack", "follow", "shop", "--git", shop.url, "--every", "1s", "--undo-drift")
-        assert (followed.stderr, followed.stdout.splitlines()[-1]) == ("", f"Stack shop runs commit {first}")
+        assert followed.stdout.splitlines()[-1] == f"Stack shop runs commit {first}"
+        (note,) = followed.stderr.splitlines()
+        assert note.startswith("Note: compose.yml:4: .env sets VERSION")
         assert shop.flota("stack", "ls", "--format", "{{.Name}} {{.Commit}} {{.State}}") == f"shop {first} synced\n"
         assert (shop.variables(), shop.flota("exec", "shop_built", "cat", "/page")) == (["VERSION=1"], "one\n")
         assert f"git: commit {first} of branch main of {shop.url}" in shop.flota("service", "explain", "shop_web")

@@ -163,9 +163,9 @@ def test_errors_do_not_quote_the_variables_secret(read, secret):
 
 
 def test_the_default_file_follows_compose_precedence_and_warnings_are_kept(read):
-    files = {"docker-compose.yaml": WEB % "domainname: a", "docker-compose.yml": "", "compose.override.yml": ""}
+    files = {"docker-compose.yaml": WEB % "runtime: a", "docker-compose.yml": "", "compose.override.yml": ""}
     warnings = "\n".join(read(files, paths=[]).stack.warnings)
-    for expected in ("docker-compose.yml is ignored", "compose.override.yml is ignored", "domainname"):
+    for expected in ("docker-compose.yml is ignored", "compose.override.yml is ignored", "runtime"):
         assert expected in warnings
 
 

@@ -306,6 +306,19 @@ async def test_only_an_admins_plan_asks_nodes_for_a_path():
 
 
 @on_virtual_time
+async def test_only_an_admins_new_service_gets_the_hosts_network():
+    async with swarm(7) as world:
+        given = DeployInput(spec=world.servers.stack_of(file(agent="network_mode: host")))
+        ben = User(name="ben", role=UserRole.USER_ROLE_OPERATOR, serial="1")
+        await change_cluster(world, lambda cluster: cluster.users["ben"].CopyFrom(ben))
+        for user, network in (("ben", "shop_default"), ("", "host")):
+            with world.operations.begin(caller_of(Owner(user=user, serial="1"))) as op:
+                planned = await make_plan(world.store, op, "shop", given)
+            assert planned.stack.services[0].task.networks[0].target == network
+            assert bool(planned.warnings) == bool(user)
+
+
+@on_virtual_time
 async def test_network_mode_none_has_no_network_and_no_ports():
     async with swarm() as world:
         await deploy(world, box="network_mode: none, ports: ['80:80']")

@@ -20,13 +20,16 @@ from flota.docker_api.backend import Backend
 from flota.docker_api.endpoints.services import ROUTES
 from flota.docker_api.server import application
 from flota.manager.controllers.git_sync.loop import FollowedStacks
+from flota.manager.findings import data, placement
+from flota.manager.findings import nodes as node_findings
 from flota.specs.docker_api import responses
 from flota.specs.findings import Severity
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.translation.stack import translate
 from flota.v1.backups_pb2 import BackupTarget
-from flota.v1.control_pb2 import UpdateNodeResponse, UpdateServiceResponse
+from flota.v1.control_pb2 import UpdateNodeRequest, UpdateNodeResponse, UpdateServiceResponse
 from flota.v1.objects_pb2 import Service
+from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.followed import Servers
 from tests.unit.dashboard.conftest import Site
@@ -294,3 +297,56 @@ async def test_a_preview_names_a_dropped_mount_an_outage_and_a_new_network_that_
     assert "shop_a is no longer mounted" in shown
     assert "all 9 tasks stop before their replacements start" in shown
     assert "network n has 5 of 5 addresses" in shown
+
+
+async def test_a_scaling_counts_the_tasks_on_paused_nodes_and_a_follower_needs_its_service(clients: Clients) -> None:
+    await clients.deploy(file("", 3))
+    for node in list(clients.store.nodes)[:2]:
+        await clients.cli(f"node update --availability pause {node.id}")
+    assert "1 of its 4 tasks" in await clients.cli("service update --dry-run --replicas 4 shop_db")
+    assert not await clients.cli("service scale -q shop_db=2")
+    await clients.cli("service scale -q shop_db=1")
+    (task,) = (task for task in clients.store.tasks if is_wanted(task))
+    for node in clients.store.nodes:
+        await clients.cli(f"node update --availability {'pause' if node.id == task.node_id else 'active'} {node.id}")
+    assert "affinity" in await clients.cli(f"service create -d --constraint service.shop_db==same-node {IMAGE}")
+
+
+async def test_a_defect_in_a_check_does_not_fail_the_change(clients: Clients, monkeypatch) -> None:
+    await clients.cli("node update --availability pause m1")
+    monkeypatch.delattr(placement, "without_node")
+    monkeypatch.delattr(data, "left_behind")
+    assert "could not check" in await clients.deploy(file("", 2))
+    assert "could not check" in await clients.cli("service update -d --label-add a=b shop_db")
+    first, second = (task.node_id for task in clients.store.tasks)
+    assert "could not check" in await clients.cli(f"node update --availability drain {first}")
+    assert "could not check" in await clients.cli(f"node rm --force {second}")
+
+
+async def test_a_report_of_the_node_during_the_check_does_not_outdate_its_update(clients: Clients, monkeypatch) -> None:
+    cluster, check = clients.daemon.cluster, node_findings.of_update
+
+    async def report_and_check(*arguments):
+        await cluster.put(copy.deepcopy(cluster.node("m1")))
+        return await check(*arguments)
+
+    monkeypatch.setattr(node_findings, "of_update", report_and_check)
+    node = cluster.node("m1")
+    request = UpdateNodeRequest(node_id=node.id, version=node.meta.version, spec=node.spec)
+    request.spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
+    assert (await clients.site.cluster.session.control.UpdateNode(request)).node.spec == request.spec
+
+
+@pytest.mark.parametrize("knows_additions", [False, True])
+async def test_a_key_that_older_managers_ignore_is_named_once(clients: Clients, monkeypatch, knows_additions) -> None:
+    clients.daemon.set_level(6)
+    if not knows_additions:
+        monkeypatch.setattr("flota.manager.controllers.stacks.planning.apply_additions", lambda *_: [])
+    for flags in ("--dry-run", "-d"):
+        assert (await clients.deploy(file(more="container_name: a"), flags)).count("ignores container_name") == 1
+
+
+async def test_a_dotenv_file_is_no_finding_of_lint(clients: Clients, tmp_path: Path) -> None:
+    (tmp_path / ".env").write_text("WHO=ann")
+    for command in ("lint", "config"):
+        assert not await clients.cli(f"stack {command} -c compose.yml", "services: {a: {image: 'a:1', user: $WHO}}")

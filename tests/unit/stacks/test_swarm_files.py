@@ -44,7 +44,7 @@ def test_only_variables_that_docker_reads_differently_are_named(tmp_path):
     assert not project(text, folder=str(tmp_path), environment={"SHELL": "2"}, env_files=["/dev/null"]).warnings
 
 
-@pytest.mark.parametrize("value", ["x$Kq7v", "$Kq7v", "x$KQ7V", "x#$KQ7V", "x${Kq7v", "x${Kq7v!}"])
+@pytest.mark.parametrize("value", ["x$Kq7v", "$Kq7v", "x$KQ7V", "x#$KQ7V", "x=$KQ7_V", "x${Kq7v", "x${Kq7v!}"])
 @pytest.mark.parametrize("keys", ["env_file: a.env", "environment: ['PASS=%s']", "environment: {PASS: '%s'}"])
 def test_a_cut_password_is_named_by_its_key(tmp_path, keys, value):
     write(tmp_path, a__env=f"PASS={value}")
@@ -53,7 +53,7 @@ def test_a_cut_password_is_named_by_its_key(tmp_path, keys, value):
         assert "PASS is not set" in said
     except ComposeError as error:
         said = error.message
-    assert "kq7v" not in said.lower()
+    assert "kq7v" not in said.lower().replace("_", "")
 
 
 def test_no_name_from_an_encrypted_file_is_shown_and_one_that_was_allowed_stays_so():
@@ -102,8 +102,8 @@ def test_a_field_after_a_space_is_another_argument():
     ],
 )
 def test_a_new_writable_mount_of_ignored_files_is_refused(tmp_path, mount, data):
-    names = ("shop.db", "app/index.js", "app/uploads/a.jpg", "app/node_modules/a.js", "app/.env")
-    write(tmp_path, __gitignore="*.db\n*.jpg\nnode_modules\n.env", **dict.fromkeys(names, "x"))
+    names = ("shop.db", "app/index.js", "app/uploads/a.jpg", "app/node_modules/a.js", "app/.env", "app/a.log")
+    write(tmp_path, __gitignore="*.db\n*.jpg\n*.log\nnode_modules\n.env", **dict.fromkeys(names, "x"))
     subprocess.run("git init -q && git add .", shell=True, cwd=tmp_path, check=True)
     translated = shipped(tmp_path, mount)
     check_shipped_data(translated, [Service(spec=translated.services[0])])
@@ -118,3 +118,8 @@ def test_a_data_folder_lists_its_subfolders(tmp_path):
     write(tmp_path, **{"storage/cache/views/.gitignore": "*", "storage/logs/.gitkeep": ""})
     (mount,) = applied(shipped(tmp_path, "./storage:/storage/")).task.container.mounts
     assert mount.volume_labels[SUBFOLDERS].split() == ["cache", "cache/views", "logs"]
+
+
+def test_an_anonymous_volume_of_packages_is_no_data():
+    findings = stack(web("volumes: [/app/node_modules, /data]")).warnings
+    assert [finding.severity.name for finding in findings] == ["NOTE", "DATA_LOSS"]
