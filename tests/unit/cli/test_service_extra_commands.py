@@ -40,7 +40,8 @@ def test_explain_shows_the_placement_decisions(working: Daemon, flota: Flota) ->
 
 
 def test_explain_says_why_a_task_waits_node_by_node_and_filter_by_filter(working: Daemon, flota: Flota) -> None:
-    create(flota, "--name", "far", "-d", "--constraint", "node.labels.zone==moon", "--reserve-cpu", "1000", "busybox")
+    flags = ("--name", "far", "-d", "--constraint", "node.labels.zone==moon", "--reserve-cpu", "1000")
+    assert "its tasks cannot be placed" in flota("service", "create", *flags, "busybox").err
     working.until_pending("far")
     done = flota("service", "explain", "far")
     assert "far.1" in done.out

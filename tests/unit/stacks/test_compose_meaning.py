@@ -12,7 +12,7 @@ WEB = "services: {web: {image: x, %s}}\nvolumes: {data: }"
 def test_an_applications_own_template_syntax_is_passed_through_with_a_warning(value: str) -> None:
     made = stack(WEB % f"environment: {{A: '{value}'}}")
     assert Template(made.services[0].task.container.env[0], literal=True).render({}) == f"A={value}"
-    assert made.warnings == ["service web: A is not a template of flota, so it is passed as written"]
+    assert made.warnings == ["c.yml:1: service web: A is not a template of flota, so it is passed as written"]
 
 
 @pytest.mark.parametrize("value", ["{{.Task.Slo}}", "{{.task.slot}}", "{{.Node.ID", "{{secret db}}", '{{secert "a"}}'])
