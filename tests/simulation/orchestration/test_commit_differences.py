@@ -155,21 +155,22 @@ async def test_a_previously_unset_variable_is_reported_and_a_newly_unset_one_fai
     async with followed() as world:
         await world.follow(shop(1))
         # Simulate release 0.2.0, which deploys commits with unset variables and does not record them.
-        world.servers.commits["c1"] = shop("1$OLD")
+        world.servers.commits["c1"] = shop("1:$OLD")
         stack = copy.deepcopy(world.store.followed_stacks.by_name("shop"))
         stack.status.checks_variables, stack.status.content = False, ""
         await world.store.update(lambda tx: tx.update(stack))
         await asyncio.sleep(200)
         (problem,) = await found(world.store, world.clock.now(), "variable-unset")
         assert (problem.text.endswith("OLD (compose.yml:1)"), len(world.deploys())) == (True, 1)
-        await world.push(shop("2$OLD"))
+        await world.push(shop("2:$OLD"))
         assert world.state == ("synced", "c2")
-        await world.push(shop("3$OLD$NEW"))
+        await world.push(shop("3:$OLD:$NEW"))
         assert (world.state, "NEW" in world.status.failure) == (("failed", "c2"), True)
         spec = FollowSpec(url="git://git.test/shop", branch="main", variables={"OLD": "a", "NEW": "b"})
         await world.do(git_sync.follow, "shop", spec)
         await asyncio.sleep(200)
-        assert (world.container().env, await found(world.store, world.clock.now(), "variable-unset")) == (["V=3ab"], [])
+        assert world.container().env == ["V=3:a:b"]
+        assert not await found(world.store, world.clock.now(), "variable-unset")
 
 
 @on_virtual_time

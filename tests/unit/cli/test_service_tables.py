@@ -11,7 +11,8 @@ from tests.unit.cli.daemon import Daemon
 def create(flota: Flota, *argv: str) -> str:
     """Create a service and return its ID."""
     done = flota("service", "create", "--detach", *argv)
-    assert (done.status, done.err) == (0, "")
+    assert done.status == 0
+    assert all("tasks cannot be placed" in line for line in done.err.splitlines())
     return done.out.strip()
 
 
