@@ -6,8 +6,8 @@ PYTHON := .venv/bin/python
 PROTOS := $(wildcard proto/flota/v1/*.proto)
 # The most cluster tests that run at a time. More than three run only while the cores have spare time.
 JOBS ?= 6
-# Unit tests and simulations that run at a time.
-UNIT_JOBS ?= 2
+# Unit tests and simulations that run at a time. A third of their time is spent waiting.
+UNIT_JOBS ?= 3
 RUNNER = $(PYTHON) -m tests.runner --jobs $(JOBS) --unit-jobs $(UNIT_JOBS)
 SEEDS ?= 2000
 

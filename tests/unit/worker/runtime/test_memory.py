@@ -129,7 +129,7 @@ def test_a_group_that_contains_flota_itself_is_never_limited(kernel: Kernel) -> 
 
 
 def test_containers_near_their_common_limit_are_memory_pressure(kernel: Kernel) -> None:
-    gauge = Gauge(kernel.root, proc=kernel.root, containers_memory=kernel.groups.left_and_limit)
+    gauge = Gauge(lambda: None, proc=kernel.root, containers_memory=kernel.groups.left_and_limit)
     kernel.groups.limit_all(200 * MIB)
     for used, is_short in ((100, False), (195, True), (100, False)):
         kernel.use("", used * MIB)
