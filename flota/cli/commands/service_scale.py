@@ -24,7 +24,7 @@ async def go_back(session: Session, service: str, options: FollowOptions, to: in
     if not to and not found.HasField("previous_spec"):
         why = "it was never updated"
         if found.HasField("update_status"):
-            why = "it went back already, and --to goes to any that `flota service history` lists"
+            why = "it went back already, or that version failed; --to goes to any that `flota service history` lists"
         raise CommandFailed(f"service {service} has no previous spec to go back to: {why}")
     request = UpdateServiceRequest(spec=found.spec, rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS, rollback_to=to)
     await change(session, found, request, service, options, rollback_wanted=True)
