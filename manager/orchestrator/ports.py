@@ -21,6 +21,8 @@ from flota.v1.types_pb2 import TaskState
 
 # Seconds after which a running task without a listener is taken to need none, such as a passive replica.
 _PASSIVE_AFTER = 300.0
+# A task that ended within so many seconds may have been about to open a port that other versions serve.
+_STARTED_AFTER = 60.0
 
 
 class PortChoices:
@@ -57,6 +59,8 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
         # Versions with different target ports may have no port in common.
         samples = [other for other in samples if tcp_target_ports(other) == tcp_target_ports(samples[-1])]
         common = _common_ports(samples) | _late_ports(own, started)
+        if not running and (ran_for(samples[0]) or 0.0) < _STARTED_AFTER:
+            common |= targets & _common_ports(list(filter(serves, started)))
         choice.predecessor_ports[:] = sorted(common)
         fixed = common - _ephemeral_ports(started)
     elif tasks and not tasks[-1].HasField("running_since"):

@@ -49,7 +49,7 @@ from flota.manager.orchestrator.update.verdicts import (
     judge,
     proof_of,
 )
-from flota.specs.rollout.lifecycle import Phase, classify, is_down, is_unschedulable, was_assigned
+from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable, was_assigned
 from flota.specs.rollout.monitoring import ran_since, stopped_at
 from flota.specs.rollout.updates import is_open
 from flota.specs.services.restart_policy import STABLE_AFTER
@@ -72,7 +72,6 @@ def decide(
     if update_status.has_failed(service) or gate_status.is_closed(service):
         decision.groups += [group for slot in at_rest for group in replacement.withdraw(service, slot, world)]
         return
-    live = [slot for slot in live if not _is_away(slot, world)]
     dirty = [slot for slot in live if _is_dirty(service, slot, world)]
     resting = {slot.key for slot in at_rest}
     message = f"waits for {world.held}" if world.held else "update in progress"
@@ -331,11 +330,6 @@ def _is_dirty(service: Service, slot: Slot, world: World) -> bool:
     if len(slot.live) > 1 and pair_of(slot) is None:
         return True
     return any(world.is_outdated(service, task) for task in slot.live)
-
-
-def _is_away(slot: Slot, world: World) -> bool:
-    """Whether the slot is a global service's slot on a down node. It is updated when the node returns."""
-    return isinstance(slot.key, str) and is_down(world.node(slot.key))
 
 
 def _serves(slot: Slot) -> bool:

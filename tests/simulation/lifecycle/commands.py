@@ -30,6 +30,8 @@ from tests.simulation.lifecycle.swarm import SERVICE, Swarm, now
 _COMMAND_TIMEOUT, _SETTLE_TIMEOUT = 90, 1500
 # A history also ends after this many failures of programs since its last line.
 _MAX_FAILURES = 20
+# Seconds for which a task may wait for a port, without any write.
+_PORT_TIMEOUT = 305
 
 
 def play(history: History) -> Record:
@@ -95,6 +97,9 @@ class Operator:
         if claim.image and not behaviour_of(claim.image).is_good:
             # A crash loop never comes to rest.
             return now() > max(record.commands[-1].start + REST, claim.start + 1)
+        unrouted = (run for run in record.runs if run.is_alive(now()) and not record.routings_to(run))
+        if any(now() < run.started + _PORT_TIMEOUT for run in unrouted):
+            return False
         return now() > max(record.last_write, record.commands[-1].start) + REST
 
     async def _run(self, words: list[str]) -> None:

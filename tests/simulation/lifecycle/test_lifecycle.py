@@ -28,6 +28,7 @@ HISTORIES = [
     "create very-slow --replicas=3 --health; reboot n1 n2 n3; drain n2 &; sleep 3; drain n1",
     "create slow --replicas=3 --volume-per-slot; sleep 7; power-off n2 60 &; sleep 40; update slow",
     "create quick --replicas=3 --volume-per-slot --on-failure=continue; sleep 1; update crashes",
+    "create helper-first --publish --volume-per-slot; update quick; sleep 3; rollback",
     "create crashes; update quick; rollback",
     "create crashes --on-failure=rollback; stop; start; update exits",
 ]

@@ -6,7 +6,9 @@ from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.task_status import note_start
 from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.task_states import RELEASE_SLOT
 from flota.v1.types_pb2 import ConfigChange, TaskState, UpdateConfig, UpdateStatus
 from tests.unit.manager.orchestrator.tables import COMPLETE, FAILED, READY, RUNNING, SHUTDOWN, Tables
 from tests.unit.manager.orchestrator.updates import CONTINUE, PAUSE, ROLLBACK, Update
@@ -411,3 +413,33 @@ def test_a_late_exit_with_status_0_fails_the_update_of_a_server(is_published) ->
     update.tables.turn(first, COMPLETE)
     update.tables.decide()
     assert (update.state == UpdateStatus.STATE_PAUSED) == is_published
+    assert ("--restart-condition none" in update.service.update_status.failure) == is_published
+
+
+def at_gate(**fields) -> Update:
+    update = Update(1)
+    update.spec.MergeFrom(ServiceSpec(release={"command": ["migrate"]}, task={"force_update": 1}, **fields))
+    update.tables.service(replicas=1, spec=update.spec).gate.CopyFrom(Gate(stage=Gate.STAGE_RELEASE, attempt=1))
+    return update
+
+
+def test_a_release_command_waits_for_the_previous_one_until_its_deadline() -> None:
+    update = at_gate()
+    update.tables.task(RELEASE_SLOT, desired=SHUTDOWN)
+    update.tables.decide()
+    assert update.service.update_status.message == "waits for the previous release command to end"
+    update.tables.now += 901
+    update.tables.decide()
+    assert "has not ended within" in update.service.update_status.failure
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_a_dependency_fails_an_update_at_its_gate_unless_a_user_has_paused_it(is_paused) -> None:
+    update = at_gate(depends_on=[{"service": "db"}])
+    update.tables.service("db", replicas=1)
+    update.tables.decide()
+    if is_paused:
+        update.service.update_status.MergeFrom(UpdateStatus(state=UpdateStatus.STATE_PAUSED, paused_by_user=True))
+    update.tables.now += 601
+    update.tables.decide()
+    assert bool(update.service.update_status.failure) != is_paused
