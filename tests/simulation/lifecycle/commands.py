@@ -127,9 +127,7 @@ class Operator:
         self._record.flags = flags
         spec = _spec_of(flags)
         self._set_version(spec, behaviour, "80")
-        service = (await self._control.CreateService(api.CreateServiceRequest(spec=spec), None)).service
-        self._swarm.service_id = service.id
-        return service
+        return (await self._control.CreateService(api.CreateServiceRequest(spec=spec), None)).service
 
     async def update(self, behaviour, port=""):
         return await self._edit(lambda spec: self._set_version(spec, behaviour, port))

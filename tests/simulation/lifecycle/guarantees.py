@@ -236,6 +236,8 @@ def comes_to_rest(record: Record) -> Violations:
         if routing.end > end and routing.targets.keys() != {run.task_id for run in alive}:
             yield end, f"{routing.node} routes to {len(routing.targets)} tasks, but {len(alive)} run"
     for run in alive:
+        if not record.routings_to(run):
+            yield end, f"{run} never gets traffic"
         if run.node in _drained(record, end):
             yield end, f"{run} stays on a drained node"
 

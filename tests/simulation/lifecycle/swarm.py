@@ -108,6 +108,9 @@ class RoutingMachine(Machine):
         self._peers, self._service, self._routing = {}, None, None
 
     def _balance(self, assigned):
+        # Assignments may arrive before the call that creates the service has returned.
+        if (stored := self.world.store.services.by_name(SERVICE)) is not None:
+            self.world.service_id = stored.id
         if assigned.complete:
             self._peers, self._service = {}, None
         network = self.world.store.networks.by_name("ingress" if self.world.record.is_exposed else "flota")
