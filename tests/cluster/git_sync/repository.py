@@ -17,7 +17,7 @@ class Repository:
     def commit(self, files: dict[str, str | Path], *flags: str) -> str:
         """Commit the files and return the short commit id. A value that is a Path creates a symlink."""
         for name, content in files.items():
-            (file := self.folder / name).parent.mkdir(exist_ok=True)
+            (file := self.folder / name).parent.mkdir(parents=True, exist_ok=True)
             file.unlink(missing_ok=True)
             file.symlink_to(content) if isinstance(content, Path) else file.write_text(content)
         self.git("add", "--all")

@@ -1,6 +1,7 @@
 """A project with relative bind mounts moves from one machine to a followed stack, as in its guide."""
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,9 @@ WEB = """
   web:
     <<: *all
     deploy: {<<: *quick, mode: global}
-    volumes: ["./site:/site:ro", "./site/up:/site/up", "./site/up/a:/a", "./site:/copy", "./site/page:/page"]
+    volumes: ["./site:/site:ro", "./site/up:/site/up", "./site/up/a:/a", "./site:/copy", "./site/page:/page",
+              "./storage:/storage"]
+    tmpfs: /run:exec
 """
 
 
@@ -40,22 +43,26 @@ def test_a_project_keeps_its_files_and_data(make_lab, tmp_path: Path) -> None:
         follow = ("stack", "follow", "shop", "--git", shop.url, "--every", "1s")
         assert "to the empty volume shop_data" in shop.as_operator(*follow).stderr
 
-        mount = "--mount=source=shop_data,target=/data"
-        shop.flota("service", "create", "--name=import", "--init", mount, "busybox:latest", "sleep", "1d")
+        mounts = "--mount=source=shop_data,target=/data", "--mount=type=bind,src=/var/run/docker.sock,dst=/docker.sock"
+        shop.flota("service", "create", "--name=import", "--init", *mounts, "busybox:latest", "sleep", "1d")
         shop.flota("cp", "--archive", f"{folder}/data/.", "import:/data")
+        shop.flota("exec", "import", "test", "-S", "/docker.sock")
         shop.flota("service", "rm", "import")
         site = {"site/page": "one", "site/link": Path("page"), "site/.dockerignore": "*"}
-        shop.runs(commit({"compose.yml": DB + WEB, **site}))
+        shop.runs(commit({"compose.yml": DB + WEB, "storage/cache/views/.gitkeep": "", **site}))
+        on_all_nodes("touch /storage/cache/a /storage/cache/views/a; cp /bin/true /run; /run/true")
         shop.flota("exec", "shop_db", "sh", "-c", "printf ,more >>/data/table")
         script = "touch /copy/new /a/x; rm /site/up/a/x; echo >/page; echo >/copy/page; stat -c %a /site /site/page"
         assert on_all_nodes(f"{script}; readlink /site/link; cat /site/link") == ["755\n644\npage\none"] * 2
 
         db = shop.tasks("db")
         shop.runs(commit({"site/page": "two"}))
+        history = shop.flota("stack", "history", "--format", "{{.Warnings}}", "shop")
+        assert set(re.findall(r"written to its copy of (/\w+)", history)) == {"/copy", "/page"}
         assert on_all_nodes("test ! -e /copy/new; cat /site/page /page") == ["twotwo"] * 2
         assert "Nothing changed" in shop.flota(*deploy, "--ship-files")
         (folder / "site/page").write_text("three")
-        shop.flota(*deploy, "--ship-files")
+        assert "has written" not in swarm.lab.nodes["m1"].exec(["flota", *deploy, "--ship-files"]).stderr
         assert on_all_nodes("cat /page") == ["three"] * 2
         shop.flota("stack", "rollback", "shop")
         assert on_all_nodes("cat /page") == ["two"] * 2
