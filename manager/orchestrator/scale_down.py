@@ -3,6 +3,7 @@
 import heapq
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import islice
 
 from flota.manager.orchestrator.slots import Slot, World, has_ended
@@ -56,7 +57,8 @@ class _RemovalOrder:
         self._service_id = service.id
         self._outdated = {task.id for task in tasks if is_outdated(service, task, world.node(task.node_id))}
         model = next((task for task in tasks if task.id not in self._outdated), tasks[0])
-        self._scorer = view.placement.scorer(view.demand_of(model), world.now)
+        # The score for binpacking does not count the replicas on a node.
+        self._scorer = view.placement.scorer(replace(view.demand_of(model), binpack=False), world.now)
         self._scorer.suppose_only(Counter(task.node_id for task in tasks))
 
     def worst_first(self, tasks: list[Task]) -> Iterator[Task]:

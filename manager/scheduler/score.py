@@ -1,7 +1,7 @@
 """The score of a node for one more task of a service. Pure.
 
-Placement takes the node with the lowest score, a scale-down the one with the highest, and a rebalance moves a task only
-to a lower one. The terms are those of kube-scheduler (topology spread, least allocated) and Nomad (rescheduling
+Placement takes the node with the lowest score, a scale-down the one with the worst spread, and a rebalance moves a task
+only to a lower score. Most terms are those of kube-scheduler (topology spread, least allocated) and Nomad (rescheduling
 penalty, job anti-affinity). Both add weighted terms. Here they are compared in order, so that no amount of free memory
 outweighs redundancy.
 """
@@ -59,9 +59,7 @@ class Scorer:
         self._failing = _conspicuous(self._failures, candidates)
         self._unreliable = nodes.last_choice(demand, now)
         self._penalties = self._failing | {id: self._failing.get(id, 0) + 1 for id in self._unreliable}
-        self._shared_fate = (
-            SharedFate(nodes, candidates, demand.service_id, self.size.expected) if demand.is_single else None
-        )
+        self._shared_fate = SharedFate(nodes, candidates, demand, self.size.expected) if demand.is_single else None
         self._replicas = dict(nodes.by_service.get(demand.service_id, {}))
         # By node: how many more tasks of the service this scorer supposes than the `NodeSet` has.
         self._supposed: dict[str, int] = {}

@@ -5,11 +5,13 @@ Such a service has no spread of its own. By load alone, an empty node would get 
 
 import math
 from collections import Counter
+from collections.abc import Iterable
 
 from flota.manager.scheduler.candidates import Candidates, Zone
+from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 
-# Up to this multiple of the mean load, the term outranks a node's load.
+# Up to this multiple of the mean load, the term outranks the load of a node that is not full.
 _LOAD_TOLERANCE = 1.2
 ABOVE_TOLERANCE = (math.inf,)
 
@@ -17,8 +19,8 @@ ABOVE_TOLERANCE = (math.inf,)
 class SharedFate:
     """Counts the other services that would stop together with a single replica of `memory` bytes."""
 
-    def __init__(self, nodes: NodeSet, candidates: Candidates, service_id: str, memory: int) -> None:
-        own = nodes.by_service.get(service_id, {})
+    def __init__(self, nodes: NodeSet, candidates: Candidates, demand: Demand, memory: int) -> None:
+        own = nodes.by_service.get(demand.service_id, {})
         self._own_node = next(iter(own)) if len(own) == 1 else ""
         self._zones = candidates.zones
         self._in_zone = Counter[Zone]()
@@ -26,9 +28,8 @@ class SharedFate:
             self._in_zone[zones[0]] += nodes.nodes[node_id].confined - (node_id == self._own_node)
         # The replica counts once, whether or not it has a node at the moment.
         added = 1 - sum(count for node_id, count in own.items() if node_id in candidates.nodes)
-        used = added * memory + sum([info.expected for info in candidates.nodes.values()])
-        total = sum([info.total_memory for info in candidates.nodes.values()])
-        self._max_load = _LOAD_TOLERANCE * used / max(total, 1)
+        mean = _mean_load(candidates.nodes.values(), added * memory, added * demand.cpu)
+        self._max_load = min(_LOAD_TOLERANCE * mean, 1.0)
 
     def term(self, info: NodeInfo, load: float) -> tuple[float, ...]:
         """Return the one-node services in the node's outermost zone, if it has one, and on the node itself."""
@@ -36,3 +37,14 @@ class SharedFate:
             return ABOVE_TOLERANCE
         on_node = info.confined - (info.id == self._own_node)
         return (self._in_zone[self._zones[info.id][0]], on_node) if self._zones else (on_node,)
+
+
+def _mean_load(infos: Iterable[NodeInfo], memory: float, cpu: float) -> float:
+    """Return the load that tasks put on the nodes together, with this much more memory and CPU."""
+    total_memory = total_cpu = 0.0
+    for info in infos:
+        memory += info.expected
+        cpu += info.reserved_cpu
+        total_memory += info.total_memory
+        total_cpu += info.total_cpu
+    return max(memory / max(total_memory, 1), cpu / max(total_cpu, 1))

@@ -5,10 +5,12 @@ The reboot controller sets `NodeReboot.restores_spread` and waits. The rebalance
 
 from flota.manager.orchestrator.rebalance.movable import is_moving
 from flota.manager.orchestrator.rebalance.plan import Goal, Request, plan
+from flota.manager.orchestrator.tasks import is_active
 from flota.manager.scheduler.candidates import zone_labels
 from flota.manager.scheduler.demand import spread_preferences
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import ReadTables
+from flota.specs.constraints import service_fits
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.reboots_pb2 import NodeReboot
 
@@ -21,13 +23,14 @@ def restores_spread(node: Node) -> bool:
 def requests_after_reboot(node: Node, tables: ReadTables) -> list[Request]:
     """Return a request for each service that ran on the node before its reboot."""
     services = filter(None, map(tables.services.get, sorted(node.reboot.ready_before)))
-    queued = tables.nodes.by("reboot", NodeReboot.PHASE_QUEUED)
+    queued = list(filter(is_active, tables.nodes.by("reboot", NodeReboot.PHASE_QUEUED)))
 
     def goal(service: Service) -> Goal:
-        # The next reboot in the node's zone fills the node anyway, with tasks that have to move.
+        # The reboot of another eligible node in the zone fills the node anyway, with tasks that have to move.
         preferences = spread_preferences(service.spec.task)
         zone = zone_labels(node, preferences)
-        return Goal.SPREAD if any(zone_labels(other, preferences) == zone for other in queued) else Goal.LOAD
+        eligible = (other for other in queued if service_fits(service.spec, other))
+        return Goal.SPREAD if any(zone_labels(other, preferences) == zone for other in eligible) else Goal.LOAD
 
     return [Request(service, goal(service), target_id=node.id) for service in services]
 

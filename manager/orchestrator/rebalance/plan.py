@@ -227,7 +227,8 @@ class _Planner:
 
     def _gain(self, source: NodeInfo, target: NodeInfo, goal: Goal) -> str:
         """Describe what moving a task gains, or return "" if it is no strict gain."""
-        scorer = self._snapshot.placement.scorer(self._demand, self._now)
+        # A score compares a node with all eligible nodes, not only with those that this plan may move tasks to.
+        scorer = self._snapshot.placement.scorer(replace(self._demand, avoided=frozenset()), self._now)
         scorer.suppose(source.id, -1)
         here, there = scorer.score(source), scorer.score(target)
         if there.penalty or there.spread > here.spread:

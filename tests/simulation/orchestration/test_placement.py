@@ -17,7 +17,7 @@ from flota.manager.problems.model import View
 from flota.manager.problems.rules import placement
 from flota.v1.control_pb2 import ExplainServiceRequest, RebalanceServicesRequest
 from flota.v1.objects_pb2 import NodeStatus
-from flota.v1.types_pb2 import Mount, PortConfig
+from flota.v1.types_pb2 import Mount, NodeAvailability, PlacementStrategy, PortConfig
 from tests.simulation.orchestration.reboots import Fleet
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.orchestration.web import web
@@ -218,6 +218,16 @@ async def test_a_scale_down_keeps_the_lowest_slots_whatever_the_load(world):
         assert sorted(task.slot for task in world.up(app)) == [1, 2, 3][:replicas]
 
 
+@in_swarm()
+async def test_a_scale_down_of_a_binpacked_service_also_takes_from_the_node_with_the_most_tasks(world):
+    spec = service("app", 2, cpus=30)
+    spec.task.placement.strategy = PlacementStrategy.PLACEMENT_STRATEGY_BINPACK
+    app = await world.deploy(spec)
+    await update(world, app, scale(3))
+    await update(world, app, scale(2))
+    assert world.places(app) == {"w1": 1, "w2": 1}
+
+
 @pytest.mark.parametrize("tie", ["data", "follower"])
 @in_swarm()
 async def test_a_scale_down_keeps_the_task_that_something_depends_on(world, tie):
@@ -411,6 +421,27 @@ async def test_a_rolling_reboot_leaves_no_node_empty(world, zones, returned_at_o
     assert sum(world.places(id)["w1"] for id in ids) == returned_at_once
     await world.until_idle()
     assert sum(map(world.places, ids), Counter()) == {"w1": 2, "w2": 2}
+
+
+@pytest.mark.parametrize("constraints", [[], ["node.hostname!=w3"]], ids=["drained", "excluded"])
+@in_swarm(3)
+async def test_a_rebooted_node_is_refilled_if_the_queued_nodes_cannot_run_its_services(world, constraints):
+    if not constraints:
+        await world.set_availability(world.ids["w3"], NodeAvailability.NODE_AVAILABILITY_DRAIN)
+    ids = [await world.deploy(service(name, 1, *constraints, start_first=True)) for name in "abcd"]
+    await world.request("w1", "w2", "w3")
+    await world.until_idle()
+    assert sum(map(world.places, ids), Counter()) == {"w1": 2, "w2": 2}
+
+
+@in_swarm(3)
+async def test_single_replicas_do_not_gather_on_a_rebooted_node(world):
+    for name, replicas in (("w1", 5), ("w2", 8), ("w3", 8)):
+        await world.deploy(service(f"on-{name}", replicas, f"node.hostname=={name}"))
+    ids = [await world.deploy(service(name, start_first=True), on="w1") for name in "ab"]
+    await world.request("w1")
+    await world.until_idle()
+    assert sum(world.places(id)["w1"] for id in ids) == 1
 
 
 @in_swarm()

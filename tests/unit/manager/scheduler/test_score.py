@@ -170,6 +170,15 @@ def test_a_single_replica_avoids_the_others_unless_a_node_gets_too_full(tasks_on
     assert list(map(scorer.score, cluster.set.nodes.values())) == scores
 
 
+@pytest.mark.parametrize(("size", "expected"), [({"cpu": 10**8}, "b"), ({"memory_limit": 1400 * MIB}, "a")])
+def test_single_replicas_also_avoid_each_other_if_cpus_decide_the_load_but_overfill_no_node(size, expected):
+    cluster = Cluster(node("a"), node("b"))
+    cluster.put("a", 9, service="replicated", **size)
+    cluster.put("b", 11, service="replicated", **size)
+    cluster.put("a", service="single", **size)
+    assert best(cluster, is_single=True, **size) == expected
+
+
 def test_tasks_spread_over_engine_labels_and_ignore_other_descriptors():
     nodes = [node(name) for name in "abc"]
     nodes[0].description.engine.labels["zone"] = "x"
