@@ -2,8 +2,8 @@
 
 Each trial boots three managers with default settings, starts a service, and slows the machines down. Each system's own
 command line meanwhile changes a label and lists the nodes, in turns. A system *breaks* if a command fails, or if a task
-on a live machine is stopped. A row's threshold is the first of its levels at which that happens. Needs root, and
-Debian's docker.io (installed when missing).
+on a live machine is stopped. A row's threshold is the first of its levels at which that happens. The time in
+parentheses is that of the slowest command. Needs root, and Debian's docker.io (installed when missing).
 """
 
 import argparse
@@ -19,15 +19,16 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 
 from bench.docker_swarm import DockerNode, daemon_command, root_file_system
 from bench.slow_hardware import SlowSyncs, slow_links
 from bench.swarm import install_peer, note
 from bench.workload import until
-from flota.lab import Lab, LabError, machine
+from flota.lab import Lab, LabError, layout, machine
 from tests.storm.machines import Disk, Machines, isolate_mounts
 
 SIDES = {"flota": "flota", "swarm": "Docker Swarm"}
@@ -36,13 +37,15 @@ _COMMAND_TIMEOUT = 120
 # Seconds after a fault in which its late effects are still observed.
 _AFTERMATH = 10
 _TERM = re.compile(r'(?:"term": |became \w+ at term )(\d+)')
-_SLEEPER = "--stop-grace-period 0s --no-resolve-image busybox:latest /bin/sleep 86400"
+_PROGRAM = "/bin/sleep 86400"
+_SLEEPER = f"--stop-grace-period 0s --no-resolve-image busybox:latest {_PROGRAM}"
 
 
 @dataclass
 class Outcome:
     commands: int = 0
     failed: int = 0
+    slowest_command: float = 0
     elections: int = 0
     stopped: int = 0
     down: set[str] = field(default_factory=set)
@@ -56,7 +59,7 @@ class Outcome:
         parts = [f"{what}: {count}" for what, count in counts.items() if count]
         if self.failed:
             parts.append(f"{self.failed} of {self.commands} commands fail")
-        return "; ".join(parts) or "calm"
+        return f"{'; '.join(parts) or 'calm'} ({self.slowest_command:.1f} s)"
 
 
 class Trial:
@@ -69,7 +72,6 @@ class Trial:
         self.syncs = syncs
         self.seconds = seconds
         self.leader, self.client, self.victim = _MANAGERS
-        self._services = "steady"
         self._outcome = Outcome()
 
     def _run(self, command: str, input: str = "") -> subprocess.CompletedProcess[str]:
@@ -88,7 +90,9 @@ class Trial:
         return done.stdout
 
     def attempt(self, command: str, input: str = "") -> str:
+        start = time.monotonic()
         done = self._run(command, input)
+        self._outcome.slowest_command = max(self._outcome.slowest_command, time.monotonic() - start)
         self._outcome.commands += 1
         if done.returncode:
             self._outcome.failed += 1
@@ -99,7 +103,6 @@ class Trial:
         """Start a task with a volume. Only flota has leases."""
         lease = ",copies=2,on-loss=copy" if self.side == "flota" else ""
         self.must(f"service create -q --name db --mount source=data,target=/data{lease} {_SLEEPER}")
-        self._services += " db"
 
     def start(self) -> None:
         self.must(f"service create -q --name steady --replicas 3 {_SLEEPER}")
@@ -111,6 +114,8 @@ class Trial:
     @contextmanager
     def observed(self) -> Iterator[Outcome]:
         outcome, tasks, term, stop = self._outcome, self._running(), self._term(), threading.Event()
+        if {node for _, node in tasks} != set(_MANAGERS):
+            raise RuntimeError(f"{self.side}: not every node runs a task before the fault")
         with ThreadPoolExecutor(1) as thread:
             commanding = thread.submit(self._command, stop)
             try:
@@ -119,8 +124,8 @@ class Trial:
             finally:
                 stop.set()
             commanding.result()
-        until(lambda: not self._run("node ls").returncode)
         alive = {name for name, node in self.lab.nodes.items() if node.running}
+        self._wait_until_ready(len(alive))
         outcome.stopped = sum(node in alive for _, node in tasks - self._running())
         outcome.down &= alive
         outcome.elections = self._term() - term
@@ -131,9 +136,29 @@ class Trial:
             listed = self.attempt("node ls --format '{{.Hostname}} {{.Status}}'")
             self._outcome.down.update(re.findall(r"(\w+) Down", listed))
 
+    def _wait_until_ready(self, nodes: int) -> None:
+        """A node learns that its tasks were replaced only when it is back."""
+
+        def ready() -> bool:
+            return self._run("node ls --format {{.Status}}").stdout.count("Ready") >= nodes
+
+        if ready():
+            return
+        if until(ready) is None:
+            raise RuntimeError(f"{self.side}: the nodes are not ready two minutes after the fault")
+        time.sleep(_AFTERMATH)
+
     def _running(self) -> set[tuple[str, str]]:
-        listed = self.must("service ps --format '{{.ID}} {{.Node}} {{.DesiredState}}' " + self._services)
-        return set(re.findall(r"(\w+) (\w+) Running", listed))
+        """Return the process ID and the node of each task, as the kernel lists them."""
+        tasks: set[tuple[str, str]] = set()
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if (process / "cmdline").read_bytes().split(b"\0")[:-1] == _PROGRAM.encode().split():
+                    groups = (process / "cgroup").read_text()
+                    tasks |= {
+                        (process.name, node) for node in _MANAGERS if layout.cgroup(self.lab.name, node) in groups
+                    }
+        return tasks
 
     def _term(self) -> int:
         logs = "".join((node.disk / "log").read_text(errors="replace") for node in self.lab.nodes.values())
@@ -166,7 +191,7 @@ def _disks(trial: Trial, seconds: float) -> Outcome:
 
 def _processor(trial: Trial, percent: float) -> Outcome:
     def stack(version: int) -> str:
-        service = {"image": "busybox:latest", "command": f"/bin/sleep {86400 + version}", "stop_grace_period": "0s"}
+        service = {"image": "busybox:latest", "command": f"/bin/sleep {90000 + version}", "stop_grace_period": "0s"}
         return json.dumps({"version": "3.8", "services": {f"s{number}": service for number in range(10)}})
 
     deploy = "stack deploy --resolve-image never -c - shop"
@@ -180,10 +205,10 @@ def _processor(trial: Trial, percent: float) -> Outcome:
 
 def _pauses(trial: Trial, seconds: float) -> Outcome:
     with trial.observed() as outcome:
-        for _ in range(2):
+        for interval in (0, _AFTERMATH):
+            time.sleep(interval)
             with trial.machines.paused(trial.victim):
                 time.sleep(seconds)
-            time.sleep(_AFTERMATH)
     return outcome
 
 
@@ -253,16 +278,22 @@ def _form_docker_swarm(nodes: list[DockerNode]) -> None:
 
 def _measure(side: str, row: Row, levels: tuple[float, ...], syncs: SlowSyncs, seconds: float) -> tuple[str, str]:
     """Return the outcome at the first level, and the threshold."""
-    outcomes = []
-    for level in levels:
+
+    @cache
+    def outcome_at(level: float) -> Outcome:
         with _booted(side) as (lab, machines):
             trial = Trial(side, lab, machines, syncs, seconds)
             trial.start()
-            outcomes.append(row.fault(trial, level))
-        note(f"{SIDES[side]}: {row.title.format(f'{level:g} {row.unit}')}: {outcomes[-1]}")
-        if outcomes[-1].is_broken:
-            return str(outcomes[0]), f"at {level:g} {row.unit}"
-    return str(outcomes[0]), f"not at {levels[-1]:g} {row.unit}"
+            outcome = row.fault(trial, level)
+        note(f"{SIDES[side]}: {row.title.format(f'{level:g} {row.unit}')}: {outcome}")
+        return outcome
+
+    mildest = outcome_at(levels[0])
+    # A system that withstands the mildest and the most severe level is not tried in between.
+    if not mildest.is_broken and not outcome_at(levels[-1]).is_broken:
+        return str(mildest), f"not at {levels[-1]:g} {row.unit}"
+    threshold = next(level for level in levels if outcome_at(level).is_broken)
+    return str(mildest), f"at {threshold:g} {row.unit}"
 
 
 def main() -> int:
