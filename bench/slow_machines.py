@@ -194,7 +194,9 @@ def _processor(trial: Trial, percent: float) -> Outcome:
         service = {"image": "busybox:latest", "command": f"/bin/sleep {90000 + version}", "stop_grace_period": "0s"}
         return json.dumps({"version": "3.8", "services": {f"s{number}": service for number in range(10)}})
 
-    deploy = "stack deploy --resolve-image never -c - shop"
+    # Docker's deploy does not wait for its tasks.
+    detach = "--detach" if trial.side == "flota" else ""
+    deploy = f"stack deploy {detach} --resolve-image never -c - shop"
     trial.must(deploy, stack(0))
     until(lambda: trial.must("stack services shop").count("1/1") == 10)
     with trial.observed() as outcome, trial.machines.throttled(_MANAGERS, percent):
