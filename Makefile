@@ -26,7 +26,7 @@ demo: basics ## a swarm of five on this machine: deploy, scale, update, lose a w
 	@tools/setup/environment.sh --runtime
 	@$(PYTHON) -m tools.demo $(if $(KEEP),--keep)
 
-test: basics ## unit tests, short simulations and journeys on one lab (TESTS=tests/cluster/mesh: all tests there)
+test: basics ## unit tests, short simulations and journeys on one lab (TESTS=tests/cluster/mesh: all there, after `setup`)
 	@tools/setup/environment.sh
 	@$(RUNNER) --suite $(if $(filter tests/%,$(TESTS)),all,short) $(TESTS)
 
@@ -39,7 +39,7 @@ check: lint types ## ruff, mypy, and the tests of `test` that need no lab
 fmt: python ## format and fix what ruff can fix
 	@.venv/bin/ruff check --fix --quiet . ; .venv/bin/ruff format --quiet .
 
-##@ Set-up, which every target does by itself
+##@ Set-up, which targets do by themselves
 
 python: ## the virtual environment, without root
 	@tools/setup/environment.sh

@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from flota.cli.arguments.destinations import check_replaceable
 from flota.cli.failures import CommandFailed
 
 CHUNK = 64 << 10
@@ -119,8 +118,6 @@ def _inside(target: Path, name: str) -> Path:
 
 def _replace(archive: tarfile.TarFile, member: tarfile.TarInfo, path: Path, target: Path, keep_owners: bool) -> None:
     """Create a file or link under a temporary name, so that an interrupted copy leaves the old one intact."""
-    if path == target:
-        check_replaceable(path)
     new = path.with_name(f".flota-{secrets.token_hex(8)}")
     try:
         if member.issym():
