@@ -89,7 +89,8 @@ def lossy_balancers(view: View) -> Findings:
         if service is not None and service.id in hung:
             continue
         if service is not None and _has_interrupted_backend(view, service):
-            yield from map(BALANCER_LOSS.undecided, (service, *(report.node for report in reports)))
+            yield BALANCER_LOSS.undecided(service)
+            yield from (BALANCER_LOSS.undecided(report.node) for report in reports)
         elif service is not None and len({one.node.id for one in reports}) > 1:
             first = reports[0].condition
             text = f"{first.subject} loses traffic on {observers(reports)}: {first.cause}"
