@@ -30,7 +30,7 @@ def lab_up(managers: int, workers: int, *, forked: bool = True, **options: objec
     lab = Lab.up(lab_name(), managers, workers, forked=forked, **options)  # type: ignore[arg-type]
     fork_commands(lab)
     if forked and not options.get("command"):
-        lab._boot = partial(_boot_again, lab)  # type: ignore[method-assign,assignment]
+        lab._boot = partial(_boot_again, lab)  # type: ignore[method-assign]
     return lab
 
 
@@ -59,7 +59,7 @@ def _run(
     command, variables = list(argv), node.variables()
     if command[0] == "env":
         assignments = list(itertools.takewhile(lambda word: "=" in word, command[1:]))
-        variables.update(word.split("=", 1) for word in assignments)
+        variables.update(dict(word.split("=", 1) for word in assignments))
         del command[: 1 + len(assignments)]
     if command[:1] != ["flota"] or layout.interpreter(node.disk):
         return run(argv, input, timeout)
@@ -94,6 +94,6 @@ def _down(lab: Lab, down: Callable[[Lab], None] = Lab.down) -> None:
 
 _ACCOUNTING_TREES = [tree for tree in cgroups.hierarchies() if tree.unified or "cpuacct" in tree.options.split(",")][:1]
 _cpu_by_lab: dict[str, float] = {}
-machine.Launcher.start = staticmethod(_launch)  # type: ignore[method-assign]
+machine.Launcher.start = staticmethod(_launch)  # type: ignore[method-assign,assignment]
 Lab.down = _down  # type: ignore[assignment]
 cpu.other_sources.append(_cpu_seconds)
