@@ -13,6 +13,7 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
+from flota.manager.raft import disk_reserve
 from tests import needs, suites
 from tests.examples import EXPLORED
 from tests.runner import summary
@@ -27,6 +28,9 @@ _IGNORED_CHECKS = [HealthCheck.too_slow, HealthCheck.filter_too_much]
 os.environ["FLOTA_IN_LAB"] = "1"
 for _variable in ("FLOTA_CONTEXT", "FLOTA_CREDENTIALS", "FLOTA_REBOOT_COMMAND"):
     os.environ.pop(_variable, None)
+
+# Tests open hundreds of Raft logs in this process, whose reserves would fill the disk. Daemons keep the real size.
+disk_reserve._MAX_BYTES = 64 << 10
 
 # Attributes in the trusted namespace need this capability, which a worker has, but root in a container does not.
 if needs.is_there("root") and not needs.is_there("CAP_SYS_ADMIN"):
