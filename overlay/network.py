@@ -14,7 +14,7 @@ takes it over. This module never chooses addresses, and never talks to a manager
 import asyncio
 import os
 import socket
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from random import Random, SystemRandom
@@ -53,6 +53,10 @@ from flota.overlay.wan.tunnels import Wan
 from flota.overlay.wireguard.encryption import Encryption
 from flota.overlay.wireguard.keys import LIFE, SETTLE
 from flota.v1.dispatcher_pb2 import AssignmentChange
+from flota.v1.listening_ports import (
+    UDP,
+    exposed_ports,
+)
 from flota.v1.node_reach import is_lookalike
 from flota.v1.objects_pb2 import Network as NetworkObject
 from flota.v1.objects_pb2 import Task
@@ -268,17 +272,25 @@ class Network:
         return await dialing.connect(namespace, self._underlay.home, address, port)
 
     async def listening_ports(self, task: Task, pids: Collection[int]) -> set[int]:
-        """The TCP ports on which a task listens, except on loopback. Raises OverlayError, OSError.
+        """The TCP and published UDP ports on which a task listens, except on loopback. Raises OverlayError, OSError.
 
         On the network `host` only the sockets of `pids` count, which are the task's processes.
         """
-        return await self._ports_of(task, pids, sock_diag.listening_sockets)
+        return await self._ports_of(task, pids, on_loopback=False)
 
     async def loopback_ports(self, task: Task, pids: Collection[int]) -> set[int]:
         """Like `listening_ports`, for the sockets on loopback."""
-        return await self._ports_of(task, pids, lambda: sock_diag.listening_sockets(on_loopback=True))
+        return await self._ports_of(task, pids, on_loopback=True)
 
-    async def _ports_of(self, task: Task, pids: Collection[int], sockets: Callable[[], dict[int, int]]) -> set[int]:
+    async def _ports_of(self, task: Task, pids: Collection[int], *, on_loopback: bool) -> set[int]:
+        # An unpublished UDP socket may be a client's.
+        published = {port - UDP for port in exposed_ports(task) if port >= UDP}
+
+        def sockets() -> dict[int, int]:
+            bound = sock_diag.udp_sockets(on_loopback) if published else {}
+            udp = {inode: port + UDP for inode, port in bound.items() if port in published}
+            return sock_diag.listening_sockets(on_loopback) | udp
+
         if not is_on_host(task):
             namespace = task_namespace(self._run_directory, task.id)
             return set((await self._threads.quickly_inside(namespace, sockets)).values())

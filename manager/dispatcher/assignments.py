@@ -3,7 +3,8 @@
 A node needs its own tasks, and the secrets, configs and networks of its non-terminal tasks. For each such network it
 needs every peer and service on the network. Published ports answer on all nodes, so while any service publishes a port
 in ingress mode, every node that is not DOWN also needs the ingress network and is a peer on it (entry_nodes.py).
-reverse_proxies.py adds the objects that reverse proxies need. Each object has a key:
+reverse_proxies.py adds the objects that reverse proxies need, and backends.py decides which peers get traffic.
+Each object has a key:
 
     ("task", id)  ("secret", id)  ("config", id)  ("network", id)  ("service", network, id)  ("peer", network, task)
 
@@ -20,8 +21,8 @@ from enum import Enum
 from typing import NamedTuple
 
 from flota.manager.confirmations import is_asked
+from flota.manager.dispatcher.networks.backends import Backends
 from flota.manager.dispatcher.networks.entry_nodes import EntryNodes
-from flota.manager.dispatcher.networks.last_replicas import LastReplicas
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.manager.dispatcher.networks.peers import (
     Endpoint,
@@ -42,9 +43,8 @@ from flota.manager.dispatcher.networks.wan_nodes import WanNodes
 from flota.manager.store import Event, ReadTables
 from flota.specs.dashboard import as_service
 from flota.specs.networks.required_tunnels import standing_of
-from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.rollout.lifecycle import Phase, classify, predates_boot
 from flota.specs.services.task_images import for_node
-from flota.specs.sort_keys import creation_order
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
@@ -108,9 +108,7 @@ class Assignments:
         self._restricted: dict[str, set[str]] = {}
         self._without_policy: set[str] = set()
         self._endpoints: dict[str, Endpoint] = {}
-        # The nodes that are DOWN, each with whether it may still serve.
-        self._unreachable: dict[str, bool] = {}
-        self.replicas = LastReplicas()
+        self.backends = Backends(tables)
         # `_ingress` is the ingress network's id ("" = none). `_publishing` holds the services that publish ports on
         # that network, and `_able` the nodes that can serve those ports.
         self._ingress = ""
@@ -202,7 +200,11 @@ class Assignments:
         return not any(other.status.state < running == other.desired_state for other in slot)
 
     def _task_change(self, task: Task) -> AssignmentChange:
-        change = AssignmentChange(action=_UPDATE, task=for_node(as_sent(task), self._tables.nodes.get(task.node_id)))
+        node = self._tables.nodes.get(task.node_id)
+        change = AssignmentChange(action=_UPDATE, task=for_node(as_sent(task), node))
+        if predates_boot(task, node) and not is_presumed_lost(task):
+            # A boot id also changes when its file is lost. The worker's confirmation then restores the traffic.
+            change.task.set_aside.only_asks = True
         if task.id in self.draining and self._may_drain(task):
             change.task.desired_state = TaskState.TASK_STATE_RUNNING
         return change
@@ -303,9 +305,7 @@ class Assignments:
         self._outages.set_task(task, removed=new is None)
         if was != now:
             self._place(task, was, now)
-        is_settled = old is not None and is_presumed_lost(old) and not is_presumed_lost(task)
-        is_retargeted = old is not None and old.target_ports != task.target_ports
-        if now is not None and (is_settled or is_retargeted):
+        if now is not None and old is not None and _concerns_peers(old, task):
             self._set_peers(task)
         was_assigned, is_assigned = old is not None and _is_assigned(old), new is not None and _is_assigned(new)
         if is_assigned != was_assigned or (is_assigned and _differs(old, new)):
@@ -331,7 +331,7 @@ class Assignments:
         else:
             self._placements.pop(task.id, None)
             self._outages.set_ready(task, False)
-            self._refresh_peers(self.replicas.put(task))
+            self._refresh_peers(self.backends.set_task(task, ready=False))
             for key in needed:
                 if key[0] == "network":
                     self._drop_peer(key[1], task.id)
@@ -365,9 +365,7 @@ class Assignments:
                 yield "peer", network_id, task_id
 
     def _set_peers(self, task: Task) -> None:
-        serves = self._placements[task.id].ready and is_replica(task) and task.node_id in self._endpoints
-        may_serve = self._unreachable.get(task.node_id)
-        affected = self.replicas.put(task, reachable=serves and may_serve is None, doubtful=serves and bool(may_serve))
+        affected = self.backends.set_task(task, ready=self._placements[task.id].ready)
         self._build_peers(task)
         self._refresh_peers(affected)
 
@@ -379,7 +377,7 @@ class Assignments:
     def _build_peers(self, task: Task) -> None:
         endpoint = self._endpoints.get(task.node_id)
         node = self._tables.nodes.get(task.node_id)
-        gets_traffic = self._gets_traffic(task)
+        gets_traffic = self.backends.gets_traffic(task)
         self._outages.set_ready(task, gets_traffic)
         for peer in peers_of(task, node, gets_traffic, endpoint or Endpoint(""), self._is_encrypted):
             if endpoint is None:
@@ -394,29 +392,6 @@ class Assignments:
                 peers[task.id] = AssignmentChange(action=_UPDATE, peer=peer)
                 withdrawn = known is not None and _is_used(known.peer) and not _is_used(peer)
                 self._touch_peer(peer.network_id, task.id, Urgency.WITHDRAWN if withdrawn else Urgency.SPREAD)
-
-    def _gets_traffic(self, task: Task) -> bool:
-        """Whether the task is a backend of its service. On an unreachable node, only the last replicas are.
-
-        A task that is presumed lost gets traffic again when its node returns, unless a replacement task is serving.
-        """
-        if task.node_id in self._unreachable:
-            return self.replicas.is_last(task) and not self._was_superseded(task)
-        if not is_ready(as_sent(task)):
-            return False
-        return not is_presumed_lost(task) or not any(
-            is_ready(other) and other.node_id not in self._unreachable
-            for other in self._tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
-        )
-
-    def _was_superseded(self, task: Task) -> bool:
-        """Whether a later task has run in the task's slot, so that the task's version and data may be outdated."""
-        in_slot = self._tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
-        later = (other for other in in_slot if creation_order(other.meta) > creation_order(task.meta))
-        # The first replacement may have been deleted from the history.
-        return is_presumed_lost(task) and any(
-            other.status.state >= TaskState.TASK_STATE_RUNNING or other.replaces not in ("", task.id) for other in later
-        )
 
     def _is_encrypted(self, network_id: str) -> bool:
         network = self._tables.networks.get(network_id)
@@ -454,13 +429,7 @@ class Assignments:
         """`endpoint` is None if the node was removed."""
         able = endpoint is not None and bool(endpoint.vtep) and node.status.state != NodeState.NODE_STATE_DOWN
         moved = self._endpoints.get(node.id) != endpoint
-        unreachable = endpoint is not None and node.status.state == NodeState.NODE_STATE_DOWN
-        may_serve = node.status.may_serve if unreachable else None
-        if moved or may_serve != self._unreachable.get(node.id):
-            if may_serve is None:
-                self._unreachable.pop(node.id, None)
-            else:
-                self._unreachable[node.id] = may_serve
+        if self.backends.set_node(node, removed=endpoint is None) or moved:
             if endpoint is None:
                 self._endpoints.pop(node.id, None)
             else:
@@ -468,6 +437,8 @@ class Assignments:
             for task in self._tables.tasks.by("node", node.id):
                 if task.id in self._placements:
                     self._set_peers(task)
+                if predates_boot(task, node):
+                    self._touch((node.id,), (("task", task.id),), Urgency.OWN)
         for node_id in self._entries.set_node(node, endpoint.vtep if endpoint is not None else ""):
             if self._publishing:
                 self._set_node_peer(node_id)
@@ -609,6 +580,16 @@ def _placement(task: Task) -> _Placement | None:
         *(("config", reference.config_id) for reference in container.configs),
     ]
     return _Placement(task.node_id, tuple(dict.fromkeys(needs)), is_ready(as_sent(task)), is_starting(task))
+
+
+def _concerns_peers(old: Task, new: Task) -> bool:
+    """Whether a change that leaves the task's placement alone may change its traffic."""
+    return (
+        (is_presumed_lost(old) and not is_presumed_lost(new))
+        or old.target_ports != new.target_ports
+        or old.status.boot_id != new.status.boot_id
+        or old.status.container.served_ports_closed != new.status.container.served_ports_closed
+    )
 
 
 def _differs(old: Task | None, new: Task | None) -> bool:

@@ -20,6 +20,7 @@ from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Store, StoreError, Transaction
 from flota.manager.task_status import note_start
 from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied, Unavailable
+from flota.specs.rollout.lifecycle import predates_boot
 from flota.v1.dispatcher_pb2 import UpdateTaskStatusRequest
 from flota.v1.task_states import is_presumed_lost, may_advance, short_name
 from flota.v1.types_pb2 import TaskState, TaskStatus
@@ -174,9 +175,11 @@ class StatusWriter:
         stored = tx.tasks.get(update.task_id)
         if stored is None:
             return "gone"
-        is_news = _is_news(stored.status, update.status)
+        node = tx.nodes.get(stored.node_id)
+        is_confirmed = update.status.confirmed and update.status.state == TaskState.TASK_STATE_RUNNING
+        is_news = _is_news(stored.status, update.status) or (is_confirmed and predates_boot(stored, node))
         confirms = update.status.confirmed and is_presumed_lost(stored)
-        answers = update.status.confirmed and update.status.state == TaskState.TASK_STATE_RUNNING and is_asked(stored)
+        answers = is_confirmed and is_asked(stored)
         if not (is_news or confirms or answers):
             return "old"
         changed = copy.deepcopy(stored)
@@ -198,6 +201,7 @@ class StatusWriter:
         status.message, status.error = _short(status.message), _short(status.error)
         status.applied_at.CopyFrom(timestamp(now))
         status.applied_by = self._applied_by
+        status.boot_id = node.description.boot_id if node is not None else ""
         note_start(stored, changed)
         tx.update(changed)
         starts = stored.status.state < TaskState.TASK_STATE_RUNNING == status.state

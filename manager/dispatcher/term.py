@@ -535,7 +535,7 @@ class Term:
             return 0.0
         if not delayed_stops.may_delay(task, self._clock.now()):
             return 0.0
-        if not self._assignments.replicas.is_served(task.service_id):
+        if not self._assignments.backends.is_served(task.service_id):
             # The other nodes hold their connections meanwhile, whereas a late node would lose its own.
             return TOLERATED_PAUSE if self._assignments.holds_connections(task.service_id) else 0.0
         now = self._time()

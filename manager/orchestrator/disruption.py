@@ -20,6 +20,7 @@ from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot
 from flota.manager.orchestrator.tasks import is_active, is_node_ready, is_shutting_down
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.store import ReadTables
+from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.lifecycle import Phase, classify, is_at_work, is_down
 from flota.specs.rollout.monitoring import is_crash_looping, monitor, ran_since
 from flota.specs.rollout.slots import host_of, is_global
@@ -109,8 +110,11 @@ class Budget:
         for slot in self._slots:
             ready = self._ready_task(slot)
             is_available = ready is not None
-            if is_quorum and ready is not None and (self._may_crash_again(ready) or self._is_in_doubt(ready)):
-                disrupted[slot.key] = ready
+            if is_quorum and ready is not None:
+                if self._is_in_doubt(ready):
+                    disrupted[slot.key] = ready
+                elif self._is_joining(ready):
+                    disrupted[slot.key] = None
             for task in slot.live:
                 is_planned = self._is_planned(task)
                 if (is_available and not is_planned) or has_done_its_work(self._service, task):
@@ -124,14 +128,13 @@ class Budget:
     def _ready_task(self, slot: Slot) -> Task | None:
         return next((task for task in slot.live if is_at_work(task, self._world.node(task.node_id))), None)
 
-    def _may_crash_again(self, task: Task) -> bool:
-        """Whether the task follows a crash, and has not passed the monitor time. A crash loop is ready at times."""
-        until = monitor(task, self._plan.trial, self._world.now).until
-        is_restart = task.restarts.attempts > 0 and task.HasField("not_before")
-        return is_restart and not self._decision.has_passed(until, self._world)
+    def _is_joining(self, task: Task) -> bool:
+        """Whether a member has only just become ready. It has yet to catch up with the others, and may still crash."""
+        until = monitor(task, min(self._plan.trial, MONITOR_SECONDS), self._world.now).until
+        return not self._decision.has_passed(until, self._world)
 
     def _is_in_doubt(self, task: Task) -> bool:
-        """Whether the task's last report predates its node's session. The machine may have lost power since."""
+        """Whether the task's last report predates its node's session. The program may have ended since."""
         world, node = self._world, self._world.node(task.node_id)
         if node is None or not is_node_ready(node):
             self._decision.wake(world.now + _RECHECK_INTERVAL)
@@ -202,6 +205,8 @@ def waits_for(tasks: Collection[Task], tables: ReadTables, now: float) -> str:
         together = keys if has_storage_per_slot(service.spec) and len(keys) < len(slots) else set()
         for key in sorted(keys, key=str):
             if (wait := budget.may_stop(slots[key], together)) is not None:
-                advice = f"drain the node to move them one by one; {budget.advice(keys)}"
+                advice = budget.advice(keys)
+                if len(keys) > 1:
+                    advice = f"drain the node to move them one by one; {advice}"
                 return wait.cause or f"service {name} to be able to spare {len(keys)} of its tasks ({advice})"
     return ""

@@ -14,8 +14,13 @@ from flota.manager.store import ReadTables, tasks_of
 from flota.specs.rollout.lifecycle import is_down, should_run
 from flota.specs.rollout.monitoring import ran_for
 from flota.specs.sort_keys import slot_order
+from flota.v1.listening_ports import (
+    EPHEMERAL_PORTS,
+    exposed_ports,
+    reported_ports,
+    tcp_ports,
+)
 from flota.v1.objects_pb2 import Task
-from flota.v1.target_ports import EPHEMERAL_PORTS, tcp_target_ports
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
 
@@ -44,8 +49,8 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
     """Return a message that has only the port fields of the new task."""
     tasks = sorted(tasks_of(tables, task.service_id, (Task.KIND_REPLICA, Task.KIND_CANARY)), key=slot_order)
     choice = Task(target_ports=_source_of_targets(task, tasks, tables).target_ports)
-    targets = tcp_target_ports(choice)
-    same_version = {other.id for other in tasks if other.spec == task.spec and tcp_target_ports(other) == targets}
+    targets = exposed_ports(choice)
+    same_version = {other.id for other in tasks if other.spec == task.spec and exposed_ports(other) == targets}
     started = [other for other in tasks if _has_known_ports(other, now)]
     own = [other for other in started if other.id in same_version]
     candidates = own or started
@@ -57,11 +62,11 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
     samples = current or running or sorted(ended, key=lambda other: ran_for(other) or 0.0)[-1:]
     if samples:
         # Versions with different target ports may have no port in common.
-        samples = [other for other in samples if tcp_target_ports(other) == tcp_target_ports(samples[-1])]
+        samples = [other for other in samples if exposed_ports(other) == exposed_ports(samples[-1])]
         common = _common_ports(samples) | _late_ports(own, started)
         if not running and (ran_for(samples[0]) or 0.0) < _STARTED_AFTER:
             common |= targets & _common_ports(list(filter(serves, started)))
-        choice.predecessor_ports[:] = sorted(common)
+        choice.predecessor_ports[:] = tcp_ports(common)
         fixed = common - _ephemeral_ports(started)
     elif tasks and not tasks[-1].HasField("running_since"):
         # Failed starts have displaced the last started task from the history.
@@ -70,7 +75,7 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
         fixed = set(tasks[-1].awaited_ports)
     else:
         return choice
-    choice.awaited_ports[:] = sorted(_retargeted(fixed, tcp_target_ports(samples[-1]), targets))
+    choice.awaited_ports[:] = sorted(_retargeted(fixed, exposed_ports(samples[-1]), targets))
     choice.must_listen = not own or any(other.id not in same_version and not is_terminal(other) for other in started)
     if choice.must_listen and (service := tables.services.get(task.service_id)) is not None:
         choice.listen_deadline = max(service.spec.update.deadline.seconds, service.spec.rollback.deadline.seconds, 0)
@@ -78,7 +83,7 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
 
 
 def _common_ports(tasks: Sequence[Task]) -> set[int]:
-    return set.intersection(*(set(task.status.container.listening_ports) for task in tasks)) if tasks else set()
+    return set.intersection(*(reported_ports(task.status.container) for task in tasks)) if tasks else set()
 
 
 def _late_ports(own: Sequence[Task], started: Sequence[Task]) -> set[int]:
@@ -86,8 +91,8 @@ def _late_ports(own: Sequence[Task], started: Sequence[Task]) -> set[int]:
     if not own:
         return set()
     older = (task for task in started[: started.index(own[0])] if serves(task))
-    ports = _common_ports([task for task in older if tcp_target_ports(task) == tcp_target_ports(own[0])])
-    return ports.difference(*(task.predecessor_ports for task in own))
+    ports = _common_ports([task for task in older if exposed_ports(task) == exposed_ports(own[0])])
+    return ports.difference(*([*task.predecessor_ports, *task.awaited_ports] for task in own))
 
 
 def _source_of_targets(task: Task, tasks: Sequence[Task], tables: ReadTables) -> Task:
@@ -103,7 +108,7 @@ def _has_known_ports(task: Task, now: float) -> bool:
     if not task.HasField("running_since"):
         return False
     container = task.status.container
-    if container.listening_ports or container.listen_timed_out:
+    if reported_ports(container) or container.listen_timed_out:
         return True
     return task.status.state == TaskState.TASK_STATE_RUNNING and now - seconds(task.running_since) > _PASSIVE_AFTER
 
@@ -111,7 +116,7 @@ def _has_known_ports(task: Task, now: float) -> bool:
 def _ephemeral_ports(tasks: Sequence[Task]) -> set[int]:
     """The ports that the kernel may have chosen. A port that is published, or that two tasks have used, is fixed."""
     uses = Counter(port for task in tasks for port in task.status.container.listening_ports if port in EPHEMERAL_PORTS)
-    return {port for port, count in uses.items() if count == 1}.difference(*map(tcp_target_ports, tasks))
+    return {port for port, count in uses.items() if count == 1}.difference(*map(exposed_ports, tasks))
 
 
 def _retargeted(ports: set[int], old_targets: set[int], new_targets: set[int]) -> set[int]:

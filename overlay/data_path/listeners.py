@@ -18,6 +18,9 @@ from flota.overlay.desired_state import DesiredState
 from flota.overlay.errors import OverlayError
 from flota.overlay.kernel.sock_diag import ANY_ADDRESS, Listener, ipv4_listeners
 from flota.overlay.kernel.threads import NamespaceThreads
+from flota.v1.listening_ports import (
+    without_ranges,
+)
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 
@@ -27,9 +30,6 @@ _log = structlog.get_logger("overlay")
 INTERVAL, _MAX_FAILURES = 5.0, 3
 # A cycle checks up to _MAX_URGENT new or failing tasks, and up to _MAX_ROUTINE other tasks.
 _MAX_URGENT, _MAX_ROUTINE = 16, 8
-# This many consecutive ports form a range, which is not checked: programs such as passive FTP servers open these ports
-# only on demand.
-_MIN_RANGE = 3
 # Seconds for which a full accept queue stays reported. A full queue also makes every node's load balancer probes fail,
 # and this report must outlast those failures.
 _FULL_QUEUE_TTL = 30.0
@@ -156,9 +156,3 @@ def _first_closed(ports: Iterable[int], listeners: Iterable[Listener], addresses
     """Return the lowest of `ports` that has no listener on any of `addresses`, or 0."""
     reached = {one.port for one in listeners if one.address == ANY_ADDRESS or one.address in addresses}
     return min(set(ports) - reached, default=0)
-
-
-def without_ranges(ports: Collection[int]) -> set[int]:
-    """Return the ports that are not part of a run of _MIN_RANGE or more consecutive ports."""
-    starts = (port for port in ports if all(port + step in ports for step in range(_MIN_RANGE)))
-    return set(ports) - {start + step for start in starts for step in range(_MIN_RANGE)}

@@ -1,4 +1,4 @@
-"""Lists the listening TCP sockets of the calling thread's network namespace, as `ss -lt` does (sock_diag(7)). Blocking.
+"""Lists the listening sockets of the calling thread's network namespace, as `ss -ltu` does (sock_diag(7)). Blocking.
 
 /proc/net/tcp has the same data, but reading it scans the connections of the whole machine.
 """
@@ -9,6 +9,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from ipaddress import IPv6Address
+from pathlib import Path
 from typing import NamedTuple
 
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
@@ -65,6 +66,21 @@ def listening_sockets(on_loopback: bool = False) -> dict[int, int]:
                 port, address = _SOCKET.unpack_from(message)
                 if _is_loopback(family, address) == on_loopback:
                     found[_INODE.unpack_from(message)[0]] = port
+    return found
+
+
+def udp_sockets(on_loopback: bool) -> dict[int, int]:
+    """Like `listening_sockets`, for bound UDP sockets. They are read from /proc, as some kernels lack udp_diag."""
+    found = {}
+    for family, name in ((socket.AF_INET, "udp"), (socket.AF_INET6, "udp6")):
+        # A kernel without IPv6 has no second file.
+        with suppress(FileNotFoundError):
+            for fields in map(str.split, Path("/proc/thread-self/net", name).read_text().splitlines()[1:]):
+                digits, port = fields[1].split(":")
+                # The address is printed as 32-bit words in the machine's byte order.
+                address = b"".join(struct.pack("=I", *word) for word in struct.iter_unpack("!I", bytes.fromhex(digits)))
+                if _is_loopback(family, address) == on_loopback:
+                    found[int(fields[9])] = int(port, 16)
     return found
 
 

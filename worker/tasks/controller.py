@@ -529,9 +529,7 @@ class Controller:
                 status.container.hidden_volumes.extend(self.prepared.hidden_volumes)
                 status.container.unmounted_volumes.extend(self.prepared.unmounted_volumes)
                 status.container.node_volume_names.update(self.prepared.node_volume_names)
-            status.container.listening_ports[:] = self._readiness.listening.ports
-            status.container.served_ports_closed = self._readiness.listening.are_served_closed
-            status.container.listen_timed_out = self._readiness.listening.timed_out
+            self._readiness.listening.describe(status.container)
             self._restarts.describe(status)
             self._keep_start_times(known, status)
         if self.prepared is not None and self.prepared.image_entrypoint:
@@ -547,8 +545,7 @@ class Controller:
     def _observe_ports(self) -> None:
         """Report new listening ports. The status keeps its timestamp, because the task's state has not changed."""
         self.status = copy.deepcopy(self.status)
-        self.status.container.listening_ports[:] = self._readiness.listening.ports
-        self.status.container.served_ports_closed = self._readiness.listening.are_served_closed
+        self._readiness.listening.describe(self.status.container)
         self._observed(self)
 
     def _keep_start_times(self, known: TaskStatus, status: TaskStatus) -> None:

@@ -1,6 +1,6 @@
 """Readiness by listening ports: a new task counts as started once it listens on the ports of its service.
 
-Every replica reports its listening TCP ports in its status, and the leader chooses from them the ports that a new task
+Every replica reports its listening ports in its status, and the leader chooses from them the ports that a new task
 waits for (manager/orchestrator/ports.py). The ports are read from the kernel, so the program sees no connection.
 """
 
@@ -15,8 +15,14 @@ from flota.overlay import OverlayError
 from flota.overlay.ingress.proxy_protocol import leads_to, proxied
 from flota.overlay.sandbox import is_on_host
 from flota.specs.volumes.writers import is_slot_storage
+from flota.v1.listening_ports import (
+    EPHEMERAL_PORTS,
+    exposed_ports,
+    port_name,
+    reported_ports,
+    set_reported_ports,
+)
 from flota.v1.objects_pb2 import Task
-from flota.v1.target_ports import EPHEMERAL_PORTS, tcp_target_ports
 from flota.v1.task_states import is_canary, is_replica
 from flota.v1.types_pb2 import ContainerStatus
 from flota.worker.runtime.container import ContainerError
@@ -71,9 +77,9 @@ class Expectation:
     @classmethod
     def of(cls, task: Task, is_checked: bool = False) -> "Expectation | None":
         """Return the ports to wait for, or None if the task need not listen."""
-        if not task.predecessor_ports or not is_server(task):
+        if not (task.predecessor_ports or task.awaited_ports) or not is_server(task):
             return None
-        targets = frozenset(tcp_target_ports(task))
+        targets = frozenset(exposed_ports(task))
         # Leaders before 0.5.0 set no `awaited_ports`.
         ports = frozenset(task.awaited_ports) or targets.intersection(task.predecessor_ports)
         is_passive = is_checked and task.on_trial
@@ -140,7 +146,7 @@ class Expectation:
 
 
 def _in_words(ports: Collection[int]) -> str:
-    named = ", ".join(map(str, sorted(ports)[:_MAX_NAMED_PORTS])) + ", …" * (len(ports) > _MAX_NAMED_PORTS)
+    named = ", ".join(map(port_name, sorted(ports)[:_MAX_NAMED_PORTS])) + ", …" * (len(ports) > _MAX_NAMED_PORTS)
     return f"port{'s' * (len(ports) > 1)} {named}"
 
 
@@ -162,11 +168,17 @@ class PortMonitor:
         self._parts = parts
         # The last non-empty list of listening ports. Empty results are ignored, because a program closes its sockets
         # when it crashes or stops.
-        self.ports = list(known.listening_ports)
+        self.ports = sorted(reported_ports(known))
         self.timed_out = known.listen_timed_out
         self.are_served_closed = known.served_ports_closed
         # Set if the task counted as started only because the wait timed out.
         self.warning = ""
+
+    def describe(self, container: ContainerStatus) -> None:
+        """Set the fields of a status that concern the ports."""
+        set_reported_ports(container, self.ports)
+        container.served_ports_closed = self.are_served_closed
+        container.listen_timed_out = self.timed_out
 
     async def until_listening(self, expected: Expectation, report: Callable[[str, str], None]) -> None:
         """Wait until the task listens as expected, or may start anyway. `report` gets a message and an error."""
@@ -194,7 +206,7 @@ class PortMonitor:
 
     async def follow(self, on_change: Callable[[], None]) -> None:
         """Keep `ports` current until cancelled. The poll interval grows with the task's age, so old tasks are cheap."""
-        has_targets = bool(tcp_target_ports(self._task()))
+        has_targets = bool(exposed_ports(self._task()))
         age = pause = _SERVER_PAUSE if has_targets and not self.ports else _FIRST_POLL
         while True:
             await asyncio.sleep(pause)
@@ -207,7 +219,7 @@ class PortMonitor:
             # An update may follow as soon as a slow program has opened its last port, and has to wait for that port.
             if is_closed and age < SHORT_TIMEOUT:
                 pause = min(pause, _MAX_PAUSE)
-            elif age < LONG_TIMEOUT and _is_member(self._task()):
+            elif self.are_served_closed or (age < LONG_TIMEOUT and _is_member(self._task())):
                 pause = min(pause, _MIN_RUNNING_PAUSE)
             age += pause
 

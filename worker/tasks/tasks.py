@@ -17,6 +17,9 @@ from flota.base.fairness import current_owner
 from flota.specs.ownership import queue_owner
 from flota.specs.volumes.writers import written_mounts
 from flota.v1.dispatcher_pb2 import AssignmentChange
+from flota.v1.listening_ports import (
+    reported_ports,
+)
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_sent_as_set_aside, short_name
 from flota.v1.types_pb2 import ContainerHealth, Mount, TaskStatus
@@ -312,7 +315,8 @@ class Tasks:
 
 
 def _has_other_ports(status: TaskStatus, stored: TaskStatus) -> bool:
-    are_equal = status.container.listening_ports == stored.container.listening_ports
+    are_equal = reported_ports(status.container) == reported_ports(stored.container)
+    are_equal &= status.container.served_ports_closed == stored.container.served_ports_closed
     return status.state == stored.state == RUNNING and not are_equal
 
 

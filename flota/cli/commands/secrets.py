@@ -166,6 +166,19 @@ def _inspect(kind: Kind) -> click.Command:
     return inspect
 
 
+async def _updates_that_need(session: Session, id: str) -> list[str]:
+    """The names of the services whose update is leaving a version with this secret or config."""
+    from flota.specs.rollout.updates import is_unfinished
+    from flota.v1.control_pb2 import ListServicesRequest
+
+    names = []
+    for service in filter(is_unfinished, (await session.control.ListServices(ListServicesRequest())).services):
+        old = service.previous_spec.task.container
+        if id in (*(secret.secret_id for secret in old.secrets), *(config.config_id for config in old.configs)):
+            names.append(service.spec.annotations.name)
+    return names
+
+
 def _rm(kind: Kind) -> click.Command:
     @click.command("rm", cls=Command, help=f"Remove {kind.word}s that nothing uses.", examples=kind.examples[3])
     @click.option(
@@ -183,6 +196,10 @@ def _rm(kind: Kind) -> click.Command:
                 await session.control.RemoveSecret(RemoveSecretRequest(secret_id=id, force=force))
             else:
                 await session.control.RemoveConfig(RemoveConfigRequest(config_id=id, force=force))
+            for name in await _updates_that_need(session, id):
+                session.warn(
+                    f"the unfinished update of service {name} cannot be rolled back without {kind.word} {wanted}"
+                )
 
         await remove_each(session, names, remove)
 

@@ -68,7 +68,8 @@ class FollowOptions(NamedTuple):
         from flota.cli.progress import wait_for
         from flota.specs.rollout import updates
 
-        for name in (each.spec.annotations.name for each in services if updates.is_paused(each)):
+        paused = list(filter(updates.is_paused, services))
+        for name in (service.spec.annotations.name for service in paused):
             click.echo(f"Warning: the update of {name} stays paused; to go on: flota service resume {name}", err=True)
         services = [each for each in services if not updates.is_paused(each)]
         # Changing a scheduled job starts no tasks, so there is nothing to wait for.
@@ -79,6 +80,28 @@ class FollowOptions(NamedTuple):
             await wait_for(
                 session, services, quiet, history, rollback_wanted=rollback_wanted, stall_timeout=self.stall_timeout
             )
+        if paused and not self.detach:
+            await self._wait_for_added(session, paused, history)
+
+    async def _wait_for_added(self, session: Session, services: Sequence[Service], history: Sequence[Task]) -> None:
+        """Wait for the slots that are not in `history`. The other slots of a paused update stay as they are."""
+        from flota.cli.service.shortfalls import shortfalls
+        from flota.client.errors import NotConverged
+        from flota.specs.rollout import updates
+        from flota.specs.rollout.slots import Slot, survey
+
+        grown, earlier = [], set[tuple[str, int]]()
+        for service in services:
+            before = survey(service, (task for task in history if task.service_id == service.id), {})
+            earlier |= {(service.id, slot.task.slot) for slot in before.slots}
+            if len(before.slots) < before.desired:
+                grown.append(service)
+
+        def is_added(slot: Slot) -> bool:
+            return (slot.task.service_id, slot.task.slot) not in earlier
+
+        if messages := await shortfalls(session, [service.id for service in grown], is_added, self.stall_timeout):
+            raise NotConverged("\n".join([*messages, *(line for service in grown for line in updates.advice(service))]))
 
     async def history(self, session: Session, *service_ids: str) -> list[Task]:
         """Return the tasks that exist before a change, so that their failures can be ignored. Empty with --detach."""

@@ -9,22 +9,21 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Collection
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
 import grpc
 
 from flota.cli.failures import CommandFailed
+from flota.cli.service.shortfalls import shortfalls
 from flota.client.compat.calls import unless_unimplemented
-from flota.client.compat.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.summaries import display_name
 from flota.client.waiting import failure_report
 from flota.client.watch import Selector, View, watch_until
 from flota.specs.node_names import node_name
 from flota.specs.rollout.drains import Drain, drain_of
-from flota.specs.services.convergence import Convergence
-from flota.specs.services.service_tasks import is_job, reason
+from flota.specs.rollout.slots import Slot
+from flota.specs.services.service_tasks import reason
 from flota.specs.services.task_warnings import about_killed, was_killed
 from flota.v1.control_pb2 import ListFilters, ListTasksRequest
 from flota.v1.objects_pb2 import Node, Task
@@ -38,8 +37,6 @@ _POLL = 0.5
 # Print why a task is still on the node once that reason has lasted _EXPLAIN_AFTER seconds.
 # At most _MAX_EXPLAINED reasons are printed at a time.
 _EXPLAIN_AFTER, _MAX_EXPLAINED = 1.0, 5
-# Seconds for which the replacement tasks are watched after the node is empty.
-_MAX_VERIFY = 15.0
 
 
 async def services_on(session: Session, node: Node) -> set[str]:
@@ -68,8 +65,12 @@ async def wait_until_empty(session: Session, node: Node, service_ids: Collection
     for killed in tasks.killed.values():
         for warning in about_killed(killed, {node.id: node}):
             session.warn(warning)
-    time_left = _MAX_VERIFY if limit is None else min(_MAX_VERIFY, began + limit - time.monotonic())
-    for warning in await _shortfalls(session, service_ids, max(time_left, _POLL)) if service_ids else ():
+
+    def has_left(slot: Slot) -> bool:
+        return any(node.id in (task.node_id, task.former_node_id) for task in slot.history)
+
+    time_left = None if limit is None else began + limit - time.monotonic()
+    for warning in await shortfalls(session, service_ids, has_left, time_left):
         session.warn(warning)
 
 
@@ -132,36 +133,6 @@ class _Tasks:
 
 def _counted(tasks: int) -> str:
     return f"{tasks} task{'s' * (tasks != 1)}"
-
-
-async def _shortfalls(session: Session, service_ids: Collection[str], seconds: float) -> list[str]:
-    """Watch the services until each is stable, blocked or has a failed task. Returns a warning for each unready one."""
-    ids, followed = sorted(service_ids), dict[str, Convergence]()
-    warnings: list[str] = []
-
-    def is_known(view: View) -> bool:
-        now, is_open = time.monotonic(), False
-        warnings.clear()
-        tasks = defaultdict[str, dict[str, Task]](dict)
-        for task in view.tasks.values():
-            tasks[task.service_id][task.id] = task
-        for service in (one for one in view.services.values() if not is_job(one)):
-            convergence = followed.setdefault(service.id, Convergence(service))
-            convergence.service, convergence.nodes = service, view.nodes
-            convergence.tasks = tasks[service.id]
-            convergence.stored = stored_or_evaluated(view.rollouts.get(service.id), convergence, now)
-            progress = convergence.progress(now)
-            if shortfall := convergence.shortfall(progress):
-                warnings.append(shortfall)
-            is_decided = convergence.rollout.cause or any(line.note for line in progress.lines)
-            is_open |= bool(convergence.seconds_left(now)) if progress.converged else not is_decided
-        return not is_open
-
-    selectors = [Selector(kind="service", ids=ids), Selector(kind="task", service_ids=ids), Selector(kind="node")]
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await watch_with_rollouts(session, selectors, ids, is_known, lambda: _POLL)
-    return warnings
 
 
 async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emptying: Awaitable[bool]) -> None:

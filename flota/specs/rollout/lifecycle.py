@@ -49,13 +49,13 @@ class Phase(Enum):
 
 
 _RULES: tuple[tuple[Phase, Callable[[Task, Node | None], bool]], ...] = (
-    (Phase.READY, lambda task, node: task_states.is_ready(task) and not is_down(node)),
+    (Phase.READY, lambda task, node: task_states.is_ready(task) and not _is_stale(task, node)),
     (Phase.LOST, lambda task, _: is_terminal(task) and task.status.lost),
     (Phase.LOST, lambda task, _: task.status.state == TaskState.TASK_STATE_ORPHANED),
     (Phase.STOPPED, lambda task, _: is_terminal(task) and (task.interrupted or task.status.state not in _EXITED)),
     (Phase.COMPLETED, lambda task, _: task.status.state == _COMPLETE),
     (Phase.FAILED, lambda task, _: is_terminal(task)),
-    (Phase.UNREACHABLE, lambda task, node: is_down(node) or is_presumed_lost(task)),
+    (Phase.UNREACHABLE, lambda task, node: _is_stale(task, node) or is_presumed_lost(task)),
     (Phase.STOPPING, lambda task, _: task.desired_state > _COMPLETE),
     (Phase.UNSCHEDULABLE, lambda task, _: task.status.state < _ASSIGNED and bool(task.status.error)),
     (Phase.PENDING, lambda task, _: task.status.state < _ASSIGNED),
@@ -118,3 +118,14 @@ def may_run(task: Task) -> bool:
 def is_down(node: Node | None) -> bool:
     """Whether the node is unreachable, in which case the stored states of its tasks may be stale."""
     return node is not None and node.status.state == NodeState.NODE_STATE_DOWN
+
+
+def predates_boot(task: Task, node: Node | None) -> bool:
+    """Whether the task was last reported as running before its machine's latest boot."""
+    if node is None or task.status.boot_id in ("", node.description.boot_id):
+        return False
+    return task.status.state == _RUNNING and bool(task.service_id)
+
+
+def _is_stale(task: Task, node: Node | None) -> bool:
+    return is_down(node) or predates_boot(task, node)

@@ -7,14 +7,12 @@ from dataclasses import dataclass, field
 
 from flota.specs.incremental import Steps, at_once, select
 from flota.specs.rollout import status, updates
-from flota.specs.rollout.lifecycle import is_ready
 from flota.specs.rollout.slots import Goal as Goal
 from flota.specs.rollout.slots import (
     Nodes,
     Slot,
     Survey,
     count_at,
-    describe,
     host_of,
     is_met,
     state_word,
@@ -187,21 +185,6 @@ class Convergence:
                 note = f": {line.note}" if line.note else ""
                 return f"{text}, {self.service.spec.annotations.name}.{line.place} is {line.state}{note}"
         return f"{text}, {self.rollout.message}" if self.rollout.message else text
-
-    def shortfall(self, progress: Progress) -> str:
-        """A warning if the service has fewer ready tasks than it should; otherwise empty."""
-        survey, name = self._survey, self.service.spec.annotations.name
-        unready = [slot for slot in survey.slots if not is_ready(slot.task, slot.node)]
-        if progress.done >= progress.wanted or not unready:
-            return ""
-        left = (
-            f"has {len(survey.slots) - len(unready)} of {progress.wanted} tasks"
-            if len(unready) < len(survey.slots)
-            else "has no ready task"
-        )
-        slot = max(unready, key=lambda one: (bool(one.cause), one.failures))
-        last = f"; the last one failed: {reason(slot.failed)}" if slot.failed is not None and not slot.cause else ""
-        return f"service {name} {left}: {describe(self.service, slot, self.nodes)}{last}"
 
     def to_confirm(self) -> list[str]:
         """Return the ids of tasks to confirm with their nodes. A stored RUNNING state may be stale."""

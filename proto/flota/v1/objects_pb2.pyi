@@ -1851,7 +1851,9 @@ class Task(_message.Message):
 
     @_builtins.property
     def awaited_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The TCP ports that the task must open before it is RUNNING. Empty with `predecessor_ports`: any port will do."""
+        """The ports that the task must open before it is RUNNING, numbered as in listening_ports.py. Empty with
+        `predecessor_ports`: any port will do.
+        """
 
     @_builtins.property
     def target_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:

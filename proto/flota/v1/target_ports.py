@@ -13,8 +13,6 @@ from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig
 
-# Linux's default `ip_local_port_range`, from which a program gets a port when it binds to port 0.
-EPHEMERAL_PORTS = range(32768, 61000)
 # The number of target ports up to which a peer carries all of them.
 _MAX_PEER_PORTS = 64
 _PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", PortConfig.PROTOCOL_SCTP: "sctp"}
@@ -53,15 +51,6 @@ def is_retargeted(peer: NetworkPeer, published: Mapping[str, int]) -> bool:
 def target_port(peer: NetworkPeer, published: PortConfig) -> int:
     """The port on which a task receives the connections of a published port."""
     return peer.target_ports.get(_published_key(published)) or published.target_port
-
-
-def tcp_target_ports(task: Task) -> set[int]:
-    """The task's published and routed TCP ports."""
-    if task.target_ports:
-        return {port for key, port in task.target_ports.items() if key.startswith("tcp ")}
-    # Releases before 0.5.0 set no `target_ports`.
-    published = (port for port in task.endpoint.spec.ports if port.protocol == PortConfig.PROTOCOL_TCP)
-    return {*task.routed_ports, *(port.target_port for port in published)}
 
 
 def _route_key(route: HttpRoute) -> str:

@@ -2091,6 +2091,7 @@ class ContainerStatus(_message.Message):
     LISTENING_PORTS_FIELD_NUMBER: _builtins.int
     LISTEN_TIMED_OUT_FIELD_NUMBER: _builtins.int
     SERVED_PORTS_CLOSED_FIELD_NUMBER: _builtins.int
+    LISTENING_UDP_PORTS_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
     NODE_VOLUME_NAMES_FIELD_NUMBER: _builtins.int
@@ -2136,6 +2137,10 @@ class ContainerStatus(_message.Message):
         """The TCP ports on which a replica last listened, except those on loopback only. Workers before 0.4.0 report none."""
 
     @_builtins.property
+    def listening_udp_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Like `listening_ports`, for the targets of published UDP ports. Workers before 0.5.0 report none."""
+
+    @_builtins.property
     def image_entrypoint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For a one-off task: the image's entrypoint, unless the spec replaces it. Workers before 0.4.0 report none."""
 
@@ -2168,13 +2173,14 @@ class ContainerStatus(_message.Message):
         listening_ports: _abc.Iterable[_builtins.int] | None = ...,
         listen_timed_out: _builtins.bool = ...,
         served_ports_closed: _builtins.bool = ...,
+        listening_udp_ports: _abc.Iterable[_builtins.int] | None = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
         node_volume_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2214,6 +2220,7 @@ class TaskStatus(_message.Message):
     PORTS_FIELD_NUMBER: _builtins.int
     APPLIED_AT_FIELD_NUMBER: _builtins.int
     APPLIED_BY_FIELD_NUMBER: _builtins.int
+    BOOT_ID_FIELD_NUMBER: _builtins.int
     UNREADY_FIELD_NUMBER: _builtins.int
     CONFIRMED_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
@@ -2224,6 +2231,8 @@ class TaskStatus(_message.Message):
     error: _builtins.str
     """A human-readable error; empty if there is none."""
     applied_by: _builtins.str
+    boot_id: _builtins.str
+    """The node's boot id when the status was stored. Leaders before 0.5.0 set none."""
     unready: _builtins.bool
     """The task is running, but gets no connections because its health check fails (HealthConfig.ACTION_UNREADY)."""
     confirmed: _builtins.bool
@@ -2257,6 +2266,7 @@ class TaskStatus(_message.Message):
         ports: Global___PortStatus | None = ...,
         applied_at: _timestamp_pb2.Timestamp | None = ...,
         applied_by: _builtins.str = ...,
+        boot_id: _builtins.str = ...,
         unready: _builtins.bool = ...,
         confirmed: _builtins.bool = ...,
         lost: _builtins.bool = ...,
@@ -2264,7 +2274,7 @@ class TaskStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "container", b"container", "ports", b"ports", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "confirmed", b"confirmed", "container", b"container", "error", b"error", "lost", b"lost", "message", b"message", "ports", b"ports", "state", b"state", "stuck", b"stuck", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "boot_id", b"boot_id", "confirmed", b"confirmed", "container", b"container", "error", b"error", "lost", b"lost", "message", b"message", "ports", b"ports", "state", b"state", "stuck", b"stuck", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -226,6 +226,7 @@ class Operator:
         await asyncio.sleep(float(seconds))
         # A worker registers before it has found out that its containers are gone.
         self._swarm.machine(node).report_delay = 2
+        await self._swarm.machine(node).describe(boot_id=str(now()))
         self._swarm.machine(node).boot()
         await asyncio.sleep(2)
         self._swarm.machine(node).report_delay = 0

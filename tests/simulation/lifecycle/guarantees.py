@@ -56,6 +56,18 @@ def no_traffic_after_failure(record: Record) -> Violations:
             yield time, f"{run} has failed, and still gets traffic"
 
 
+def no_traffic_after_power_loss(record: Record) -> Violations:
+    """A node has registered again by the end of `power-off`, but has not reported its tasks yet."""
+    for outage in record.during(0, inf, "power-off"):
+        time = outage.end - _LATENCY / 2
+        if time > record.end or record.during(time - _RECOVERY_TIME, time, *_FAULTS) != [outage]:
+            continue
+        for run in record.runs:
+            is_routed = any(routing.start <= time < routing.end for routing in record.routings_to(run))
+            if run.node in outage.words and run.started < outage.start and time < run.rerun and is_routed:
+                yield time, f"{run} has ended with its machine, and gets traffic after the boot"
+
+
 # 2. A ready task stops only when the service can spare it.
 
 
@@ -246,6 +258,7 @@ CHECKS = (
     no_traffic_before_listening,
     traffic_goes_to_the_port_of_its_version,
     no_traffic_after_failure,
+    no_traffic_after_power_loss,
     stops_respect_parallelism,
     traffic_ends_before_the_signal,
     jobs_finish,

@@ -20,6 +20,7 @@ FORGERIES = {
     "no_traffic_before_listening": (ONE, "runs", slice(1, 2), "behaviour", Behaviour(listens_after=5)),
     "traffic_goes_to_the_port_of_its_version": (ONE, "runs", slice(1), "port", 81),
     "no_traffic_after_failure": (ONE, "runs", slice(1), "failed", 3),
+    "no_traffic_after_power_loss": ("create quick --global; power-off n1 3", "routings", slice(None), "end", inf),
     "stops_respect_parallelism": (TWO, "runs", slice(2, 3), "behaviour", Behaviour(listens_after=20)),
     "traffic_ends_before_the_signal": (ONE, "runs", slice(1), "signalled", 5),
     "jobs_finish": ("create quick; job", "jobs", slice(1), "signalled", 10),

@@ -9,7 +9,7 @@ from typing import Any
 
 from flota.manager.allocator import addresses
 from flota.manager.changes import commit
-from flota.manager.dispatcher.assignments import Assignments
+from flota.manager.dispatcher.networks.backends import Backends
 from flota.manager.orchestrator import enforcer, loop, reaper, relocation, replacement, slots
 from flota.manager.orchestrator.lost_nodes import replacing
 from flota.manager.orchestrator.update import updater
@@ -100,7 +100,7 @@ RARE: dict[str, Callable[[], list[Replacement]]] = {
 NODE_FAULT_BUGS: dict[str, Callable[[], list[Replacement]]] = {
     "StopsWhatIsSilent": lambda: [(replacing, "set_aside", lambda *_: None)],
     "ForgetsLostAfter": lambda: [(replacing, "lost_after", lambda *_: 0.0)],
-    "SendsTrafficToSilentNodes": lambda: [(Assignments, "_gets_traffic", lambda self, task: is_ready(task))],
+    "SendsTrafficToSilentNodes": lambda: [(Backends, "gets_traffic", lambda self, task: is_ready(task))],
 }
 
 

@@ -233,6 +233,26 @@ def test_an_update_that_pauses_is_a_failure(working: Daemon, flota: Flota) -> No
     assert done.status == 1
     assert done.err.startswith("flota: service web does not converge: service update paused: task web.1 on m1 failed")
     assert done.err.endswith("To go back: flota service rollback web\n")
+    done = flota("service", "scale", "web=3")
+    assert (done.status, "of 3 tasks: task web.3" in done.err) == (1, True), done.err
+    assert flota("service", "scale", "web=1").status == 0
+
+
+def test_scaling_in_a_paused_update_waits_for_the_added_replica(working: Daemon, flota: Flota) -> None:
+    create(flota, "--name", "web", "busybox:1")
+    merge_into_web(working, update_status={"state": "STATE_PAUSED"})
+    assert flota("service", "scale", "web=2").status == 0
+    assert flota("service", "ls", "--format", "{{.Replicas}}").out == "2/2\n"
+
+
+@pytest.mark.parametrize("kind", ["secret", "config"])
+def test_removing_a_file_that_a_rollback_may_need_warns(swarm: Daemon, flota: Flota, kind: str) -> None:
+    flota(kind, "create", "key", __file__)
+    create(flota, "-d", "--name", "web", f"--{kind}=key", "busybox:1")
+    flota("service", "update", "-d", f"--{kind}-rm=key", "web")
+    merge_into_web(swarm, update_status={"state": "STATE_PAUSED"})
+    done = flota(kind, "rm", "key")
+    assert (done.status, f"service web cannot be rolled back without {kind} key" in done.err) == (0, True)
 
 
 @pytest.mark.parametrize("replicas", [2, 3])

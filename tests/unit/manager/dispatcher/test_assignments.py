@@ -495,3 +495,12 @@ async def test_the_dashboards_route_alone_enables_the_reverse_proxy() -> None:
         do_at_once(fresh.begin())
         for index in (world.assignments, fresh):
             assert [one.host for change in index.complete("w1") for one in change.service.routes] == wanted
+
+
+async def test_a_task_that_has_closed_its_ports_gets_traffic_only_as_the_last_replica() -> None:
+    world = World()
+    await world.put(Node(id="w1"), network("n1"), *(task(id, "w1", "n1", state=RUNNING) for id in ("t1", "t2")))
+    for id, closed, backends in (("t1", True, {"t2"}), ("t2", True, {"t1", "t2"}), ("t1", False, {"t1"})):
+        await world.alter(id, lambda task, closed=closed: setattr(task.status.container, "served_ports_closed", closed))
+        for held in (world.tell("w1"), world.anew("w1")):
+            assert {key[2] for key, peer in held.items() if key[0] == "peer" and peer.ready} == backends

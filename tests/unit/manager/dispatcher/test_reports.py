@@ -8,8 +8,9 @@ import pytest
 from flota.manager.dispatcher.reports import ReportStream
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unavailable, error_of
 from flota.v1.dispatcher_pb2 import HeartbeatRequest, UpdateTaskStatusRequest, WorkerReport
+from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import TaskState
-from tests.unit.manager.dispatcher.swarm import RUNNING, Swarm, task
+from tests.unit.manager.dispatcher.swarm import RUNNING, Swarm, network, task
 
 SHUTDOWN = TaskState.TASK_STATE_SHUTDOWN
 
@@ -134,3 +135,16 @@ async def test_the_report_stream_ends_if_the_reports_end_while_answers_are_queue
     stream = ReportStream(Mock(), Mock(), AsyncMock())
     async with asyncio.timeout(10):
         assert [answer.number async for answer in stream.answers(reports())] == [1]
+
+
+async def test_a_task_of_an_earlier_boot_gets_traffic_only_once_it_is_confirmed(swarm: Swarm) -> None:
+    await swarm.create(network("n1"), task("t1", "w1", "n1"))
+    agent = await (await swarm.node("w1")).connect(NodeDescription(boot_id="first"))
+    await agent.report({"t1": RUNNING})
+    await agent.listen()
+    await agent.until(lambda: agent.held["peer", "n1", "t1"].ready)
+    await swarm.change("w1", lambda node: setattr(node.description, "boot_id", "second"), "nodes")
+    await agent.report({"t1": RUNNING})
+    await agent.until(lambda: agent.held["task", "t1"].set_aside.only_asks and not agent.held["peer", "n1", "t1"].ready)
+    await agent.send([UpdateTaskStatusRequest.Update(task_id="t1", status={"state": RUNNING, "confirmed": True})])
+    await agent.until(lambda: agent.held["peer", "n1", "t1"].ready)

@@ -5,6 +5,7 @@ import pytest
 from flota.manager.orchestrator.disruption import JOB_TIMEOUT, waits_for
 from flota.manager.orchestrator.enforcer import evicted
 from flota.specs.rollout.drains import drain_of
+from flota.specs.rollout.shortfalls import shortfall_of
 from flota.specs.rollout.status import evaluate
 from flota.v1.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, Task
@@ -194,3 +195,38 @@ def test_a_drain_blames_a_failed_move_only_until_its_retry_is_ready(state):
     tables.task(2, state, node="n2", failed_move=True)
     [(_, why)] = drain_of(tables.node("n1", availability=DRAIN), list(tables.tasks)).left
     assert ("which has moved" in why) == (state == READY)
+
+
+@pytest.mark.parametrize(
+    ("quorum", "monitor", "age", "waits"),
+    [(True, 5, 4, True), (True, 5, 5, False), (True, 600, 5, False), (True, 0, 0, False), (False, 5, 0, False)],
+)
+def test_a_member_that_has_started_gets_time_to_catch_up(quorum, monitor, age, waits):
+    spec = web(quorum=quorum)
+    spec.update.monitor.seconds = monitor
+    tables = swarm(spec)
+    tables.task(2, age=age)
+    assert bool(waits_for([tables.task(1)], tables, tables.now)) == waits
+
+
+@pytest.mark.parametrize("other", [*COMING_BACK, *STAYING_AWAY])
+def test_a_command_waits_for_a_moved_or_added_replica_until_it_is_blocked(other):
+    tables = swarm(web())
+    tables.task(1)
+    tables.task(2, FAILED, SHUTDOWN, age=900)
+    add(tables, 2, (COMING_BACK | STAYING_AWAY)[other])
+    objects = tables.services.get("web"), list(tables.tasks), tables.nodes
+    assert shortfall_of(*objects, lambda slot: slot.task.slot == 1) is None
+    shortfall = shortfall_of(*objects, lambda slot: slot.task.slot == 2)
+    assert shortfall.message.startswith("service web has 1 of 2 tasks: task web.2 ")
+    assert shortfall.is_progressing == ("starting" in other or other == "crashed")
+
+
+def test_a_replica_of_an_earlier_version_or_one_that_has_done_its_work_is_no_shortfall():
+    tables = swarm(web())
+    tables.task(1)
+    service = tables.service(replicas=2, spec=web(task={"restart": {"condition": "CONDITION_NONE"}}))
+    assert shortfall_of(service, tables.tasks, tables.nodes, bool) == ("service web has 1 of 2 tasks", True)
+    assert shortfall_of(service, [], tables.nodes, bool) == ("service web has no ready task", False)
+    tables.task(2, COMPLETE)
+    assert shortfall_of(service, tables.tasks, tables.nodes, bool) is None

@@ -2,6 +2,7 @@
 
 import pytest
 
+from flota.v1.listening_ports import UDP
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 from tests.unit.manager.orchestrator.tables import FAILED, SHUTDOWN, Tables
@@ -139,3 +140,11 @@ def test_a_task_that_ended_half_started_does_not_define_the_ports(tables: Tables
     tables.task(1, SHUTDOWN, SHUTDOWN).status.container.listening_ports[:] = [80, 9100]
     tables.task(1, FAILED, age=2).status.container.listening_ports[:] = [9100]
     assert new_task(tables).awaited_ports == [80, 9100]
+
+
+def test_a_published_udp_port_is_awaited_only_by_workers_that_know_it(tables: Tables) -> None:
+    ports = [{"protocol": "PROTOCOL_UDP", "target_port": 53}]
+    tables.service(replicas=2, spec=ServiceSpec(endpoint={"ports": ports}))
+    tables.task(1).status.container.listening_udp_ports[:] = [53]
+    new = new_task(tables)
+    assert (new.awaited_ports, new.predecessor_ports) == ([UDP + 53], [])

@@ -1,5 +1,6 @@
 """Which paths are probed, and when lost probes count as lost traffic."""
 
+import os
 import select
 import socket
 from random import Random
@@ -7,11 +8,11 @@ from random import Random
 import pytest
 
 from flota.manager.dispatcher.networks.peers import services_of
-from flota.overlay.data_path.listeners import without_ranges
 from flota.overlay.data_path.loss import TRAIN_SIZE, Burst, LossHistory, PathHistory, PathResult
 from flota.overlay.data_path.sampling import MAX_EXTRA_NETWORKS, MAX_NETWORKS, MAX_NODES, Sampler
-from flota.overlay.kernel.sock_diag import ipv4_listeners
+from flota.overlay.kernel.sock_diag import ipv4_listeners, udp_sockets
 from flota.v1.dispatcher_pb2 import NetworkPeer
+from flota.v1.listening_ports import without_ranges
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ContainerSpec
 
@@ -144,3 +145,11 @@ def test_services_that_can_filter_packets_are_not_probed(container, answers, fie
     service.endpoint.virtual_ips.add(network_id="a", address="10.0.1.2/24")
     getattr(service, field).task.container.CopyFrom(container)
     assert [told.answers_probes for told in services_of(service, "")] == [answers]
+
+
+def test_a_bound_udp_socket_is_listed_by_its_address() -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as server:
+        server.bind(("127.0.0.1", 0))
+        inode = os.fstat(server.fileno()).st_ino
+        assert udp_sockets(on_loopback=True)[inode] == server.getsockname()[1]
+        assert inode not in udp_sockets(on_loopback=False)

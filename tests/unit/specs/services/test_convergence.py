@@ -503,13 +503,6 @@ def test_a_running_task_with_another_error_causes_no_warning_about_ports() -> No
     assert not rollout_of(web, Tasks(web)(1, error="assigned node no longer meets constraints")).skipped
 
 
-def test_a_task_that_has_done_its_work_is_no_shortfall() -> None:
-    web = service(1)
-    web.spec.task.restart.condition = RestartPolicy.CONDITION_NONE
-    convergence = watch(web, Tasks(web)(1, COMPLETE))
-    assert not convergence.shortfall(convergence.progress())
-
-
 def test_a_dependency_is_shown_at_once() -> None:
     web, shown = service(1), []
     web.waits_for = "service db"

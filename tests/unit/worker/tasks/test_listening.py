@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from flota.v1.listening_ports import UDP
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import failed_to_listen
 from flota.v1.types_pb2 import HealthConfig, Mount, PortConfig, TaskState, TaskStatus
@@ -207,3 +208,17 @@ async def test_a_slow_first_task_reports_its_published_port_at_once() -> None:
     node.listening.add(80)
     await asyncio.sleep(0.6)
     assert life.controller.status.container.listening_ports == [80]
+
+
+@virtual
+async def test_a_published_udp_port_is_awaited_and_followed() -> None:
+    node, new = Node(listening={53}), task()
+    new.MergeFrom(Task(awaited_ports=[UDP + 53], target_ports={"udp 53": 53}, must_listen=True))
+    life = Life(node, new)
+    await asyncio.sleep(5)
+    assert life.controller.status.message == "waiting until it listens on port 53/udp"
+    for listening, seconds in (({UDP + 53}, 1), (set(), 3600), ({UDP + 53}, 1.1)):
+        node.listening = listening
+        await asyncio.sleep(seconds)
+        container = life.controller.status.container
+        assert (container.listening_udp_ports, container.served_ports_closed) == ([53], not listening)

@@ -1,0 +1,50 @@
+"""The ports on which a task listens, or should listen, as sets of numbers. Pure.
+
+A TCP port is its own number, and a UDP port is its number plus UDP. The same rules of readiness thus apply to both.
+"""
+
+from collections.abc import Collection
+
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import ContainerStatus, PortConfig
+
+UDP = 1 << 16
+# Linux's default `ip_local_port_range`, from which a program gets a port when it binds to port 0.
+EPHEMERAL_PORTS = range(32768, 61000)
+# This many consecutive ports form a range. Programs such as passive FTP servers open those ports only on demand.
+_MIN_RANGE = 3
+
+
+def exposed_ports(task: Task) -> set[int]:
+    """The task's published and routed ports, except ranges of UDP ports."""
+    if task.target_ports:
+        tcp = {port for key, port in task.target_ports.items() if key.startswith("tcp ")}
+        udp = {port + UDP for key, port in task.target_ports.items() if key.startswith("udp ")}
+        return tcp | without_ranges(udp) if udp else tcp
+    # Releases before 0.5.0 set no `target_ports`.
+    published = (port for port in task.endpoint.spec.ports if port.protocol == PortConfig.PROTOCOL_TCP)
+    return {*task.routed_ports, *(port.target_port for port in published)}
+
+
+def reported_ports(container: ContainerStatus) -> set[int]:
+    """The ports on which a task last listened."""
+    return {*container.listening_ports, *(port + UDP for port in container.listening_udp_ports)}
+
+
+def set_reported_ports(container: ContainerStatus, ports: Collection[int]) -> None:
+    container.listening_ports[:] = tcp_ports(ports)
+    container.listening_udp_ports[:] = sorted(port - UDP for port in ports if port >= UDP)
+
+
+def tcp_ports(ports: Collection[int]) -> list[int]:
+    return sorted(port for port in ports if port < UDP)
+
+
+def port_name(port: int) -> str:
+    return str(port) if port < UDP else f"{port - UDP}/udp"
+
+
+def without_ranges(ports: Collection[int]) -> set[int]:
+    """Return the ports that are not part of a range."""
+    starts = (port for port in ports if all(port + step in ports for step in range(_MIN_RANGE)))
+    return set(ports) - {start + step for start in starts for step in range(_MIN_RANGE)}
