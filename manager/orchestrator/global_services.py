@@ -4,16 +4,15 @@ A task's node is fixed at creation, and the scheduler only checks that the task 
 manager/orchestrator/global, which ignores platforms and so leaves a pending task on each node of another platform.
 """
 
-from flota.manager.availability import availability
 from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.slots import Decision, Slot, World, by_slot, drop, end_trials, fill, give_up, reconcile
 from flota.manager.orchestrator.task_version import awaits_update, version_for_new_slots
-from flota.manager.orchestrator.tasks import must_leave
+from flota.manager.orchestrator.tasks import is_active, must_leave
 from flota.manager.orchestrator.update import updater
 from flota.specs.node_names import node_name
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service
-from flota.v1.types_pb2 import NodeAvailability, TaskState
+from flota.v1.types_pb2 import TaskState
 
 
 def decide(service: Service, world: World) -> Decision:
@@ -33,7 +32,7 @@ def decide(service: Service, world: World) -> Decision:
             continue
         if node.id in world.undecided:
             continue
-        if availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE:
+        if not is_active(node):
             # A paused node gets no new tasks or updates, but an existing replacement task may still start.
             if slot is not None and not end_trials(service, slot, world, decision):
                 waiting = [task for task in slot.live if task.desired_state == TaskState.TASK_STATE_READY]

@@ -5,11 +5,10 @@ scheduled job). Job tasks have the desired state COMPLETE. A slot whose task fai
 for the rest of the iteration. Slots are numbered from 1. Otherwise based on SwarmKit's manager/orchestrator/jobs.
 """
 
-from flota.manager.availability import availability
 from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.replicated import lowest_free
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot, drop, fill, give_up, reconcile
-from flota.manager.orchestrator.tasks import must_leave
+from flota.manager.orchestrator.tasks import is_active, must_leave
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import may_run, should_run
@@ -17,7 +16,7 @@ from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import ORCHESTRATED, is_terminal
-from flota.v1.types_pb2 import NodeAvailability, TaskState
+from flota.v1.types_pb2 import TaskState
 
 
 def decide_replicated(service: Service, world: World) -> Decision:
@@ -60,7 +59,7 @@ def decide_global(service: Service, world: World) -> Decision:
                 give_up(service, slot, world, decision, budget.acquire, "")
         elif slot is not None and slot.live:
             reconcile(service, slot, world, decision, budget.acquire)
-        elif availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE:
+        elif is_active(node):
             why = f"{node_name(node)} has not completed this run"
             decision.groups.append(fill(service, node.id, world, why))
     for slot in slots.values():

@@ -11,8 +11,9 @@ from flota.manager.orchestrator.slots import Decision, World, drop
 from flota.manager.orchestrator.tasks import is_over_for_good
 from flota.manager.store import tasks_of
 from flota.specs.rollout.lifecycle import should_run, was_assigned
+from flota.specs.rollout.slots import name_of
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import ONE_OFFS, is_one_off, is_terminal, slot_name
+from flota.v1.task_states import ONE_OFFS, is_one_off, is_terminal
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 
 # Seconds that a task waits for a node. A command that starts hours later would surprise its user.
@@ -30,8 +31,7 @@ def waits_for(tasks: Iterable[Task]) -> str:
     """Describe the one-off task that has exclusive use of one of the service's volumes. Empty if there is none."""
     for task in filter(is_one_off, tasks):
         if task.one_off.sole_volumes and not is_terminal(task):
-            name = f"{task.service_annotations.name}.{slot_name(task.slot)}"
-            return f"the end of task {name}, which has volume {task.one_off.sole_volumes[0]}"
+            return f"the end of {name_of(task)}, which has volume {task.one_off.sole_volumes[0]}"
     return ""
 
 

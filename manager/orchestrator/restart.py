@@ -19,14 +19,14 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator.tasks import is_gone, serves
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import ended_by_itself, should_run, was_assigned
+from flota.specs.rollout.lifecycle import ended_by_itself, is_down, should_run, was_assigned
 from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER, backoff_after, delay_after, delay_of, short_runs_after
 from flota.specs.services.service_tasks import has_done_its_work, is_job
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_wanted, short_name
-from flota.v1.types_pb2 import NodeState, RestartPolicy, TaskState
+from flota.v1.types_pb2 import RestartPolicy, TaskState
 
 # Seconds that a replacement waits for the old task to stop, in addition to the grace period. This is SwarmKit's
 # TaskTimeout, which ignores the grace period.
@@ -138,8 +138,7 @@ def why_ended(task: Task, node: Node | None) -> str:
         return f"is evicted: {task.evicted}"
     if node is None:
         return "lost its node, which is gone"
-    name = node_name(node)
-    return f"is on {name}, which is " + ("down" if node.status.state == NodeState.NODE_STATE_DOWN else "drained")
+    return f"is on {node_name(node)}, which is {'down' if is_down(node) else 'drained'}"
 
 
 def restarts_in_words(task: Task, slot: Iterable[Task], now: float) -> str:
@@ -148,8 +147,8 @@ def restarts_in_words(task: Task, slot: Iterable[Task], now: float) -> str:
     text = f"starts {delay:g} s later" if delay else "starts at once"
     if ended_by_itself(task) and delay > delay_of(task.spec.restart):
         text += f" (crash loop: {_short_runs(task)} short runs in a row)"
-    most = task.spec.restart.max_attempts
-    return f"{text}, restart {_attempts(task, slot)[0] + 1} of {most}" if most and ended_by_itself(task) else text
+    limit = task.spec.restart.max_attempts
+    return f"{text}, restart {_attempts(task, slot)[0] + 1} of {limit}" if limit and ended_by_itself(task) else text
 
 
 def no_restart_in_words(service: Service, task: Task) -> str:

@@ -13,7 +13,7 @@ from flota.specs.rollout.lifecycle import (
     should_run,
 )
 from flota.specs.rollout.monitoring import is_crash_looping
-from flota.specs.rollout.slots import state_word
+from flota.specs.rollout.slots import name_of, state_word
 from flota.specs.services.service_tasks import reason
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Task
@@ -85,8 +85,7 @@ def _is_given_up(task: Task) -> bool:
 
 
 def _note_hold(drain: Drain, task: Task, holder: Task, failed: Task) -> None:
-    name = f"{holder.service_annotations.name}.{holder.slot}"
-    why = f"it waits for task {name}, which has moved, to keep running (--update-monitor 0 turns this off)"
+    why = f"it waits for {name_of(holder)}, which has moved, to keep running (--update-monitor 0 turns this off)"
     drain.left.append((task, why))
     if _is_given_up(holder) or is_crash_looping(holder, [failed]):
         drain.crash_loops.append((task, failed))

@@ -31,7 +31,7 @@ from flota.specs.services.service_tasks import (
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.task_states import failed_to_listen, is_presumed_lost, is_replica, is_terminal, short_name
+from flota.v1.task_states import failed_to_listen, is_presumed_lost, is_replica, is_terminal, short_name, slot_name
 from flota.v1.types_pb2 import Dependency, NodeAvailability, RestartPolicy, RolloutCause, TaskState
 
 RUN_ONCE = 'if it is meant to run once, set restart: "no" in its Compose file, or --restart-condition none'
@@ -235,6 +235,11 @@ def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
 def host_of(task: Task, node: Node | None) -> str:
     """Return the name of the task's node, or its short id if the node is unknown."""
     return node_name(node) if node is not None else task.node_id[:12]
+
+
+def name_of(task: Task, node: Node | None = None) -> str:
+    """Return `task SERVICE.SLOT`. The slot of a global service's task is its node."""
+    return f"task {task.service_annotations.name}.{slot_name(task.slot) or host_of(task, node)}"
 
 
 def state_word(task: Task) -> str:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from flota.specs.ownership import STACK
 from flota.specs.rollout import status
-from flota.specs.rollout.slots import Nodes, Slot, host_of
+from flota.specs.rollout.slots import Nodes, Slot, name_of
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
 from flota.v1 import features
@@ -74,5 +74,5 @@ def _has_known_ports(slot: Slot) -> bool:
 
 def _named(tasks: Sequence[Task], nodes: Nodes) -> str:
     first = min(tasks, key=lambda task: (task.slot, task.node_id))
-    name = f"task {first.service_annotations.name}.{first.slot or host_of(first, nodes.get(first.node_id))}"
+    name = name_of(first, nodes.get(first.node_id))
     return name if len(tasks) == 1 else f"{name} and {len(tasks) - 1} more"

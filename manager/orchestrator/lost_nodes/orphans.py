@@ -15,11 +15,11 @@ from flota.manager.orchestrator.tasks import set_state
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.timers import Timers
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.specs.rollout.lifecycle import may_run, should_run
+from flota.specs.rollout.lifecycle import is_down, may_run, should_run
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_presumed_lost
-from flota.v1.types_pb2 import NodeState, TaskState
+from flota.v1.types_pb2 import TaskState
 
 ORPHAN_AFTER = 24 * 3600.0
 # Seconds between checks of tasks that are kept beyond ORPHAN_AFTER.
@@ -31,7 +31,7 @@ def given_up_at(node: Node | None, tables: ReadTables) -> float | None:
     if node is None:
         return 0.0
     status = node.status
-    if status.state != NodeState.NODE_STATE_DOWN or not status.HasField("since"):
+    if not is_down(node) or not status.HasField("since"):
         return None
     return max(seconds(status.since), tables.waits_restart_at) + ORPHAN_AFTER
 

@@ -10,8 +10,9 @@ from datetime import UTC, datetime
 
 from flota.manager.availability import is_given_up, is_restarting
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.tasks import is_node_ready
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import may_run, should_run
+from flota.specs.rollout.lifecycle import is_down, may_run, should_run
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
@@ -19,7 +20,7 @@ from flota.specs.volumes.copies import lease_of
 from flota.specs.volumes.writers import awaited_volume
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_presumed_lost
-from flota.v1.types_pb2 import NodeState, TaskState
+from flota.v1.types_pb2 import TaskState
 
 # Seconds of unreachability before replacing tasks that often must not run twice: single replicas and jobs. The value is
 # Swarm's. Other tasks are replaced as soon as their node is DOWN.
@@ -59,9 +60,9 @@ def is_away(node: Node | None) -> bool:
 
     False if the node has left the swarm or was drained since, because the operator then wants its tasks moved.
     """
-    if node is None or node.status.state == NodeState.NODE_STATE_READY:
+    if node is None or is_node_ready(node):
         return False
-    unreachable = node.status.state == NodeState.NODE_STATE_DOWN and node.status.HasField("silent_since")
+    unreachable = is_down(node) and node.status.HasField("silent_since")
     return (unreachable or is_restarting(node)) and not is_given_up(node)
 
 
@@ -73,7 +74,7 @@ def may_have_started(task: Task) -> bool:
 def lost_at(service: Service, node: Node, cluster: Cluster | None) -> float:
     """The Unix time at which the service's tasks on an unreachable node are replaced; may be infinite."""
     status = node.status
-    if status.state != NodeState.NODE_STATE_DOWN:
+    if not is_down(node):
         # Tasks are replaced only after the node is marked DOWN.
         return math.inf
     return max(seconds(status.silent_since) + lost_after(service, cluster), seconds(status.replace_after))
@@ -91,7 +92,7 @@ def waiting_in_words(task: Task, service: Service | None, node: Node | None, clu
         return ""
     name = node_name(node)
     if is_presumed_lost(task):
-        if node.status.state == NodeState.NODE_STATE_READY:
+        if is_node_ready(node):
             return f"{name} is back: the task runs on or stops when its state is known"
         return f"{name} is unreachable: the task may still run, and is not stopped unless another serves in its place"
     if not is_away(node):

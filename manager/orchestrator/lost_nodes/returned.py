@@ -22,7 +22,7 @@ from flota.specs.sort_keys import creation_order
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_terminal
-from flota.v1.types_pb2 import Mount, NodeState, TaskState
+from flota.v1.types_pb2 import Mount, TaskState
 
 # If a task is not reported within _REPORT_TIMEOUT seconds of its node's return, its stored state is assumed. Workers
 # of 0.1.0 report only changes, so the shorter _CHANGES_TIMEOUT applies to them.
@@ -112,7 +112,7 @@ def _choose(
 
 
 def _is_reported(task: Task, node: Node, world: World, decision: Decision) -> bool:
-    if node.status.state != NodeState.NODE_STATE_READY:
+    if not is_node_ready(node):
         return False
     is_old = not features.supports(node, features.TASK_CONFIRMATIONS)
     at = seconds(node.status.since) + (_CHANGES_TIMEOUT if is_old else _REPORT_TIMEOUT)

@@ -79,19 +79,19 @@ class Rebalancer(WatchLoop):
 
     def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
-            thing, old = event.object, event.old
-            if isinstance(thing, Task):
+            obj, old = event.object, event.old
+            if isinstance(obj, Task):
                 # Only creation, readiness, new constraints, and reaching RUNNING or a terminal state affect the plan.
-                if not isinstance(old, Task) or old.status.state != thing.status.state >= TaskState.TASK_STATE_RUNNING:
+                if not isinstance(old, Task) or old.status.state != obj.status.state >= TaskState.TASK_STATE_RUNNING:
                     self._dirty = True
                 else:
-                    self._dirty |= is_ready(old) != is_ready(thing) or old.spec.placement != thing.spec.placement
+                    self._dirty |= is_ready(old) != is_ready(obj) or old.spec.placement != obj.spec.placement
                 continue
             self._dirty = True
-            if isinstance(thing, Node) and event.kind == StoreAction.KIND_REMOVE:
-                self._arrivals.forget(thing.id)
-            elif isinstance(thing, Node):
-                self._arrivals.note(thing, self._clock.now())
+            if isinstance(obj, Node) and event.kind == StoreAction.KIND_REMOVE:
+                self._arrivals.forget(obj.id)
+            elif isinstance(obj, Node):
+                self._arrivals.note(obj, self._clock.now())
 
     def _is_due(self) -> bool:
         at = self._wake_at()

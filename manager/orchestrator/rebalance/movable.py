@@ -8,21 +8,21 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
 from flota.specs.defaults import mode_of
 from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.rollout.updates import is_under_way
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle
 from flota.v1.network_options import keeps_address
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_wanted
-from flota.v1.types_pb2 import UpdateStatus
 
-_BUSY = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+_COMING = (Phase.PENDING, Phase.STANDBY, Phase.STARTING, Phase.ON_TRIAL)
 
 
 def settled_tasks(service: Service, tables: ReadTables) -> list[Task]:
     """Return the replicas of a replicated service, if each slot has one ready task and nothing is changing."""
     if mode_of(service.spec) != "replicated" or is_idle(service):
         return []
-    if service.update_status.state in _BUSY or service.update_status.paused_by_user or service.gate.stage:
+    if is_under_way(service) or service.update_status.paused_by_user or service.gate.stage:
         return []
     tasks = tables.tasks.by("service", service.id)
     if stopping("", tasks, tables.nodes.get):
@@ -46,12 +46,7 @@ def is_moving(service: Service, tables: ReadTables) -> bool:
     for task in tables.tasks.by("service", service.id):
         if not task.moves or not is_wanted(task):
             continue
-        if classify(task, tables.nodes.get(task.node_id)) in (
-            Phase.PENDING,
-            Phase.STANDBY,
-            Phase.STARTING,
-            Phase.ON_TRIAL,
-        ):
+        if classify(task, tables.nodes.get(task.node_id)) in _COMING:
             return True
         old = tables.tasks.get(task.replaces)
         if old is not None and classify(old, tables.nodes.get(old.node_id)) is Phase.STOPPING:

@@ -7,11 +7,12 @@ a node that only reconnects to a new leader does not count as new.
 import copy
 from collections.abc import Iterator
 
-from flota.manager.availability import availability, stable_from
+from flota.manager.availability import stable_from
 from flota.manager.changes import Group
+from flota.manager.orchestrator.tasks import is_active, is_node_ready
 from flota.manager.store import ReadTables
+from flota.specs.rollout.lifecycle import is_down
 from flota.v1.objects_pb2 import Node
-from flota.v1.types_pb2 import NodeAvailability, NodeState
 
 # Seconds for which a node must be available before tasks are moved to it.
 SETTLE = 3.0
@@ -48,11 +49,11 @@ class Arrivals:
         self._flapping.pop(node.id, None)
         if not node.arrival_handled:
             self._left.discard(node.id)
-        if _is_away(node):
+        if is_down(node) or not is_active(node):
             self._came.discard(node.id)
             if node.arrival_handled:
                 self._left.add(node.id)
-        elif _takes_tasks(node):
+        elif is_node_ready(node):
             if node.arrival_handled and node.id not in self._left:
                 self._came.discard(node.id)
             elif stable_from(node) > now:
@@ -83,18 +84,3 @@ def _marked(node_ids: set[str], tables: ReadTables, handled: bool) -> Iterator[G
             marked = copy.deepcopy(node)
             marked.arrival_handled = handled
             yield Group(node_id, update=[marked])
-
-
-def _takes_tasks(node: Node) -> bool:
-    return (
-        node.status.state == NodeState.NODE_STATE_READY
-        and availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-    )
-
-
-def _is_away(node: Node) -> bool:
-    """Whether the node is down, drained or paused. The transient states disconnected and unknown do not count."""
-    return (
-        node.status.state == NodeState.NODE_STATE_DOWN
-        or availability(node) != NodeAvailability.NODE_AVAILABILITY_ACTIVE
-    )

@@ -1,7 +1,7 @@
 """Plans the moves of a rebalance: a task moves only to a node with a strictly better score (scheduler/score.py).
 
 Pure, except that the planned moves stay in the snapshot. Both nodes are scored without the moving task. A move thus
-mends an affinity, or makes its service's spread more even, or keeps that spread and lowers the higher load of the two
+restores an affinity, makes its service's spread more even, or keeps that spread and lowers the higher load of the two
 nodes. No move undoes a gain that comes earlier in this list, so every rebalance ends.
 
 A penalty keeps tasks from moving to a node, but is no reason to stop one that works there. Docker never moves a running
@@ -95,7 +95,7 @@ def _steps(
         yield None
     for planner in planners:
         # Which other tasks break an affinity depends on this move, so a plan has only one of its kind.
-        if (move := planner.mend_affinity()) is not None:
+        if (move := planner.restore_affinity()) is not None:
             yield move
             break
         yield None
@@ -150,7 +150,7 @@ class _Planner:
         elif self._volumes:
             self._goal = min(self._goal, Goal.SPREAD)
 
-    def mend_affinity(self) -> Move | None:
+    def restore_affinity(self) -> Move | None:
         """Return the move of one task that breaks an affinity, if a node can take it."""
         if self._needed_on and (move := self._return_to_followers()) is not None:
             return move

@@ -23,11 +23,12 @@ from flota.manager.orchestrator.update.verdicts import duration, is_overdue, why
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.monitoring import Result, monitor
+from flota.specs.rollout.slots import name_of
 from flota.specs.services.replicas import replicas_of
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
-from flota.v1.task_states import CANARY_SLOTS, is_canary, is_replica, is_wanted, slot_name
+from flota.v1.task_states import CANARY_SLOTS, is_canary, is_replica, is_wanted
 from flota.v1.types_pb2 import RolloutCause, TaskState
 
 # Seconds between checks while it is unknown whether a canary's node is READY or DOWN.
@@ -49,7 +50,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     own = [task for task in tasks if is_canary(task) and task.gate_attempt == gate.attempt]
     for task in own:
         if monitor(task, math.inf, world.now, since=0.0).result is Result.FAILED:
-            return failed(service, f"task {_name(task)} {why_failed(task, world.node(task.node_id))}", task.id, world)
+            return failed(service, f"{name_of(task)} {why_failed(task, world.node(task.node_id))}", task.id, world)
     live = [task for task in own if is_wanted(task) and _is_of_use(service, task, world)]
     if gate.HasField("counted_since") and (fault := fault_of(gate, config, at_end=False)):
         return failed(service, f"the canary is worse: {fault}", live[0].id if live else "", world)
@@ -119,7 +120,7 @@ def _wait_for_tasks(service: Service, starting: list[Task], world: World, decisi
     if not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
         return service
     note = "its node has not confirmed that it runs" if is_asked(last) else last.status.error or last.status.message
-    return failed(service, f"task {_name(last)} was not ready within {duration(plan.deadline)}: {note}", last.id, world)
+    return failed(service, f"{name_of(last)} was not ready within {duration(plan.deadline)}: {note}", last.id, world)
 
 
 def _count_requests(service: Service, ready: list[Task], world: World, decision: Decision) -> Service:
@@ -139,7 +140,7 @@ def _count_requests(service: Service, ready: list[Task], world: World, decision:
         return _end_step(service, ready[0].id, world)
     if is_overdue(service, end, Plan.of(service).deadline, world, decision):
         task = unconfirmed[0]
-        return failed(service, f"task {_name(task)} was not confirmed as running by its node", task.id, world)
+        return failed(service, f"{name_of(task)} was not confirmed as running by its node", task.id, world)
     return service
 
 
@@ -169,7 +170,3 @@ def _end_step(service: Service, task_id: str, world: World) -> Service:
 def _step(service: Service) -> str:
     steps = len(service.spec.canary.steps)
     return f"step {service.gate.step + 1} of {steps} of the canary" if steps > 1 else "the canary"
-
-
-def _name(task: Task) -> str:
-    return f"{task.service_annotations.name}.{slot_name(task.slot)}"

@@ -150,7 +150,7 @@ class _Step:
         task = verdict.task
         if verdict.outcome is Outcome.STARTING or classify(task) is Phase.ON_TRIAL:
             return True
-        return not self._has_passed(ran_since(task) + self.plan.delay)
+        return not self.decision.has_passed(ran_since(task) + self.plan.delay, self.world)
 
     def _first_batch(self) -> set[Key]:
         """Return the first batch's slots. They count against parallelism until the batch passes the monitor time."""
@@ -169,9 +169,6 @@ class _Step:
         if Outcome.WATCHED not in outcomes and Outcome.STARTING not in outcomes:
             return set()
         return {key for key, verdict in verdicts.items() if verdict.outcome in (Outcome.WATCHED, Outcome.PROVEN)}
-
-    def _has_passed(self, at: float) -> bool:
-        return self.decision.has_passed(at, self.world)
 
     def _is_left_behind(self, slot: Slot) -> bool:
         """Whether the update skips a failed slot, in which no new task could replace the old one."""
@@ -249,7 +246,7 @@ class _Step:
         verdict = self.verdicts.get(slot.key)
         if verdict is not None and verdict.outcome is Outcome.FAILED and not is_unschedulable(clean):
             # The failure is tolerated, so the update continues once the trial time has passed.
-            return self._has_passed(ran_since(verdict.task) + self.plan.trial)
+            return self.decision.has_passed(ran_since(verdict.task) + self.plan.trial, self.world)
         # In a rollback, the original task may never have stopped serving.
         return classify(clean) is Phase.READY or self.decision.has_started(clean, self.plan.trial, self.world)
 
@@ -264,7 +261,7 @@ class _Step:
         for task in world.tables.tasks.by("service", service.id):
             if task.interrupted and task.node_id not in keys and seconds(task.meta.updated_at) >= began:
                 gone = is_gone(task, world.node(task.node_id))
-                if not gone or not self._has_passed(stopped_at(task) + self.plan.delay):
+                if not gone or not self.decision.has_passed(stopped_at(task) + self.plan.delay, self.world):
                     reserved.add(task.node_id)
         if any(verdict.outcome is Outcome.WATCHED for verdict in self.verdicts.values()):
             return

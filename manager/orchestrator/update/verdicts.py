@@ -23,12 +23,12 @@ from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable, was_assigned
 from flota.specs.rollout.monitoring import Observation, Result, monitor, ran_for, stopped_at
-from flota.specs.rollout.slots import RUN_ONCE
+from flota.specs.rollout.slots import RUN_ONCE, name_of
 from flota.specs.rollout.updates import is_open, is_rolling_back
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end, reason
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
-from flota.v1.task_states import is_presumed_lost, is_terminal, is_wanted, short_name, slot_name
+from flota.v1.task_states import is_presumed_lost, is_terminal, is_wanted, short_name
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import is_moving
 
@@ -247,10 +247,9 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
     """Return a human-readable description of a slot's failure."""
     task = verdict.task
     node = world.node(task.node_id)
-    host = node_name(node) if node is not None else ""
-    name = f"task {task.service_annotations.name}.{slot_name(task.slot) or host}"
-    if task.slot and host:
-        name += f" on {host}"
+    name = name_of(task, node)
+    if task.slot and node is not None:
+        name += f" on {node_name(node)}"
     if verdict.outcome is Outcome.LOST and (
         is_terminal(task) or node is None or is_node_ready(node) or is_given_up(node)
     ):
