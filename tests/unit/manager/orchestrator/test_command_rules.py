@@ -1,0 +1,117 @@
+"""Release commands, canaries, one-off tasks and scheduled runs, as tables of situations."""
+
+from flota.manager.orchestrator import one_offs, reaper
+from tests.unit.manager.orchestrator.situations import Situation, check
+
+
+def test_a_release_command_runs_once_and_within_its_limits():
+    table = """
+        web=release task=old                                             | the release command runs
+        web=release,paused task=old                                      |
+        web=gate.stage:STAGE_RELEASE task=old                            | update in progress
+        web=at-barrier task=old                                          | waits for the other services *
+        web=release,updating task=old task2=release                      |
+        web=release,updating task=old task2=release,stopped,with-service | the release command runs
+        web=release,updating task=old task2=release,failed               | * the release command failed: *
+        web=release,updating task=old task2=release,lost                 | * was lost with its node, and may have run
+        web=release,updating task=old task2=release,n2                   | * was lost with its node, and may have run
+        web=release,updating,spec.release.timeout.seconds:9 task=old task2=release | * did not end within 9s
+        web=release,updating,short-deadline task=old task2=release       |
+        web=release,updating,short-deadline task=old task2=release,unschedulable | * did not start within 10s: full
+        web=release,updating,short-deadline task=old task2=release,starting n1=unknown | * does not answer*
+        web=release,updating task=old task2=release,gate_attempt:9       | waits for the previous release command to end
+        web=release,updating,short-deadline task=old task2=release,gate_attempt:9 | * has not ended within 5m10s
+    """
+    check(table, Situation.update_message)
+
+
+def test_an_obsolete_release_command_is_cancelled_only_before_its_start():
+    table = """
+        web=gate:{} task2=release                             |
+        web=gate:{} task2=release,preparing                   | task2 SHUTDOWN (it is not needed any longer)
+        web=gate:{} task2=release,complete                    | task2 SHUTDOWN (it succeeded)
+        web=release,updating task=old task2=release,preparing |
+    """
+    check(table, Situation.writes)
+
+
+def test_a_canary_step_starts_and_ends():
+    table = """
+        web=canary,updating task=old                                           | the canary: its tasks start
+        web=canary,canary,updating task=old                                 | step 1 of 2 of the canary: its tasks start
+        web=canary,updating task=old task2=canary                        | the canary gets 10 % of the requests for 1m0s
+        web=manual-canary,counting,updating task=old task2=canary,confirmed    | * until: flota service promote web
+        web=canary,updating task=old task2=canary,failed                       | * task web.canary-1 failed: *
+        web=canary,updating task=old task2=canary,failed,gate_attempt:9        | the canary: its tasks start
+        web=canary,updating task=old task2=canary,old                          | the canary: its tasks start
+        web=canary,updating task=old task2=canary,n2 n2=drained                | the canary: its tasks start
+        web=canary,updating,short-deadline task=old task2=canary,unschedulable | * was not ready within 10s: full*
+        web=canary,paused,short-deadline task=old task2=canary,unschedulable   |
+        web=canary,updating,short-deadline task=old task2=canary n1=unknown    | * was not ready within 10s*
+        web=canary,updating,short-deadline task=old task2=canary n1=unknown,just-back | the canary: its tasks start
+        web=canary,counting,updating task=old task2=canary                     | the canary gets *
+        web=canary,counting,updating,short-deadline task=old task2=canary      | * was not confirmed as running *
+        web=canary,counting,updating task=old task2=canary,confirmed  | * too few requests to judge the canary: 0 of 100
+        web=canary,counting,paused task=old task2=canary,confirmed             |
+    """
+    check(table, Situation.update_message)
+
+
+def test_a_one_off_task_ends_only_with_its_program_or_its_node():
+    table = """
+        web=zero task=one-off                 |
+        web=zero task=one-off n1=down         |
+        web=zero task=one-off,complete        | task SHUTDOWN (it has ended)
+        web=zero task=one-off,pending         | task SHUTDOWN (it got no node within 60 s)
+        web=zero task=one-off,pending,young   |
+        web=zero task=one-off n1=none         | task SHUTDOWN (its node was lost)
+        web=zero task=one-off n1=down,drained | task SHUTDOWN (its node was lost)
+        web=zero task=one-off n1=drained      | task SHUTDOWN (its node is drained)
+    """
+    check(table, Situation.writes)
+
+
+def test_a_one_off_task_keeps_its_volume_until_it_ends():
+    table = """
+        task=one-off                                      |
+        task=one-off,one_off.sole_volumes:'data'          | the end of task web.run-1, which has volume data
+        task=one-off,one_off.sole_volumes:'data',complete |
+    """
+    check(table, lambda case: one_offs.waits_for(case.tasks))
+
+
+def test_the_runs_of_a_scheduled_job_do_not_overlap():
+    table = """
+        web=job,scheduled task=none                                  |
+        web=job,scheduled task=one-off                               |
+        web=job,scheduled                                            | task REMOVE
+        web=job,ran                                                  | task SHUTDOWN (its run is over)
+        web=job,ran task=stopped                                     |
+        web=job,ran task=presumed-lost n1=down                       | task SHUTDOWN
+        web=job,runs                                                 |
+        web=job,runs task=none n2                                    | create new COMPLETE
+        web=job,runs task=removed,slot2,job_iteration.index:0        |
+        web=job,runs task=removed,slot2,job_iteration.index:0,failed | create new COMPLETE
+        web=two,runs task=none                                       | create new COMPLETE
+        web=global,runs task=none n2                                 | create new COMPLETE, create new COMPLETE
+    """
+    check(table, Situation.writes)
+
+
+def test_history_that_a_decision_needs_is_kept():
+    table = """
+        task=stopped task2=stopped                                    | task
+        task=failed task2                                             |
+        task=unwanted task2                                           |
+        task=unwanted task2 n1=none                                   | task
+        task=unwanted,holds_lease:true task2 n1=none                  |
+        task=one-off,stopped                                          | task
+        task=stopped task2 web=scheduled                              |
+        task=stopped,resumed_at.seconds:990 task2                     |
+        task=unwanted,complete task2                                  | task
+        task=unwanted,complete task2 web=job                          |
+        task=unwanted,failed task2 web=updating                       |
+        task=unwanted,failed,moves task2                              | task
+        task=unwanted,failed,moves,status.timestamp.seconds:901 task2 |
+    """
+    check(table, lambda case: " ".join(task.id for task in reaper.surplus(case.tasks, 0, case.tables)))

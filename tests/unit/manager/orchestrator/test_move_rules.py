@@ -1,0 +1,124 @@
+"""Which tasks move to another node, and how, as tables of situations."""
+
+from flota.manager.orchestrator import relocation_policy, restart, task_version
+from flota.manager.orchestrator.rebalance import movable
+from tests.unit.manager.orchestrator.situations import Situation, check
+
+
+def test_a_task_runs_on_only_if_it_can_be_moved():
+    table = """
+        n2                                                 | False
+        n2 n1=drained                                      | True
+        n2 task=evicted                                    | True
+        n2 task=evicted n1=left                            | False
+        n2 task=evicted n1=none                            | False
+        n2 n1=drained task=starting                        | False
+        n2 n1=drained web=global                           | False
+        n2 n1=drained web=no-restart                       | False
+        n2 n1=drained web=needs-n1                         | False
+        n2 n1=drained web=needs-arm                        | False
+        n2 n1=drained web=one-per-node                     | True
+        n2 n1=drained web=one-per-node task2=n2,slot2      | False
+        n2 n1=drained web=one-per-node db db-task=n2,slot2 | True
+        n1=drained                                         | False
+        n1=drained web=start-first                         | True
+        n1=drained n2=paused                               | False
+        n1=drained n2=left                                 | False
+        n1=drained n2=down                                 | True
+        n1=drained n2=rebooting                            | True
+        n1=drained n2=rebooting,paused                     | False
+        n1=rebooting task=evicted                          | False
+        n2 n1=shutting-down                                | False
+        n2 n1=shutting-down web=start-first                | True
+        n2=down n1=shutting-down web=start-first           | False
+        n2 n1=restarting task=evicted                      | False
+        n2 n1=restarting task=evicted web=start-first      | True
+        n2 n1=rebooting                                    | True
+        n1=rebooting                                       | False
+        n2 n1=rebooting,restarting                         | False
+        n2 n1=rebooting web=no-restart                     | False
+        n2 n1=rebooting task=canary                        | False
+    """
+    check(table, lambda case: relocation_policy.is_moved(case.web, case.task, case.tables))
+
+
+def test_the_steps_of_a_move():
+    table = """
+        n1=drained n2                                         | create new READY
+        n1=drained n2 task2=move,n2                           | task2 READY, task SHUTDOWN (moved: *)
+        n1=drained n2 task2=move,n2,preparing                 |
+        n1=drained n2 task2=move,n2,not_before.seconds:1001   |
+        n1=drained n2 task2=move,n2,failed,not_before.seconds:1001 |
+        n1=drained n2 task2=move,n2,failed                    | create new READY, task2 SHUTDOWN (the move failed: *)
+        n2 task2=move,n2,failed,not_before.seconds:1001       | task2 SHUTDOWN (the move failed: *)
+        n1=drained n2 task2=move,unschedulable                |
+        n2 task2=move,unschedulable                           | task2 SHUTDOWN (the move is cancelled: task may stay)
+        n2 task2=move,unschedulable,n2                        | task2 SHUTDOWN (the move is cancelled: full)
+        n2 task2=move,pending,n2                              |
+        n2 task2=move,n2,old web=failed                       | task2 SHUTDOWN (its spec is outdated)
+        n2 task2=move,n2,old task=old web=failed              | task2 READY, task SHUTDOWN (moved: *)
+        n2 task2=move,n2,on_trial                             | task2 RUNNING
+        n2 task2=move,pending,n2,on_trial                     |
+        n1=drained n2 task=old task2=starting,n2 web=failed   | task2 SHUTDOWN (its update is paused*)
+        n1=drained n2 task=old task2=unschedulable web=paused | task2 SHUTDOWN (its update is paused*)
+    """
+    check(table, Situation.writes)
+
+
+def test_a_rebalance_touches_only_a_service_at_rest():
+    table = """
+        task2=slot2          | 2
+        task2=slot2,needs-n1 | 0
+        task2                | 0
+        task2=unwanted       | 0
+        task=starting        | 0
+        n1=none              | 0
+        n1=restarting        | 0
+        web=global           | 0
+        web=stopped          | 0
+        web=updating         | 0
+        web=paused           | 0
+        web=release          | 0
+        web=failed           | 1
+    """
+    check(table, lambda case: len(movable.settled_tasks(case.web, case.tables)))
+
+
+def test_a_move_lasts_until_the_old_task_has_stopped_and_the_new_one_is_ready():
+    table = """
+        task=starting                               | False
+        task=moves                                  | False
+        task2=move                                  | True
+        task=unwanted task2=moves,replacing         | True
+        task=unwanted task2=moves,replacing,stopped | False
+        task=stopped task2=moves,replacing          | False
+    """
+    check(table, lambda case: movable.is_moving(case.web, case.tables))
+
+
+def test_a_replacement_keeps_its_version_while_that_can_be_created():
+    table = """
+        task=old                                                        | old
+        task=old web=job                                                | new
+        task=old web=rolling-back                                       | new
+        task=old,secret                                                 | new
+        task=old,config                                                 | new
+        task=old,network                                                | new
+        task=old web=spec.endpoint.ports.target_port:80                 | old
+        task=old web=spec.endpoint.ports.publish_mode:PUBLISH_MODE_HOST | new
+    """
+    check(table, lambda case: task_version.version_for(case.web, case.task, case.tables).spec.task.container.image)
+
+
+def test_a_task_says_why_it_is_replaced():
+    table = """
+        task=complete                                               | exited with status 0
+        task=failed                                                 | failed: no reason given
+        task=failed,status.container.exit_code:2                    | failed: exit code 2
+        task=failed,status.container.exit_code:2,status.error:'oom' | failed: exit code 2, oom
+        task=evicted                                                | is evicted: label
+        n1=none                                                     | lost its node, which is gone
+        n1=down                                                     | is on n1, which is down
+        n1=drained                                                  | is on n1, which is drained
+    """
+    check(table, lambda case: restart.why_ended(case.task, case.n1))

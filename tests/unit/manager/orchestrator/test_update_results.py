@@ -1,0 +1,49 @@
+"""The result of an update and its reason, as tables of situations."""
+
+from tests.unit.manager.orchestrator.situations import Situation, check
+
+
+def test_an_update_ends_with_the_reason():
+    table = """
+        web=updating task=confirmed                                         | update completed
+        web=updating                                                        | update in progress
+        web=updating task=failed                                            | task web.1 on n1 failed: no reason given
+        web=updating,global task=failed                                     | task web.n1 failed: no reason given
+        web=updating task=unhealthy,status.error:'sick'                     | task web.1 on n1 failed: sick
+        web=updating task=unhealthy_at_on_node.seconds:901                  | * failed its health check for a while
+        web=updating task=status.container.local_restarts:1,status.message:'restarted' | task web.1 on n1 restarted
+        web=updating task=exited-early             | * within the monitor time; if it is meant to run once, set restart*
+        web=updating task=complete,replaces_running,target_ports.key:'tcp'  | * with status 0 during the update*
+        web=updating,on-failure task=exited-early                           | update completed
+        web=updating,on-failure task=exited-early,replaces_running          | * set --update-monitor 0
+        web=rolling-back,on-failure task=exited-early,replaces_running      | * set --rollback-monitor 0
+        web=updating,short-deadline task=unschedulable                      | task web.1 found no node within 10s: full
+        web=updating,short-deadline task=starting                           | * did not start within 10s: starting,
+        web=updating,short-deadline task=starting,status.applied_at.seconds:999 | update in progress
+        web=updating,short-deadline task=starting n1=unknown                | update in progress
+        web=updating,short-deadline,never-lost task=starting n1=unknown     | * is on a node that does not answer
+        web=updating,short-deadline,never-lost                              | * was not confirmed as running by its node
+        web=updating,short-deadline,never-lost task=old n1=down,just-back   | n1 did not answer within 10s*
+        web=updating,short-deadline task=old,unwanted task2=held,replacing  | update in progress
+        web=updating,short-deadline task=old,stopped task2=held,replacing   | * did not start within 10s*
+        web=updating task=closed                                  | * listens on none of the published or routed ports *
+        web=updating task=closed,proven                           | * listens on none of the published or routed ports *
+        web=updating task=closed,young                                      | update in progress
+        web=updating task=closed n1=unknown                                 | update in progress
+        web=updating,spec.update.monitor:{} task=closed                     | update completed
+        web=updating,spec.update.monitor.seconds:9 task=closed,proven       | update completed
+        web=updating,no-restart task=lost,unwanted                          | * its restart policy allows no other
+        web=updating,no-restart task=presumed-lost n1=down                  | update in progress
+        web=updating,no-restart task=presumed-lost n1=down,drained          | * its restart policy allows no other
+        web=updating,no-restart task=presumed-lost n1=none                  | * its restart policy allows no other
+        web=updating,no-restart,two task=lost,unwanted task2=slot2,proven   | *, though 1 of 2 new tasks were lost *
+        web=updating,two task=unschedulable task2=slot2,proven              | *, though 1 of 2 slots found no node
+        web=updating,two task=unschedulable,former_node_id:'n1' task2=slot2,proven | update in progress
+        web=updating,two task=unschedulable,former_node_id:'n2' task2=slot2,proven | * found no node
+        web=updating,two task=old,stopped task2=unplaced task3=slot2,proven | update in progress
+        web=updating,two task=old,stopped,evicted task2=unplaced task3=slot2,proven | * found no node
+        web=updating,two task=old,failed,unwanted task2=unplaced task3=slot2,proven | * found no node
+        web=updating,two task=old,lost,unwanted task2=unplaced task3=slot2,proven | * found no node
+        web=updating,two task=old,lost,unwanted,n2 task2=unplaced task3=slot2,proven | update in progress
+    """
+    check(table, Situation.update_result)

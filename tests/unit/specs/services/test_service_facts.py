@@ -1,0 +1,82 @@
+"""What follows from a service's spec and tasks, as tables of situations."""
+
+from flota.specs.services import hooks, replicas, service_tasks, task_images, worker_features
+from tests.unit.manager.orchestrator.situations import check
+
+
+def test_the_current_and_the_highest_number_of_replicas():
+    table = """
+        web                                                | (1, 1, True)
+        web=two                                            | (2, 2, False)
+        web=global                                         | (1, 1, False)
+        web=global-job                                     | (1, 1, False)
+        web=job                                            | (1, 1, True)
+        web=job,spec.replicated_job.total_completions:2    | (1, 1, False)
+        web=spec.autoscale.max_replicas:5,scale.replicas:9 | (5, 5, False)
+    """
+    check(
+        table,
+        lambda case: (
+            replicas.replicas_of(case.web),
+            replicas.max_replicas(case.web.spec),
+            replicas.has_one_replica(case.web.spec),
+        ),
+    )
+
+
+def test_which_task_runs_the_steps_of_a_service():
+    table = """
+        web=volume                                         | (False, False)
+        web=release                                        | (False, True)
+        web=step                                           | (False, True)
+        web=spec.task.container.pre_start.per_replica:true | (False, False)
+        web=step,job                                       | (True, False)
+        web=step,global-job                                | (True, False)
+        web=step,volume,two                                | (True, False)
+        web=step,share                                     | (True, False)
+        web=step,share,two                                 | (False, True)
+        web=step,share,global                              | (False, True)
+    """
+    check(table, lambda case: (hooks.runs_service_steps_in_task(case.web.spec), hooks.has_release_task(case.web.spec)))
+
+
+def test_a_slot_is_given_up_when_its_policy_allows_no_restart():
+    table = """
+        web=no-restart task=failed,unwanted                       | 1
+        web=one-attempt task=failed,unwanted                      | 1
+        task=failed,unwanted                                      | 0
+        web=no-restart task=failed                                | 0
+        web=no-restart task=stopped                               | 0
+        web=no-restart task=complete,unwanted                     | 0
+        web=no-restart task=failed,removed                        | 0
+        web=no-restart task=one-off,failed,unwanted               | 0
+        web=no-restart task=failed,unwanted,old                   | 0
+        web=no-restart task=failed,unwanted,with-service          | 0
+        web=no-restart task=failed,unwanted,job_iteration.index:9 | 0
+        web=no-restart task=failed,unwanted task2=stopped         | 0
+        web=no-restart task=failed,unwanted,young task2=stopped   | 1
+    """
+    check(table, lambda case: len(service_tasks.given_up(case.web, case.tasks)))
+
+
+def test_a_setting_that_older_workers_lack_needs_a_feature():
+    table = """
+        task=volume,checked                            | False
+        task=spec.container.mounts.image_writable:true | True
+        task=spec.container.pre_start:{}               | True
+        task=spec.container.post_start:{}              | True
+        task=spec.container.pre_stop:{}                | True
+        task=spec.container.healthcheck.http:'80'      | True
+        task=spec.container.healthcheck.tcp:80         | True
+    """
+    check(table, lambda case: worker_features.needed_feature(case.task.spec.container) is not None)
+
+
+def test_a_global_service_warns_of_nodes_that_only_its_platforms_exclude():
+    table = """
+        web=global,needs-arm                                                | 1
+        web=needs-arm                                                       | 0
+        web=global,needs-arm,needs-n2                                       | 0
+        web=global,needs-arm n1=description.platform.architecture:'aarch64' | 0
+    """
+    check(table, lambda case: len(task_images.platform_warnings(case.web.spec, case.nodes)))
