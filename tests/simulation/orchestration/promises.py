@@ -165,8 +165,7 @@ class Promises:
         for node in self._world.store.nodes:
             tasks = self._world.store.tasks.by("node", node.id)
             tasks = [task for task in tasks if TaskState.TASK_STATE_ASSIGNED <= task.status.state <= _RUNNING]
-            rules._check_reservations(node, tasks)
-            rules._check_maximum(node, tasks)
+            rules.check_resources(node, tasks)
         rules._check_addresses()
 
     def check_updates(self) -> None:

@@ -20,6 +20,7 @@ The minimum number of running tasks depends on the scenario, and is checked in t
 from __future__ import annotations
 
 from collections import Counter
+from operator import is_
 from typing import TYPE_CHECKING
 
 from flota.specs.constraints import node_fits
@@ -51,24 +52,37 @@ class Rules:
         self.max_running: Counter[str] = Counter()
         # Maps each current violation, as (task id, rule), to its start time.
         self._breaking: dict[tuple[str, str], float] = {}
+        # By node id: the node and its tasks at the last check. A write replaces an object in the store.
+        self._checked: dict[str, list[Node | Task]] = {}
 
     def check(self) -> None:
         """Check all invariants. Raises BrokenRule."""
         self._check_running()
+        breaking = {task_id for task_id, _ in self._breaking}
         for node in self._world.store.nodes:
             tasks = [
                 task
                 for task in self._world.store.tasks.by("node", node.id)
                 if TaskState.TASK_STATE_ASSIGNED <= task.status.state <= _RUNNING
             ]
+            has_changed = self.check_resources(node, tasks)
             for task in tasks:
-                self._check_place(node, task)
-                self._check_visitors(task)
-            self._check_reservations(node, tasks)
-            self._check_maximum(node, tasks)
+                if has_changed or task.on_trial or task.id in breaking:
+                    self._check_place(node, task)
+                    self._check_visitors(task)
         self._check_addresses()
         for what in self._update_rules.broken():
             raise self._broken(what)
+
+    def check_resources(self, node: Node, tasks: list[Task]) -> bool:
+        """Check the node's limits if the node or its tasks have changed. Return whether they have."""
+        before, now = self._checked.get(node.id, ()), [node, *tasks]
+        if len(before) == len(now) and all(map(is_, before, now)):
+            return False
+        self._check_reservations(node, tasks)
+        self._check_maximum(node, tasks)
+        self._checked[node.id] = now
+        return True
 
     def _broken(self, what: str) -> BrokenRule:
         return BrokenRule(f"at {self._world.clock.now():.3f}: {what}\n{self._world.snapshot()}")
@@ -87,8 +101,7 @@ class Rules:
                 containers[slot] += 1
                 if containers[slot] > 1:
                     raise self._broken(f"two running in slot {slot[1]}")
-        for service_id in {service_id for service_id, _ in containers}:
-            running = sum(count for (owner, _), count in containers.items() if owner == service_id)
+        for service_id, running in Counter(service_id for service_id, _ in containers).items():
             self.max_running[service_id] = max(self.max_running[service_id], running)
 
     def _takes_over(self, task: Task) -> bool:
@@ -139,12 +152,11 @@ class Rules:
             reserved = task.spec.resources.reservations
             cpu -= reserved.nano_cpus
             memory -= reserved.memory_bytes
-            generic.subtract({thing.kind: thing.count for thing in reserved.generic})
-            ports.update(
-                (port.protocol, port.published_port)
-                for port in task.endpoint.ports
-                if port.publish_mode == PortConfig.PUBLISH_MODE_HOST
-            )
+            for resource in reserved.generic:
+                generic[resource.kind] -= resource.count
+            for port in task.endpoint.ports:
+                if port.publish_mode == PortConfig.PUBLISH_MODE_HOST:
+                    ports[port.protocol, port.published_port] += 1
         for what, left in (("CPUs", cpu), ("memory", memory), *generic.items()):
             if left < 0:
                 raise self._broken(f"node {node.id} is overcommitted: {left} {what} are left")

@@ -7,7 +7,7 @@ are checked after every committed transaction.
 import asyncio
 import copy
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
@@ -139,7 +139,7 @@ class Agent:
         """Wait for a store change or the task's exit. Returns True if the task exited."""
         ends = self.world.lifetime(task_id)
         try:
-            async with asyncio.timeout(ends):
+            async with nullcontext() if ends is None else asyncio.timeout(ends):
                 await self._change()
         except TimeoutError:
             if not self.alive:
