@@ -138,8 +138,7 @@ def add(here: Scene) -> None:
     first, second, _ = here.addresses
     expect(here.ann(f"ssh root@{ARM} 'uname -rm; getconf PAGESIZE'"), "aarch64", "16384")
     here.ann(f"flota node add --init root@{first} root@{second}")
-    # An emulated CPU on a busy host can stall for longer than a real one.
-    here.ann(f"flota swarm update --dispatcher-heartbeat 30s --insecure-registry {REGISTRY}")
+    here.ann(f"flota swarm update --insecure-registry {REGISTRY}")
     expect(here.ann(f"flota node add root@{ARM}"), "arm1 is a worker, and Ready", "network between all 3 nodes works")
     expect(here.ann("flota node inspect --format '{{.Description.Platform.Architecture}}' arm1"), "aarch64")
 

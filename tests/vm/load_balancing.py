@@ -61,7 +61,7 @@ def pair(names: Sequence[str], tree: Path, file: Path | None, where: Path) -> It
 
 
 def start_flota(manager: StockMachine, worker: StockMachine, where: Path) -> None:
-    form(manager, worker, where / "busybox.tar")
+    form([manager, worker], "worker", where / "busybox.tar")
     for line in (NETWORK, f"{CLIENT} busybox {IDLE}", f"{SERVER} busybox {IDLE}"):
         manager.flota(line)
 

@@ -21,6 +21,7 @@ These create their own machines:
     debian-12   `stock` on Debian 12, and apt replaces Debian's packages under requests
     upgrade     two such machines are upgraded from the latest release under requests
     readme      the README's commands, on three such machines without flota
+    managers    three such managers stay ready during ten minutes of updates
     balancing   the speed of virtual addresses and published ports, relative to Docker Swarm's (load_balancing.py)
     neighbours  flota next to Docker, ufw and nftables.service, on this machine's kernel (neighbours.py)
     firewalld   flota next to firewalld, likewise
@@ -53,7 +54,7 @@ from tests.vm.load_balancing import load_balancing
 from tests.vm.machines import overlay
 from tests.vm.neighbours import firewalld, neighbours
 from tests.vm.selections import selections
-from tests.vm.stock import debian_12, readme, routes, seeded_bug, shares, stock, upgrade
+from tests.vm.stock import debian_12, managers, readme, routes, seeded_bug, shares, stock, upgrade
 
 STORIES = {
     "limits": "limits",
@@ -67,7 +68,7 @@ STORIES = {
 WHOLE = {
     "selections": selections, "stock": stock, "neighbours": neighbours, "firewalld": firewalld, "apparmor": apparmor,
     "arm64": arm64, "seeded-bug": seeded_bug, "debian-12": debian_12, "upgrade": upgrade, "readme": readme,
-    "shares": shares, "routes": routes, "balancing": load_balancing,
+    "shares": shares, "routes": routes, "balancing": load_balancing, "managers": managers,
 }  # fmt: skip
 # The number of acknowledged writes to wait for before the power is cut.
 WRITES = 40

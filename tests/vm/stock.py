@@ -14,7 +14,7 @@ from tests.vm.adding import bare_laptop, expect, readme_commands
 from tests.vm.debian import LATEST, ROOT, Transcript, Wrong, need, package, released_package, run
 from tests.vm.machines import NODES, Machines, Typing
 from tests.vm.selections import selections
-from tests.vm.stock_checks import Swarm, fetch, until
+from tests.vm.stock_checks import Swarm, fetch, same, until
 from tests.vm.stock_machines import StockMachine, booted, make_disks, stock_tree
 
 # A plausible unit hardening that keeps the daemon from loading an AppArmor profile. Labs have no units or AppArmor.
@@ -93,6 +93,35 @@ def readme(transcript: Transcript) -> None:
             until("three managers are ready", lambda: len(ready.findall(ann(NODES))) == len(nodes))
 
 
+def managers(transcript: Transcript) -> None:
+    """Keep the README's swarm of three managers busy. Unlike in `readme`, the machines boot with the package."""
+    with Machines([]) as machines:
+        tree, file = prepare("trixie", package)
+        make_disks(tree, file, {}, machines.where)
+        with booted(("m1", "m2", "m3"), tree, machines.where) as nodes:
+            with step(transcript, "Three managers form a swarm."):
+                form(nodes, "manager", machines.where / "busybox.tar")
+            with step(transcript, "They stay ready during a deploy and ten minutes of updates."):
+                deploy_repeatedly(transcript, nodes, 600)
+
+
+def deploy_repeatedly(transcript: Transcript, nodes: Sequence[StockMachine], seconds: int) -> None:
+    """Create a service, and update it again and again. Raises Wrong if a command fails or a node is marked down."""
+    manager = nodes[0]
+    since = manager.sh("date +%s")
+    end = time.monotonic() + seconds
+    server = "busybox httpd -f -h /etc"
+    manager.flota(f"service create --quiet --no-resolve-image --name web --replicas 3 --init -p 8080:80 {server}")
+    while time.monotonic() < end:
+        manager.flota("service update --quiet --force web")
+        answers = [fetch(f"http://{node.address}:8080/hostname").strip() for node in nodes]
+        transcript.say(f"  updated; answers came from {', '.join(answers)}")
+    events = manager.flota(f"events --since {since} --until 0s --filter type=node")
+    if "state.new=down" in events:
+        raise Wrong(f"nodes were marked down:\n{events}")
+    same("the nodes", manager.flota("node ls --format {{.Status}}").split(), ["Ready"] * len(nodes))
+
+
 def prepare(suite: str, build: Callable[[], Path | None]) -> tuple[Path, Path | None]:
     """Return a machine's files and the package that `build` makes, and install QEMU meanwhile."""
     need({"mmdebstrap": "/usr/bin/mmdebstrap", "dpkg-dev": "/usr/bin/dpkg-scanpackages", "e2fsprogs": "/sbin/mke2fs"})
@@ -116,14 +145,15 @@ def swarm_of_two(
         with booted(("m1", "w1"), tree, machines.where) as (manager, worker):
             transcript.say(f"# Two machines boot {manager.sh('uname -sr')}.\n  ({time.monotonic() - start:.0f} s)")
             with step(transcript, "Their daemons start, and form a swarm."):
-                form(manager, worker, machines.where / "busybox.tar")
+                form([manager, worker], "worker", machines.where / "busybox.tar")
             swarm = Swarm(transcript, machines.client, manager, worker)
             perform(swarm, [checks.deployment])
             yield swarm
 
 
-def form(manager: StockMachine, worker: StockMachine, image: Path) -> None:
-    """Form a swarm. On a busy host, an emulated node can miss default heartbeats, and the deadline of `swarm init`."""
+def form(nodes: Sequence[StockMachine], role: str, image: Path) -> None:
+    """Form a swarm on the first node, and join the others in `role`. On a busy host, a command may time out."""
+    manager, *others = nodes
 
     def enter(node: StockMachine, line: str) -> bool:
         state = node.flota("info --format {{.Swarm.LocalNodeState}}")
@@ -132,13 +162,14 @@ def form(manager: StockMachine, worker: StockMachine, image: Path) -> None:
         return state == "active"
 
     run(f"{ROOT}/.venv/bin/python", "-c", WRITE_IMAGE, str(image))
-    for node in (manager, worker):
+    for node in nodes:
         # Blocks until the boot is complete, which is cheaper than polling.
         node.sh("systemctl is-system-running --wait || true; systemctl is-active flota")
-    until("swarm init", partial(enter, manager, "swarm init --dispatcher-heartbeat 30s"))
-    token = manager.flota("swarm join-token --quiet worker")
-    until("swarm join", partial(enter, worker, f"swarm join --token {token} {manager.address}"))
-    for node in (manager, worker):
+    until("swarm init", partial(enter, manager, "swarm init"))
+    token = manager.flota(f"swarm join-token --quiet {role}")
+    for node in others:
+        until("swarm join", partial(enter, node, f"swarm join --token {token} {manager.address}"))
+    for node in nodes:
         until(f"{node.name} loads the image", partial(node.flota, f"image load --input {image}"))
 
 
