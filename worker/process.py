@@ -352,7 +352,7 @@ class Worker:
         found = await remove_steps(found, self._runtime)
         running = {task_id for task_id, one in found.items() if one.phase != Phase.ENDED}
         await self._network.adopt(running, [*(one.task for one in remembered.values()), *self._containers.stored])
-        self._bridges.restore()
+        await self._bridges.restore()
         stack.push_async_callback(self._tasks.stop)
         for task_id, known in remembered.items():
             if known.status is not None:

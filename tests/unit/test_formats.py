@@ -191,11 +191,11 @@ def stamped(data: bytes) -> bytes:
     return data + StoredVersion(version=2, release="9.9").SerializeToString()
 
 
-def test_message_files_keep_unknown_fields_and_report_unreadable_ones(tmp_path: Path) -> None:
+async def test_message_files_keep_unknown_fields_and_report_unreadable_ones(tmp_path: Path) -> None:
     records = Records(tmp_path, PlainContainer)
     one = PlainContainer(image_id="one")
     for id in ("one", "newer", "empty"):
-        records.save(id, one)
+        await records.save(id, one)
     plain = (tmp_path / "one").read_bytes()
     assert plain == one.SerializeToString()
     (tmp_path / "one").write_bytes(plain + STRANGE)
@@ -205,7 +205,7 @@ def test_message_files_keep_unknown_fields_and_report_unreadable_ones(tmp_path: 
     assert found.image_id == "one"
     # Unreadable records are reported, so that their containers are not removed as orphans.
     assert records.unreadable == {"newer", "empty"}
-    records.save("one", found)
+    await records.save("one", found)
     assert (tmp_path / "one").read_bytes() == plain + STRANGE
 
 

@@ -17,7 +17,7 @@ from typing import Protocol
 
 import structlog
 
-from flota.base.background import in_thread
+from flota.base.background import to_the_end
 from flota.overlay import NotAttached, Sandbox
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.networks.subnets import is_chosen
@@ -72,6 +72,8 @@ class Bridges:
         self._overlay = overlay
         self._swarm = places
         self._networks: dict[str, Network] = {}
+        # Held while a network's record is written, so that the checks before the write still hold after it.
+        self._networks_lock = asyncio.Lock()
         # Task ID → the attachments that this module allocated or obtained from the managers.
         self._attachments: dict[str, list[NetworkAttachment]] = {}
         # Task ID → name, for tasks that have a network namespace. The locks serialize the changes of each task.
@@ -89,7 +91,7 @@ class Bridges:
             network.local = True
         self._overlay.set_local(list(self._networks.values()))
 
-    def restore(self) -> None:
+    async def restore(self) -> None:
         """Restore which container has which address."""
         for task in self._overlay.attached():
             given = [one for one in task.networks if not task.service_id or one.network_id in self._networks]
@@ -98,7 +100,7 @@ class Bridges:
             self._add_names(task, given)
             if not task.service_id:
                 self._swarm.hold(task.id, [one.network_id for one in given])
-        self._keep_bridge_clear()
+        await self._keep_bridge_clear()
 
     async def offer(self, offered: LocalSubnets) -> None:
         """Set the subnets that the managers offer for local networks. An empty list means no offer, and is ignored."""
@@ -106,12 +108,13 @@ class Bridges:
             return
         self._offered = offered
         try:
-            self._keep_bridge_clear()
-            await in_thread(self._offers.save, "offered", offered)
+            async with self._networks_lock:
+                await to_the_end(self._keep_bridge_clear())
+            await self._offers.save("offered", offered)
         except OSError as error:
             _log.warning("cannot store the subnets for networks of this node", reason=str(error))
 
-    def _keep_bridge_clear(self) -> None:
+    async def _keep_bridge_clear(self) -> None:
         """Renumber the network `bridge` if its subnet collides and no container uses it. Raises OSError."""
         if self._is_bridge_used():
             return
@@ -119,7 +122,7 @@ class Bridges:
         config = subnets.for_predefined(bridge.ipam[0], self._subnets(), self._avoided(), self._offered.subnets)
         if config != bridge.ipam[0]:
             moved = Network(id=BRIDGE, spec=bridge.spec, ipam=[config], local=True, renumbering=bridge.renumbering + 1)
-            self._records.save(BRIDGE, moved)
+            await self._records.save(BRIDGE, moved)
             self._networks[BRIDGE] = moved
             self._overlay.set_local(list(self._networks.values()))
 
@@ -167,42 +170,44 @@ class Bridges:
             return known.spec.annotations.name
         return network_id if network_id in PREDEFINED else self._overlay.name_of(network_id)
 
-    def create(self, spec: NetworkSpec) -> Network:
+    async def create(self, spec: NetworkSpec) -> Network:
         """Create a local network. Raises AlreadyExists, InvalidArgument, ResourceExhausted, OSError."""
-        name = spec.annotations.name
-        if not name.strip():
-            raise InvalidArgument(f"invalid name {name!r}: a network has to have one")
-        if name in PREDEFINED or any(name == one.spec.annotations.name for one in self._networks.values()):
-            raise AlreadyExists(f"network with name {name} already exists")
-        made = Network(id=secrets.token_hex(32), spec=spec, local=True)
-        made.meta.created_at.GetCurrentTime()
-        made.ipam.extend(subnets.choose(spec, self._subnets(), self._avoided(), self._offered.subnets))
-        self._records.save(made.id, made)
-        self._networks[made.id] = made
-        self._overlay.set_local(list(self._networks.values()))
-        return made
+        async with self._networks_lock:
+            name = spec.annotations.name
+            if not name.strip():
+                raise InvalidArgument(f"invalid name {name!r}: a network has to have one")
+            if name in PREDEFINED or any(name == one.spec.annotations.name for one in self._networks.values()):
+                raise AlreadyExists(f"network with name {name} already exists")
+            made = Network(id=secrets.token_hex(32), spec=spec, local=True)
+            made.meta.created_at.GetCurrentTime()
+            made.ipam.extend(subnets.choose(spec, self._subnets(), self._avoided(), self._offered.subnets))
+            await self._records.save(made.id, made)
+            self._networks[made.id] = made
+            self._overlay.set_local(list(self._networks.values()))
+            return made
 
-    def remove(self, network_id: str) -> None:
+    async def remove(self, network_id: str) -> None:
         """Raises NotFound, FailedPrecondition, OSError."""
-        network = self._networks.get(network_id)
-        if network is None:
-            raise NotFound(f"network {network_id} not found")
-        name = network.spec.annotations.name
-        if network_id in PREDEFINED:
-            raise FailedPrecondition(f"{name} is a pre-defined network and cannot be removed")
-        users = [
-            task_id
-            for task_id, given in self._attachments.items()
-            if any(one.network_id == network_id for one in given)
-        ]
-        if users:
-            named = ", ".join(f'name:"{self._attached.get(user, user)}" id:"{user[:12]}"' for user in users)
-            raise FailedPrecondition(
-                f"error while removing network: network {name} id {network_id} has active endpoints ({named})"
-            )
-        self._records.delete(network_id)
-        del self._networks[network_id]
-        self._overlay.set_local(list(self._networks.values()))
+        async with self._networks_lock:
+            network = self._networks.get(network_id)
+            if network is None:
+                raise NotFound(f"network {network_id} not found")
+            name = network.spec.annotations.name
+            if network_id in PREDEFINED:
+                raise FailedPrecondition(f"{name} is a pre-defined network and cannot be removed")
+            users = [
+                task_id
+                for task_id, given in self._attachments.items()
+                if any(one.network_id == network_id for one in given)
+            ]
+            if users:
+                named = ", ".join(f'name:"{self._attached.get(user, user)}" id:"{user[:12]}"' for user in users)
+                raise FailedPrecondition(
+                    f"error while removing network: network {name} id {network_id} has active endpoints ({named})"
+                )
+            await self._records.delete(network_id)
+            del self._networks[network_id]
+            self._overlay.set_local(list(self._networks.values()))
 
     # Containers on the networks.
 
@@ -312,9 +317,10 @@ class Bridges:
         known = next((one for one in given if one.network_id == wanted.network_id), None)
         if known is None:
             known = NetworkAttachment()
-            known.CopyFrom(
-                self._allocate_local(wanted) if is_local else await self._swarm.take(task.id, task_name(task), wanted)
-            )
+            if is_local:
+                known.CopyFrom(await self._allocate_local(wanted))
+            else:
+                known.CopyFrom(await self._swarm.take(task.id, task_name(task), wanted))
             known.gateway_priority, known.target = wanted.gateway_priority, wanted.network_id
             known.links[:] = wanted.links
             given.append(known)
@@ -358,10 +364,14 @@ class Bridges:
             network.spec.driver.name = known.spec.driver.name if known is not None else "overlay"
             self.on_event(task_id, action, network)
 
-    def _allocate_local(self, wanted: NetworkAttachment) -> NetworkAttachment:
-        if wanted.network_id == BRIDGE:
-            self._keep_bridge_clear()
-        network = self._networks[wanted.network_id]
+    async def _allocate_local(self, wanted: NetworkAttachment) -> NetworkAttachment:
+        """Choose free addresses. The caller records them before its next `await`. Raises NotFound."""
+        async with self._networks_lock:
+            if wanted.network_id == BRIDGE:
+                await to_the_end(self._keep_bridge_clear())
+        network = self._networks.get(wanted.network_id)
+        if network is None:
+            raise NotFound(f"network {wanted.network_id} not found")
         there = (one for given in self._attachments.values() for one in given if one.network_id == network.id)
         taken = {address.ip for one in there for address in map(ipaddress.ip_interface, one.addresses)}
         placed = NetworkAttachment(network_id=network.id, aliases=wanted.aliases)

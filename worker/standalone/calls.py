@@ -116,18 +116,19 @@ class ContainerCalls(ContainersServicer):
         self, request: messages.RenameContainerRequest, context: Any
     ) -> messages.RenameContainerResponse:
         """Raises NotFound, AlreadyExists, InvalidArgument."""
-        self._containers.standalone.rename(self._container(request.id), request.name)
+        await to_the_end(self._containers.standalone.rename(self._container(request.id), request.name))
         return messages.RenameContainerResponse()
 
     async def ConnectContainer(
         self, request: messages.ConnectContainerRequest, context: Any
     ) -> messages.ConnectContainerResponse:
         """Raises NotFound, AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable."""
-        wiring = self._container(request.id).wiring
+        container = self._container(request.id)
         if request.disconnect:
-            await wiring.disconnect(request.attachment.target)
+            await container.wiring.disconnect(request.attachment.target)
         else:
-            await wiring.connect(request.attachment, request.gateway_priority)
+            await container.wiring.connect(request.attachment, request.gateway_priority)
+        await container.until_saved()
         return messages.ConnectContainerResponse()
 
     async def UpdateContainer(
@@ -144,7 +145,7 @@ class ContainerCalls(ContainersServicer):
                 raise InvalidArgument(str(error)) from None
             except ContainerError as error:
                 raise Internal(str(error)) from None
-        container.update(request)
+        await container.update(request)
         return messages.UpdateContainerResponse()
 
     async def RemoveContainer(
@@ -410,7 +411,7 @@ class ContainerCalls(ContainersServicer):
 
     async def CreateBridge(self, request: messages.CreateBridgeRequest, context: Any) -> messages.CreateBridgeResponse:
         """Raises AlreadyExists, InvalidArgument, ResourceExhausted."""
-        made = self._containers.standalone.bridges.create(request.spec)
+        made = await to_the_end(self._containers.standalone.bridges.create(request.spec))
         self._record_network("create", made)
         return messages.CreateBridgeResponse(network=made)
 
@@ -418,7 +419,7 @@ class ContainerCalls(ContainersServicer):
         """Raises NotFound, FailedPrecondition."""
         bridges = self._containers.standalone.bridges
         gone = next((network for network in bridges.all() if network.id == request.id), None)
-        bridges.remove(request.id)
+        await to_the_end(bridges.remove(request.id))
         if gone is not None:
             self._record_network("destroy", gone)
         return messages.RemoveBridgeResponse()

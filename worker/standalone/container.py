@@ -138,8 +138,9 @@ class StandaloneContainer(SupervisedContainer):
                 async with asyncio.timeout(KILL_LIMIT):
                     await self._changes.wait_for(lambda: self._exits > before or self.removed)
                     await self._until_cleaned_up()
+                    await self.until_saved()
 
-    def update(self, wanted: UpdateContainerRequest) -> None:
+    async def update(self, wanted: UpdateContainerRequest) -> None:
         """Store new limits and a new restart policy. Raises FailedPrecondition."""
         spec = self.record.task.spec
         if wanted.HasField("restart"):
@@ -157,6 +158,7 @@ class StandaloneContainer(SupervisedContainer):
         self.record.asked = wanted.asked or self.record.asked
         self._save()
         self._record_event("update", self.record)
+        await self.until_saved()
 
     async def delete(self, *, force: bool, with_volumes: bool = False) -> None:
         """Remove the container. Its anonymous volumes are removed only with `with_volumes`.
@@ -184,7 +186,9 @@ class StandaloneContainer(SupervisedContainer):
 
         async def in_turn() -> T:
             async with self._lock:
-                return await request()
+                result = await request()
+                await self.until_saved()
+                return result
 
         work = asyncio.create_task(in_turn(), name=f"container {self.id}: request")
         self._requests.add(work)

@@ -84,6 +84,7 @@ class Containers:
         """Stop supervising the containers, because the worker stops. They keep running."""
         await asyncio.gather(*(container.leave() for container in self._containers.values()))
         await cancel(*self._relinking)
+        await self._records.flush()
 
     def shut_down(self) -> list[Coroutine[Any, Any, bool]]:
         """Return one coroutine per container that stops it for a machine shutdown.
@@ -169,7 +170,7 @@ class Containers:
         container = self._add(record)
         try:
             await anonymous_volumes.make(self._runtime.volumes, task)
-            self._records.save(task.id, record)
+            await self._records.save(task.id, record)
         except (OSError, FlotaError) as error:
             del self._containers[task.id]
             self._parts.images.release(task.id)
@@ -181,13 +182,13 @@ class Containers:
         self._record_event("create", record)
         return container
 
-    def rename(self, container: StandaloneContainer, name: str) -> None:
+    async def rename(self, container: StandaloneContainer, name: str) -> None:
         """Raises AlreadyExists, InvalidArgument, OSError."""
         if not name:
             raise InvalidArgument("Neither old nor new names may be empty")
         self._require_free(name)
         container.record.task.service_annotations.name = name
-        self._records.save(container.id, container.record)
+        await self._records.save(container.id, container.record)
         self.bridges.rename(container.record.task)
         self._record_event("rename", container.record)
 

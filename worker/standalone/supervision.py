@@ -221,6 +221,7 @@ class SupervisedContainer:
             await self._changes.wait_for(lambda: controller.status.state >= READY)
             if not is_over(controller.status.state) and self._attaching:
                 await asyncio.wait(self._attaching, timeout=_ATTACHING)
+            await self.until_saved()
             if not self._stop_requested.is_set():
                 controller.assign(_wanted(controller.task, RUNNING))
             await self._changes.wait_for(
@@ -334,19 +335,18 @@ class SupervisedContainer:
         except (ContainerError, FlotaError) as error:
             _log.warning("cannot remove a container", container=self.id, reason=str(error))
             raise
-        self._records.delete(self.id)
         self.removed = True
+        await self._records.delete(self.id)
         self._record_event("destroy", self.record)
         self._changes.notify()
 
     def _save(self) -> None:
-        if self.removed:
-            return
-        try:
-            self._records.save(self.id, self.record)
-        except OSError as error:
-            # A full disk must not stop the container. The previous record stays in place.
-            _log.warning("cannot write a container's record", container=self.id, reason=str(error))
+        if not self.removed:
+            self._records.save_soon(self.id, self.record)
+
+    async def until_saved(self) -> None:
+        """Wait until the changes of the record are written, so that a restarted worker finds them."""
+        await self._records.flush()
 
 
 def _wanted(task: Task, state: State) -> Task:

@@ -1,8 +1,11 @@
 """Finds the disk calls of the event loops that carry heartbeats and DNS (disk_calls/sitecustomize.py)."""
 
 import os
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import patch
+
+import docker
 
 from tests.cluster.reverse_proxy.swarms import HAPROXY
 from tests.cluster.waiting import wait_until
@@ -25,6 +28,26 @@ volumes: {data: {}}
 secrets: {key: {file: Dockerfile}}
 configs: {settings: {file: Dockerfile}}
 """
+
+
+def use_standalone_container(client):
+    network = client.networks.create("local")
+    container = client.containers.run("busybox", "sleep 1d", volumes=["/anonymous"], detach=True)
+    network.connect(container)
+    container.rename("renamed")
+    container.update(restart_policy={"Name": "always"})
+    container.exec_run("touch /written")
+    container.logs()
+    container.diff()
+    container.restart(timeout=0)
+    network.disconnect(container)
+    container.stop(timeout=0)
+    chunks, _ = container.get_archive("/written")
+    container.put_archive("/anonymous", b"".join(chunks))
+    container.commit("committed")
+    list(container.export())
+    container.remove(v=True)
+    network.remove()
 
 
 def test_event_loops_leave_disks_to_threads(make_lab, tmp_path):
@@ -66,6 +89,8 @@ def test_event_loops_leave_disks_to_threads(make_lab, tmp_path):
     wait_until(
         lambda: w1.run(["flota", "volume", "rm", "shop_data"], None, 60).returncode == 0, "the volume is removed"
     )
+    with closing(docker.DockerClient(f"unix://{w1.run_directory}/docker.sock")) as client:
+        use_standalone_container(client)
     w1.flota("image", "prune", "--all", "--force")
 
     assert calls.read_text().splitlines() == []

@@ -41,8 +41,10 @@ def lan(driver: str = "macvlan", *ipam: IpamConfig, **options: str) -> NetworkSp
 
 
 @pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
-def test_a_node_can_have_a_local_macvlan_or_ipvlan_network(networks: Bridges, driver: str, tmp_path: Path) -> None:
-    made = networks.create(lan(driver, SUBNET, SUBNET_IPV6))
+async def test_a_node_can_have_a_local_macvlan_or_ipvlan_network(
+    networks: Bridges, driver: str, tmp_path: Path
+) -> None:
+    made = await networks.create(lan(driver, SUBNET, SUBNET_IPV6))
     assert made.local
     assert [one.gateway for one in made.ipam] == ["192.168.1.1", "2001:db8::1"]
     assert list(choose(made, (), set())) == ["192.168.1.64/24", "2001:db8::2/64"]
@@ -54,16 +56,16 @@ def test_a_node_can_have_a_local_macvlan_or_ipvlan_network(networks: Bridges, dr
     assert reached_from_outside([interface]) == frozenset(), "its node does not reach it, so it publishes no ports"
 
 
-def test_invalid_or_overlapping_macvlan_networks_are_refused(networks: Bridges) -> None:
+async def test_invalid_or_overlapping_macvlan_networks_are_refused(networks: Bridges) -> None:
     with pytest.raises(InvalidArgument, match="a macvlan network needs the option parent"):
-        networks.create(NetworkSpec(driver={"name": "macvlan"}, annotations={"name": "lan"}, ipam=[SUBNET]))
+        await networks.create(NetworkSpec(driver={"name": "macvlan"}, annotations={"name": "lan"}, ipam=[SUBNET]))
     with pytest.raises(InvalidArgument, match="invalid network option macvlan_mode 'passthru'"):
-        networks.create(lan(macvlan_mode="passthru"))
-    networks.create(lan())
+        await networks.create(lan(macvlan_mode="passthru"))
+    await networks.create(lan())
     other = lan()
     other.annotations.name = "other"
     with pytest.raises(InvalidArgument, match="it overlaps another network of this node"):
-        networks.create(other)
+        await networks.create(other)
 
 
 def test_an_address_is_assigned_only_once() -> None:

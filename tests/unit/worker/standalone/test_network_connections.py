@@ -26,7 +26,7 @@ class Node:
         self.overlay = Overlay()
         self.bridges = Bridges(directory, self.overlay, NetworkAttachments(_no_managers, lambda task_id, status: None))
         self.bridges.start()
-        self.ids = {name: self._network(name, number) for number, name in enumerate(("left", "right"), 1)}
+        self.ids: dict[str, str] = {}
         self.record = PlainContainer()
         self.record.task.id = "c1"
         self.record.task.service_annotations.name = "al"
@@ -38,10 +38,10 @@ class Node:
             (action, network.spec.annotations.name)
         )
 
-    def _network(self, name: str, number: int) -> str:
+    async def add_network(self, name: str, number: int) -> None:
         spec = NetworkSpec(ipam=[IpamConfig(subnet=f"172.30.{number}.0/29")])
         spec.annotations.name, spec.driver.name = name, BRIDGE
-        return self.bridges.create(spec).id
+        self.ids[name] = (await self.bridges.create(spec)).id
 
     def _save(self) -> None:
         self.saved.append([one.target for one in self.record.task.spec.networks])
@@ -84,8 +84,11 @@ async def _no_managers(request: AttachNetworkRequest) -> str:
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Node:
-    return Node(tmp_path)
+async def node(tmp_path: Path) -> Node:
+    node = Node(tmp_path)
+    await node.add_network("left", 1)
+    await node.add_network("right", 2)
+    return node
 
 
 async def test_a_running_container_is_connected_and_disconnected(node: Node) -> None:
@@ -98,7 +101,7 @@ async def test_a_running_container_is_connected_and_disconnected(node: Node) -> 
     assert node.overlay.events == [f"withdrawn {node.ids['left'][:4]}", "changed"], "no name leads to it first"
     assert (node.is_on(), node.wants()) == (["right"], ["right"])
     assert node.events == [("connect", "right"), ("connect", "left"), ("disconnect", "left")]
-    node.bridges.remove(node.ids["left"])
+    await node.bridges.remove(node.ids["left"])
 
 
 async def test_a_priority_decides_which_network_comes_first(node: Node) -> None:
@@ -201,9 +204,8 @@ def test_hosts_lines_written_by_users_are_preserved() -> None:
     assert updated_hosts(text, "box", {"1.2.3.4"}, ["5.6.7.8"]) == kept
 
 
-async def test_renaming_a_running_container_changes_its_dns_name(tmp_path: Path) -> None:
+async def test_renaming_a_running_container_changes_its_dns_name(node: Node, tmp_path: Path) -> None:
     """The new name must survive a worker restart, although the overlay still has the name from the attach."""
-    node = Node(tmp_path)
     await node.start("left")
 
     def found(name: str) -> int | None:
@@ -218,8 +220,22 @@ async def test_renaming_a_running_container_changes_its_dns_name(tmp_path: Path)
 
     node.bridges = Bridges(tmp_path, node.overlay, NetworkAttachments(_no_managers, lambda task_id, status: None))
     node.bridges.start()
-    node.bridges.restore()
+    await node.bridges.restore()
     node.bridges.rename(node.record.task)
     assert (found("al"), found("bert")) == (None, 1)
     with pytest.raises(FailedPrecondition, match='name:"bert"'):
-        node.bridges.remove(node.ids["left"])
+        await node.bridges.remove(node.ids["left"])
+
+
+async def test_a_network_that_is_being_removed_gets_no_container(node: Node) -> None:
+    removal, start = await asyncio.gather(
+        node.bridges.remove(node.ids["left"]), node.start("left"), return_exceptions=True
+    )
+    assert removal is None
+    assert "not found" in str(start)
+
+
+async def test_concurrent_creates_cannot_take_the_same_name(node: Node) -> None:
+    first, second = await asyncio.gather(node.add_network("new", 3), node.add_network("new", 4), return_exceptions=True)
+    assert first is None
+    assert isinstance(second, AlreadyExists)
