@@ -25,8 +25,8 @@ from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
 from flota.v1.enums import settle_enums
 from flota.v1.process_pb2 import ManagerConfig
 
-# Nice value.
-_PRIORITY = -15
+# The nice value. A busy manager leaves a quarter of a shared core to the worker, which sends the node's heartbeats.
+_PRIORITY = -5
 _log = structlog.get_logger("manager")
 
 

@@ -1,6 +1,6 @@
 """Raises this process's CPU priority without passing it on to the programs that it starts.
 
-A child with the manager's priority would get 28 times the CPU time of the node's worker and proxy. The kernel's
+A child with the manager's priority would get three times the CPU time of the node's worker and proxy. The kernel's
 SCHED_RESET_ON_FORK is unsuitable: it also lowers the priority of new threads, which share the interpreter lock.
 """
 
