@@ -89,7 +89,7 @@ def test_event_loops_leave_disks_to_threads(make_lab, tmp_path):
     wait_until(
         lambda: w1.run(["flota", "volume", "rm", "shop_data"], None, 60).returncode == 0, "the volume is removed"
     )
-    with closing(docker.DockerClient(f"unix://{w1.run_directory}/docker.sock")) as client:
+    with closing(docker.DockerClient(w1.environment()["DOCKER_HOST"])) as client:
         use_standalone_container(client)
     w1.flota("image", "prune", "--all", "--force")
 
