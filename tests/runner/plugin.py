@@ -10,7 +10,7 @@ import pytest
 from tests.runner import admission, cpu, durations, records, summary
 from tests.runner.records import Result
 
-_CPU_AT_START = pytest.StashKey[float]()
+_CPU_READING = pytest.StashKey[float]()
 _SLOT = pytest.StashKey[admission.Slot]()
 
 
@@ -60,7 +60,7 @@ def _group(item: pytest.Item | None) -> str | None:
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, object, object]:
     if slot := item.config.stash.get(_SLOT, None):
         slot.acquire()
-    item.stash[_CPU_AT_START] = cpu.used_seconds()
+    item.stash[_CPU_READING] = cpu.used_seconds()
     try:
         return (yield)
     finally:
@@ -73,8 +73,12 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     report.slow = _is_slow(item)
-    if report.when == "teardown":
-        report.cpu_seconds = max(0.0, cpu.used_seconds() - item.stash[_CPU_AT_START])
+    # The reading drops when a teardown ends processes that nobody waits for, such as a browser's. The teardown is
+    # therefore measured apart.
+    if report.when != "setup":
+        reading = cpu.used_seconds()
+        report.cpu_seconds = max(0.0, reading - item.stash[_CPU_READING])
+        item.stash[_CPU_READING] = reading
     return report
 
 
@@ -95,6 +99,7 @@ class _Recorder:
         test = re.sub(r"@[\w.-]+$", "", report.nodeid)
         result = self._running.setdefault(test, Result(test, getattr(report, "slow", False)))
         result.seconds += report.duration
+        result.cpu_seconds += getattr(report, "cpu_seconds", 0.0)
         if not report.passed and result.outcome != "failed":
             result.outcome = report.outcome
         if report.failed:
@@ -105,7 +110,6 @@ class _Recorder:
             result.setup_seconds = report.duration
         elif report.when != "call":
             # The report is of the teardown, or of a worker that crashed.
-            result.cpu_seconds = getattr(report, "cpu_seconds", 0.0)
             records.append(self._record, self._running.pop(test))
 
     def _save_failure(self, report: pytest.CollectReport | pytest.TestReport) -> None:

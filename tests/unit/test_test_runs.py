@@ -24,6 +24,13 @@ def test_fails_once():
     Path("tried").touch()
     assert tried
 """
+LOSES_A_PROCESS = """
+from tests.runner import cpu
+
+def test_it(request):
+    cpu.other_sources.append(lambda: 100)
+    request.addfinalizer(cpu.other_sources.clear)
+"""
 NEEDS = "import pytest\n@pytest.mark.needs('haproxy')\ndef test_proxy(): pass\n"
 
 
@@ -76,6 +83,7 @@ def test_each_test_is_in_one_suite_and_plain_pytest_runs_the_short_one(project: 
 
     assert ran("short") == ["journey", "pure"]
     assert ran("slow") == ["lab", "long", "proxy"]
+    assert re.search(r"\n5 tests, 0.\d CPU minutes\n$", run(project, "tests.runner.totals")[1])
     assert re.findall(r"::test_(\w+)", run(project, "pytest", "-q", "--collect-only")[1]) == ["journey", "pure"]
 
 
@@ -134,6 +142,13 @@ def test_long_files_run_first_and_the_cpu_time_of_children_is_recorded(project: 
     first, second = records.read(project / records.FOLDER / "all/cluster.jsonl")
     assert (first.file, second.file) == ("tests/cluster/test_b.py", "tests/cluster/test_a.py")
     assert first.cpu_seconds >= 0.15
+
+
+def test_a_test_keeps_its_cpu_time_if_its_teardown_loses_that_of_a_process(project: Path) -> None:
+    (project / "tests/unit/test_it.py").write_text(LOSES_A_PROCESS)
+    assert run_queues(project, "tests/unit")[0] == 0
+    [result] = records.read(project / records.FOLDER / "all/unit.jsonl")
+    assert result.cpu_seconds >= 100
 
 
 def test_a_run_updates_only_the_durations_of_its_own_files() -> None:
