@@ -1,4 +1,4 @@
-"""The frame of the table of problems: every row causes one problem in a real lab, and runs its printed fix.
+"""The frame of the table of problems: every row causes one problem, and runs its printed fix.
 
 A row is a generator in a module of rows/. It causes the problem and yields. The frame waits for the problem in
 `status`, in the metric and at a real receiver, and resumes the row. The declaration says what the printed fix does:
@@ -42,6 +42,8 @@ from tests.cluster.problems.printed import commands
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
+# In place of a lab's name: the row needs only the store, and tests/unit/cli/test_problem_fixes.py plays it.
+IN_PROCESS = "in process"
 _TIMEOUT = 240
 # How many rows cause their problems at a time. Their commands run on m1, and dozens would starve its worker.
 _MAX_STARTING = 12
@@ -109,12 +111,10 @@ class Scene:
     def flota(self, *words, input=None, check=True):
         return self.nodes["m1"].exec(["flota", *words], input=input, check=check).stdout
 
-    def service(self, name, *flags, script="exec sleep 1d", wait=True):
+    def service(self, name, *flags, image="busybox", script="exec sleep 1d", wait=True):
         """Create a service that runs a shell script."""
         quick = ("--stop-grace-period", "0s", "--update-monitor", "1s", "--restart-delay", "1s")
-        self.flota(
-            "service", "create", *["-d"] * (not wait), "--name", name, *quick, *flags, "busybox", "sh", "-c", script
-        )
+        self.flota("service", "create", *["-d"] * (not wait), "--name", name, *quick, *flags, image, "sh", "-c", script)
 
     def start(self, node, *argv):
         """Start a command in the background. It ends with the node at the latest."""
@@ -133,9 +133,14 @@ class Scene:
     def paste(self, problem, *, on="", input=None, statuses=(0,), **placeholders):
         """Run the next printed command in a shell, as a user would. `on` overrides the node."""
         name, line = problem.commands.pop(0)
-        node = self.nodes[on or name]
         if placeholders:
             line = re.sub(rf"\b({'|'.join(placeholders)})\b", lambda found: placeholders[found[0]], line)
+        done = self.execute(on or name, line, input)
+        assert done.returncode in statuses, f"{line}: exit status {done.returncode}: {done.stdout}{done.stderr}"
+        return done
+
+    def execute(self, node_name, line, input):
+        node = self.nodes[node_name]
         variables = {
             "PATH": os.pathsep.join([str(Path(__file__).with_name("bin")), node.variables()["PATH"]]),
             "XDG_CONFIG_HOME": self.folder / "config",
@@ -146,9 +151,7 @@ class Scene:
         # A line in which a shell has nothing to expand runs without one, so that `flota` is forked.
         words = shlex.split(line)
         command = words if words[0] == "flota" and shlex.join(words) == line else ["sh", "-c", line]
-        done = node.exec(["env", *environment, *command], input=input, check=False)
-        assert done.returncode in statuses, f"{line}: exit status {done.returncode}: {done.stdout}{done.stderr}"
-        return done
+        return node.exec(["env", *environment, *command], input=input, check=False)
 
     def run_fix(self, problem, *, choose="", **options):
         """Run the remaining printed commands, wait until the problem has cleared, and return their output.

@@ -11,6 +11,13 @@ from tests.cluster.problems.labs import LABS, table_lab
 from tests.cluster.webhook import receiver
 
 
+def play(scene, row):
+    scene.play(row)
+    if row.lab == "services":
+        # The copies and health checks of a row's service would use CPU time until the last row ends.
+        scene.flota("service", "rm", row.name, check=False)
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.needs("haproxy", "restic", "docker-registry")
@@ -29,7 +36,7 @@ def test_each_problem_is_reported_and_clears_after_its_fix(lab_name, tmp_path, r
             scene.flota("notify", "add", "--name", f"table-{topic}", "--on", topic, f"{url}/{topic}")
         for stage in sorted({row.stage for row in rows}):
             with ThreadPoolExecutor(len(rows)) as pool:
-                played = [(row, pool.submit(scene.play, row)) for row in rows if row.stage == stage]
+                played = [(row, pool.submit(play, scene, row)) for row in rows if row.stage == stage]
             failures = [f"{row.code}: {error}" for row, result in played if (error := result.exception())]
             assert not failures, "\n\n".join(failures)
 

@@ -3,7 +3,7 @@
 import json
 import sys
 
-from tests.cluster.problems.frame import row
+from tests.cluster.problems.frame import IN_PROCESS, row
 from tests.cluster.waiting import wait_until
 
 SERVER = "exec httpd -f -h /etc -p {}"
@@ -29,7 +29,7 @@ def wrong_port_in_host_mode(scene):
     scene.flota("service", "update", "--args", f"sh -c '{SERVER.format(81)}'", "direct")
 
 
-@row("port-no-backend", "services", "vacant", "service vacant is scaled to zero")
+@row("port-no-backend", IN_PROCESS, "vacant", "service vacant is scaled to zero")
 def port_of_a_service_without_replicas(scene):
     scene.service("vacant", "--replicas", "0", "-p", "8099:80", script=SERVER.format(80))
     yield

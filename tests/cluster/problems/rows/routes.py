@@ -1,13 +1,13 @@
 """Rows for the reverse proxy and certificates."""
 
 from tests.certificates import certificate_for
-from tests.cluster.problems.frame import row
+from tests.cluster.problems.frame import IN_PROCESS, row
 from tests.cluster.waiting import wait_until
 
 SERVER = "exec httpd -f -h /etc -p {port}"
 
 
-@row("route-no-backend", "services", "scaled", "route scaled.test answers 503")
+@row("route-no-backend", IN_PROCESS, "scaled", "route scaled.test answers 503")
 def scaled_to_zero(scene):
     scene.service("scaled", "--replicas", "0", "--route", "scaled.test", script=SERVER.format(port=80))
     yield
@@ -20,7 +20,7 @@ def wrong_port(scene):
     scene.flota("service", "update", "--route-rm", "deaf.test", "--route-add", "deaf.test,port=8080", "deaf")
 
 
-@row("route-misconfigured", "services", "closed", r"service closed: route .* is closed \(403\)", shows="absent@file")
+@row("route-misconfigured", IN_PROCESS, "closed", r"service closed: route .* is closed \(403\)", shows="absent@file")
 def missing_middleware(scene):
     router = "traefik.http.routers.closed"
     labels = ("traefik.enable=true", f"{router}.rule=Host(`closed.test`)", f"{router}.middlewares=absent@file")
@@ -85,7 +85,7 @@ def replace_certificate(scene, name, days):
     scene.run_fix(problem, NAME=f"{name}-2", FILE=str(file))
 
 
-@row("certificate-expires", "services", "ending", "certificate ending for ending.test ends")
+@row("certificate-expires", IN_PROCESS, "ending", "certificate ending for ending.test ends")
 def expiring_certificate(scene):
     yield from replace_certificate(scene, "ending", (-80, 1))
 

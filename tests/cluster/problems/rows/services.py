@@ -1,7 +1,7 @@
 """Rows for services, jobs, updates and deploys."""
 
 from tests.cluster.git_sync.repository import Repository
-from tests.cluster.problems.frame import row
+from tests.cluster.problems.frame import IN_PROCESS, row
 from tests.cluster.waiting import wait_until
 
 NOWHERE = "node.labels.none==such"
@@ -44,9 +44,9 @@ def out_of_memory(scene):
     yield
 
 
-@row("service-repeating", "services", "seed", "service seed keeps exiting with status 0")
+@row("service-repeating", IN_PROCESS, "seed", "service seed keeps exiting with status 0")
 def one_shot_without_restart_policy(scene):
-    scene.service("seed", "--label", "com.docker.stack.namespace=seeds", script="sleep 3", wait=False)
+    scene.service("seed", "--label", "com.docker.stack.namespace=seeds", image="once", wait=False)
     yield
 
 
@@ -71,22 +71,22 @@ def failed_run(scene):
     works.touch()
 
 
-@row("update-failed", "services", "failing", "service failing was rolled back", shows="failure:")
+@row("update-failed", IN_PROCESS, "failing", "service failing was rolled back", shows="failure:")
 def failed_update(scene):
     scene.service("failing", "--update-failure-action", "rollback")
-    scene.flota("service", "update", "--update-monitor", "60s", "--args", "false", "failing", check=False)
+    scene.flota("service", "update", "--update-monitor", "60s", "--image", "crash", "failing", check=False)
     yield
     scene.flota("service", "update", "--env-add", "VERSION=2", "failing")
 
 
-@row("update-failed", "services", "halted", "service halted has failed and is paused", shows="failure:")
+@row("update-failed", IN_PROCESS, "halted", "service halted has failed and is paused", shows="failure:")
 def failed_update_that_is_paused(scene):
     scene.service("halted", "--rollback-monitor", "1s")
-    scene.flota("service", "update", "--update-monitor", "60s", "--args", "false", "halted", check=False)
+    scene.flota("service", "update", "--update-monitor", "60s", "--image", "crash", "halted", check=False)
     yield
 
 
-@row("update-paused", "services", "paused", "service paused is paused")
+@row("update-paused", IN_PROCESS, "paused", "service paused is paused")
 def paused_update(scene):
     scene.service("paused", "--replicas", "2")
     # No node has the label yet, so the update cannot complete before it is paused.
@@ -98,7 +98,7 @@ def paused_update(scene):
 
 @row(
     "update-stalled",
-    "services",
+    IN_PROCESS,
     "stalled",
     "service stalled has made no progress.*no suitable node",
     shows="node.labels.none",
@@ -152,7 +152,7 @@ def follow(scene, name, port, flota=None, more="init: false"):
     return repository
 
 
-@row("network-mode-ignored", "services", "leaky", "network_mode: service:vpn is not supported")
+@row("network-mode-ignored", IN_PROCESS, "leaky", "network_mode: service:vpn is not supported")
 def network_mode_from_an_earlier_release(scene):
     scene.service("leaky", "--label", "flota.stack.network-mode=service:vpn")
     scene.run_fix((yield))

@@ -5,7 +5,7 @@ from importlib import import_module
 import pytest
 
 from flota.manager.problems.catalogue import CODES
-from tests.cluster.problems.frame import all_rows
+from tests.cluster.problems.frame import IN_PROCESS, all_rows
 from tests.cluster.problems.injection.sitecustomize import SHORTENED
 from tests.cluster.problems.labs import LABS
 from tests.cluster.problems.printed import commands
@@ -16,7 +16,7 @@ def test_every_code_has_a_row():
 
 
 def test_every_row_has_a_lab():
-    assert {row.lab for row in all_rows()} == set(LABS)
+    assert {row.lab for row in all_rows()} == {*LABS, IN_PROCESS}
 
 
 def test_the_shortened_timeouts_exist():

@@ -1,0 +1,74 @@
+"""Plays the rows of the table of problems (tests/cluster/problems) that need only the store.
+
+The commands and the leader's loops are real. The agents are simulated.
+"""
+
+import json
+import shlex
+from contextlib import nullcontext
+from subprocess import CompletedProcess
+
+import pytest
+
+from flota.manager.controllers.notifications.loop import Notifications
+from flota.manager.operations.notifiers import create_notifier
+from flota.manager.problems.catalogue import CODES
+from flota.manager.problems.metrics import ProblemMetrics
+from flota.rpc.auth.callers import current_caller
+from tests.cluster.problems.frame import IN_PROCESS, Scene, all_rows
+
+
+class SceneInProcess(Scene):
+    def __init__(self, daemon, run, folder):
+        self.nodes = ["m1", "w1"]
+        self.folder = folder
+        self._daemon = daemon
+        self._run = run
+        self._starting = nullcontext()
+
+    def flota(self, *words, check=True):
+        done = self._run(*words)
+        assert not (check and done.status), done
+        return done.out
+
+    def execute(self, node_name, line, input):
+        program, *words = shlex.split(line)
+        assert program == "flota"
+        done = self._run(*words)
+        return CompletedProcess(line, done.status, done.out, done.err)
+
+    def listed(self):
+        status = json.loads(self.flota("status", "--format", "json", check=False))
+        return [*status["Attention"], *status["Advice"]]
+
+    def series(self):
+        [family] = ProblemMetrics(self._daemon.control.problems).collect()
+        return [sample.labels for sample in family.samples if sample.labels]
+
+    @property
+    def messages(self):
+        """The notices that wait for delivery."""
+        return [{"message": notice.text} for notice in self._daemon.cluster.store.notifiers.get("table").outbox]
+
+
+async def add_notifier(operations, topic):
+    with operations.begin(current_caller()) as operation:
+        await operation.commit(lambda tx: create_notifier(tx, operation, "table", "", "json://127.0.0.1:1", [topic]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", [row for row in all_rows() if row.lab == IN_PROCESS], ids=lambda row: row.name)
+def test_each_problem_is_reported_and_clears_after_its_fix(row, working, flota, tmp_path, monkeypatch):
+    for code in CODES.values():
+        monkeypatch.setitem(vars(code), "grace", 0)
+        monkeypatch.setitem(vars(code), "delay", 0)
+    if row.code == "update-stalled":
+        monkeypatch.setattr("flota.manager.problems.rules.stalls.STALL_TIMEOUT", 1)
+    monkeypatch.setattr("flota.manager.problems.loop.SWEEP_INTERVAL", 1)
+    monkeypatch.setattr("flota.manager.problems.evaluator.SWEEP_INTERVAL", 1)
+    if row.is_notified:
+        working.run(add_notifier(working.operations, CODES[row.code].topic))
+    problems = working.control.problems
+    working.begin_soon(problems.run())
+    working.begin_soon(Notifications(working.cluster.store, working.cluster.clock, problems).run())
+    SceneInProcess(working, flota, tmp_path).play(row)
