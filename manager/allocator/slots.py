@@ -34,8 +34,7 @@ class KeptAddresses:
         kept = {(one.slot, one.network_id): list(one.addresses) for one in service.slot_addresses}
         for (_, network_id), addresses in kept.items():
             self._networks.take(network_id, addresses)
-        if kept:
-            self._services[service.id] = kept
+        self._services[service.id] = kept
 
     def is_current(self, service: Service) -> bool:
         """Whether the service has exactly the slot addresses that its spec requests."""
@@ -81,7 +80,7 @@ class KeptAddresses:
         if not kept:
             return None
         for other in self._tables.tasks.by("slot", (task.service_id, task.slot or task.node_id)):
-            if other.id == task.id or is_terminal(other) or not other.networks:
+            if other.id == task.id or is_terminal(other):
                 continue
             if not self._is_lost(other) and any(
                 set(one.addresses) & set(kept.get((task.slot, one.network_id), ())) for one in other.networks
@@ -90,7 +89,7 @@ class KeptAddresses:
         return None
 
     def _is_lost(self, task: Task) -> bool:
-        node = self._tables.nodes.get(task.node_id) if task.node_id else None
+        node = self._tables.nodes.get(task.node_id)
         return bool(task.node_id) and (node is None or node.status.state == NodeState.NODE_STATE_DOWN)
 
     def _release(self, service_id: str, network_id: str, addresses: list[str]) -> None:

@@ -141,3 +141,22 @@ def test_renewed_keys_replace_every_file_with_an_old_key(play, restarts):
         assert node.raft.log.snapshot == snapshot
 
     play(story, size=1)
+
+
+def test_old_keys_are_removed_after_the_next_entry_if_the_first_attempt_fails(play, monkeypatch):
+    async def story(world, leader):
+        attempts = []
+
+        def fail():
+            attempts.append(None)
+            raise OSError(5, "Input/output error")
+
+        with monkeypatch.context() as patched:
+            patched.setattr(leader._storage, "forget_old_keys", fail)
+            await leader.renew_keys(None)
+            await asyncio.sleep(3)
+        assert (len(attempts), len(leader.keys.ids)) == (1, 2)
+        await leader.propose(DATA)
+        await world.until(lambda: len(leader.keys.ids) == 1, 3)
+
+    play(story, size=1)

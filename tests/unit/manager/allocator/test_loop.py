@@ -272,3 +272,58 @@ def test_a_small_stack_is_in_the_first_batch_and_batches_follow_without_a_pause(
         assert len({task.status.timestamp.ToMilliseconds() for task in store.tasks}) == 1
 
     play(story)
+
+
+def test_an_address_that_a_new_task_was_created_with_is_not_its_own():
+    async def story(leader, store):
+        web = service("web")
+        await leader.change(network("app", SMALL_SUBNET), web)
+        await leader.change(task("old", web))
+        leader.work.cancel()
+        await store.update(lambda tx: tx.create(task("copy", web, 2, networks=store.tasks.get("old").networks)))
+        leader.elect()
+        await leader.change()
+        await leader.change(*(task(f"t{slot}", web, slot) for slot in range(3, 7)))
+        check_addresses(store)
+
+    play(story)
+
+
+def test_a_slot_follows_its_fixed_address_and_keeps_one_on_no_other_network():
+    def fixed(address):
+        web = service("web")
+        web.spec.task.networks[0].addresses.append(address)
+        web.spec.task.networks.add(target="other")
+        return web
+
+    async def story(leader, store):
+        await leader.change(network("app", SMALL_SUBNET), network("other"), fixed("10.9.0.5"))
+        await leader.change(task("old", fixed("10.9.0.5")))
+        web = edited(store.services.get("web"), spec=fixed("10.9.0.4").spec)
+        await leader.change(task("new", web), update=[web])
+        assert [place.addresses for place in store.services.get("web").slot_addresses] == [["10.9.0.4/29"]]
+        assert store.tasks.get("new").networks[0].addresses == ["10.9.0.4/29"]
+
+    play(story)
+
+
+def test_a_task_without_a_service_waits_for_its_network():
+    async def story(leader, store):
+        await leader.change(task("t", service("gone")))
+        assert store.tasks.get("t").status.message == "waits for network app"
+        await leader.change(network("app"))
+        assert store.tasks.get("t").status.state == PENDING
+
+    play(story)
+
+
+def test_objects_that_are_removed_while_they_wait_are_forgotten():
+    async def story(leader, store):
+        web = service("web")
+        await leader.change(network("old", SMALL_SUBNET))
+        await leader.change(network("app", SMALL_SUBNET), web, task("t", web))
+        await leader.change(remove=[*store.tasks, *store.services, *store.networks])
+        await leader.change(network("new", SMALL_SUBNET))
+        assert store.networks.get("new").ipam
+
+    play(story)

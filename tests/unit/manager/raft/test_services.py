@@ -8,7 +8,15 @@ import pytest
 from flota.manager.raft.membership_service import MembershipServicer
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
-from flota.v1.raft_pb2 import Member, MemberTimings, RaftBatch, RaftJoinRequest, RaftMessage, SnapshotChunk
+from flota.v1.raft_pb2 import (
+    Member,
+    MemberTimings,
+    RaftBatch,
+    RaftJoinRequest,
+    RaftLeaveRequest,
+    RaftMessage,
+    SnapshotChunk,
+)
 from flota.v1.raft_pb2_grpc import RaftTransportStub
 from tests.addresses import free_address
 from tests.unit.manager.raft.machines import Machines, eventually
@@ -128,3 +136,8 @@ async def test_members_tell_each_other_how_slow_they_are(machines, first):
     await eventually(lambda: second.node.transport.timings_of(first.node.raft.id) is not None)
     first.node.timings.record_lag(2)
     await eventually(lambda: second.node.quorum.lag > 0)
+
+
+async def test_a_caller_that_is_no_node_must_name_the_manager_that_leaves():
+    with pytest.raises(InvalidArgument, match="the id of a manager is needed"):
+        await MembershipServicer().Leave(RaftLeaveRequest(), None)

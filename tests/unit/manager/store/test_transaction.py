@@ -56,3 +56,15 @@ def test_reads_see_all_earlier_writes(transactions):
             check(store.configs, model)
 
     run(commit_all())
+
+
+async def test_one_transaction_can_remove_an_object_and_give_its_name_to_another():
+    def replace(tx):
+        tx.remove(tx.configs.get("old"))
+        tx.create(Config(id="new", spec=spec))
+
+    store, spec = Store(), {"annotations": {"name": "site"}}
+    LocalProposer(store)
+    await store.update(lambda tx: tx.create(Config(id="old", spec=spec)))
+    await store.update(replace)
+    assert store.configs.by_name("site").id == "new"
