@@ -54,11 +54,12 @@ class LabNode:
         self.address = address
         self.local_address = site.local_address(name) if site else address
         self.ipv6_address = layout.ipv6_of(address)
+        self._last_pid: int | None = None
 
     @property
     def pid(self) -> int:
         """The host PID of the node's init process. Raises LabError if the node is down."""
-        pid = machine.find(self._lab).get(self.name)
+        pid = self._find()
         if pid is None:
             raise LabError(f"node {self.name} of lab {self._lab} is down (flota lab start {self.name} boots it)")
         return pid
@@ -66,7 +67,14 @@ class LabNode:
     @property
     def running(self) -> bool:
         """Whether the node is powered on."""
-        return self.name in machine.find(self._lab)
+        return self._find() is not None
+
+    def _find(self) -> int | None:
+        """Return the PID of the init process. All processes are searched only if the last known one has ended."""
+        pid = self._last_pid
+        if pid is None or not machine.is_init(pid, self._lab, self.name):
+            pid = self._last_pid = machine.find(self._lab).get(self.name)
+        return pid
 
     @property
     def run_directory(self) -> Path:
@@ -199,7 +207,7 @@ class Lab:
         try:
             if furnish is not None:
                 disks = layout.STATE / name
-                disks.mkdir(parents=True)
+                disks.mkdir(parents=True, exist_ok=True)
                 furnish(disks)
             with lab._launcher(forked and not command) as boot:
                 switch = lab._boot_switch(boot)

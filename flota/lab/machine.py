@@ -168,18 +168,24 @@ def check_tools() -> None:
 
 def processes(lab: str | None = None) -> dict[int, tuple[str, str]]:
     """Return (lab, machine) by PID for the machines' init processes, including those that are still booting."""
-    found = {}
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            try:
-                words = (entry / "cmdline").read_bytes().split(b"\0")
-            except OSError:
-                continue
-            if len(words) >= 5 and words[1] == b"-m" and words[2] in _NAMES:
-                owner, name = words[3].decode(errors="replace"), words[4].decode(errors="replace")
-                if lab in (None, owner):
-                    found[int(entry.name)] = (owner, name)
-    return found
+    pids = (int(entry) for entry in os.listdir("/proc") if entry.isdigit())
+    return {pid: names for pid in pids if (names := _machine_of(pid)) and lab in (None, names[0])}
+
+
+def _machine_of(pid: int) -> tuple[str, str] | None:
+    try:
+        with open(f"/proc/{pid}/cmdline", "rb", buffering=0) as file:
+            words = file.read().split(b"\0")
+    except OSError:
+        return None
+    if len(words) >= 5 and words[1] == b"-m" and words[2] in _NAMES:
+        return words[3].decode(errors="replace"), words[4].decode(errors="replace")
+    return None
+
+
+def is_init(pid: int, lab: str, name: str) -> bool:
+    """Whether the process is the running init process of this machine."""
+    return _machine_of(pid) == (lab, name) and _is_first(pid)
 
 
 def find(lab: str) -> dict[str, int]:
@@ -210,7 +216,7 @@ def kill(lab: str, names: Collection[str] | None = None) -> None:
                 with suppress(ProcessLookupError):
                     handles.append((name, os.pidfd_open(pid)))
                     # The PID may have been reused in the meantime.
-                    if pid not in processes(lab):
+                    if (current := _machine_of(pid)) is None or current[0] != lab:
                         os.close(handles.pop()[1])
         for _, handle in handles:
             with suppress(ProcessLookupError):

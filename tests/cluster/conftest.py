@@ -6,14 +6,14 @@ These tests form the xdist group "lab", so that the lab boots once.
 
 import os
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
 from flota.lab import Lab
 from tests.cluster import evidence
-from tests.cluster.labs import lab_up
+from tests.cluster.labs import SharedLab, lab_up
 from tests.cluster.manager.processes import ManagerProcess
 from tests.cluster.swarm import Swarm
 from tests.needs import is_there, require
@@ -78,25 +78,18 @@ def make_lab() -> Iterator[Callable[..., Lab]]:
 
 
 @pytest.fixture(scope="session")
-def _shared_lab() -> Iterator[list[Lab]]:
-    """A list that holds the shared lab while it is up."""
-    labs: list[Lab] = []
-    yield labs
-    for lab in labs:
-        lab.down()
+def _shared_lab() -> Iterator[SharedLab]:
+    with closing(SharedLab("_shared_lab", managers=3, workers=2)) as shared:
+        yield shared
 
 
 @pytest.fixture
-def lab(_shared_lab: list[Lab], request: pytest.FixtureRequest) -> Iterator[Lab]:
+def lab(_shared_lab: SharedLab, request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A swarm of three managers and two workers, all READY, without services."""
-    if not _shared_lab:
-        _shared_lab.append(lab_up(managers=3, workers=2))
-    with Swarm(_shared_lab[0]) as swarm:
-        swarm.make_clean()
-    yield _shared_lab[0]
-    # The lab's five nodes would otherwise use CPU time until the end of the run.
-    if request.node is [item for item in request.session.items if _uses_shared_lab(item)][-1]:
-        _shared_lab.pop().down()
+    with _shared_lab.used_by(request.node) as lab:
+        with Swarm(lab) as swarm:
+            swarm.make_clean()
+        yield lab
 
 
 @pytest.fixture

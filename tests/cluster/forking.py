@@ -45,11 +45,16 @@ _NAMESPACES = {
 # Commands import these packages' modules on demand. Every further module makes each fork slower.
 _COMMAND_PACKAGES = (
     "flota.cli",
+    "flota.cli.arguments",
     "flota.cli.commands",
     "flota.cli.output",
+    "flota.cli.service",
+    "flota.cli.stack",
+    "flota.client",
     "flota.client.stacks",
     "flota.stacks.translation",
 )
+_COMMAND_LIBRARIES = ("difflib", "jsonschema")
 # The PID is written with this fixed width, so that reading it does not consume the exit status.
 _DIGITS = 12
 # Higher than any file descriptor of a test process.
@@ -102,20 +107,13 @@ class Program:
         return self.returncode
 
 
-class Process:
-    """A running program with text pipes and the interface of subprocess.Popen."""
+class Forked:
+    """A running program, with the interface of subprocess.Popen."""
 
-    def __init__(self, module: str, arguments: Sequence[str], netns: str) -> None:
-        """Run `python -m MODULE ARGUMENTS` in the test's mount namespace, and in the network namespace at `netns`."""
-        (stdin, ours), (theirs, stdout) = os.pipe(), os.pipe()
-        self.stdin, self.stdout = os.fdopen(ours, "w"), os.fdopen(theirs)
+    def __init__(self, pid: int, status: int) -> None:
+        self.pid = pid
         self.returncode: int | None = None
-        try:
-            streams = stdin, stdout, 2
-            self.pid, self._status = _ask(streams, module, arguments, os.environ, os.getpid(), ("mnt",), netns=netns)
-        finally:
-            os.close(stdin)
-            os.close(stdout)
+        self._status = status
 
     def wait(self, timeout: float | None = None) -> int | None:
         """The exit status; None if the program still runs after `timeout` seconds."""
@@ -134,6 +132,28 @@ class Process:
         if self.poll() is None:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
+
+
+class Process(Forked):
+    """A running program with text pipes."""
+
+    def __init__(self, module: str, arguments: Sequence[str], netns: str) -> None:
+        """Run `python -m MODULE ARGUMENTS` in the test's mount namespace, and in the network namespace at `netns`."""
+        (stdin, ours), (theirs, stdout) = os.pipe(), os.pipe()
+        self.stdin, self.stdout = os.fdopen(ours, "w"), os.fdopen(theirs)
+        try:
+            streams = stdin, stdout, 2
+            super().__init__(*_ask(streams, module, arguments, os.environ, os.getpid(), ("mnt",), netns=netns))
+        finally:
+            os.close(stdin)
+            os.close(stdout)
+
+
+def start_flota(arguments: Sequence[str], log: Path, env: Mapping[str, str], inside: int) -> Forked:
+    """Start the command line without input, in a new session and in all namespaces of the process `inside`."""
+    with open(os.devnull) as stdin, log.open("wb") as output:
+        streams = stdin.fileno(), output.fileno(), output.fileno()
+        return Forked(*_ask(streams, "flota.cli", arguments, env, inside, tuple(_NAMESPACES)))
 
 
 async def start(
@@ -257,6 +277,8 @@ def _serve(requests: socket.socket) -> None:
         for module in iter_modules(package.__path__):
             if module.name != "__main__":
                 importlib.import_module(f"{package.__name__}.{module.name}")
+    for library in _COMMAND_LIBRARIES:
+        importlib.import_module(library)
     importlib.import_module("flota.node.__main__").prepare()
     gc.freeze()
     while True:

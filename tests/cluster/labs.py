@@ -2,13 +2,16 @@
 
 import itertools
 import os
+import shutil
 import subprocess
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from flota.lab import Lab, cgroups, layout, machine
+import pytest
+
+from flota.lab import Lab, cgroups, kernel, layout, machine
 from flota.lab.lab import LabNode
 from tests.cluster import forking
 from tests.runner import cpu
@@ -17,6 +20,8 @@ Run = Callable[[Sequence[str], str | None, float | None], subprocess.CompletedPr
 
 # The name prefix of this process's labs.
 PREFIX = f"t{os.getpid()}-"
+# Nodes remove unused images when less than 15 % of their disk is free.
+_MIN_FREE_SHARE = 0.17
 _numbers = itertools.count(1)
 
 
@@ -32,6 +37,27 @@ def lab_up(managers: int, workers: int, *, forked: bool = True, **options: objec
     if forked and not options.get("command"):
         lab._boot = partial(_boot_again, lab)  # type: ignore[method-assign]
     return lab
+
+
+class SharedLab:
+    """A lab that runs from the first to the last test that uses the session's `fixture`: an idle lab costs CPU time."""
+
+    def __init__(self, fixture: str, managers: int, workers: int) -> None:
+        self._fixture = fixture
+        self._size = managers, workers
+        self._lab: Lab | None = None
+
+    @contextmanager
+    def used_by(self, test: pytest.Item) -> Iterator[Lab]:
+        self._lab = self._lab or lab_up(*self._size)
+        yield self._lab
+        if test is [item for item in test.session.items if self._fixture in item.fixturenames][-1]:
+            self.close()
+
+    def close(self) -> None:
+        if self._lab is not None:
+            self._lab.down()
+            self._lab = None
 
 
 def _boot_again(lab: Lab, names: Sequence[str]) -> None:
@@ -63,15 +89,7 @@ def _run(
         del command[: 1 + len(assignments)]
     if command[:1] != ["flota"] or layout.interpreter(node.disk):
         return run(argv, input, timeout)
-    return forking.run("flota.cli", command, input, timeout, variables, _pid(node))
-
-
-def _pid(node: LabNode) -> int:
-    """Like LabNode.pid, without a search of all processes: a running node's /run is a link to /proc/PID/root/run."""
-    with suppress(OSError):
-        if (node.run_directory / ".lab-hosts").exists():
-            return int(node.run_directory.readlink().parts[2])
-    return node.pid
+    return forking.run("flota.cli", command, input, timeout, variables, node.pid)
 
 
 def _cpu_seconds() -> float:
@@ -86,14 +104,27 @@ def _cpu_seconds() -> float:
     return sum(_cpu_by_lab.values())
 
 
+def _claim(name: str, *arguments: Any, claim: Callable[..., layout.Plan] = layout.claim) -> layout.Plan:
+    """layout.claim, which also puts the lab's disks in memory if its nodes would remove images from the host's disk."""
+    plan = claim(name, *arguments)
+    usage = shutil.disk_usage(layout.STATE.parent)
+    if usage.free < _MIN_FREE_SHARE * usage.total:
+        (layout.STATE / name).mkdir(parents=True)
+        kernel.mount("tmpfs", layout.STATE / name, "tmpfs", 0, "mode=755,size=32g")
+    return plan
+
+
 def _down(lab: Lab, down: Callable[[Lab], None] = Lab.down) -> None:
     """Lab.down, after a last reading of the lab's CPU time."""
     _cpu_seconds()
+    if (layout.STATE / lab.name).is_mount():
+        kernel.detach(str(layout.STATE / lab.name))
     down(lab)
 
 
 _ACCOUNTING_TREES = [tree for tree in cgroups.hierarchies() if tree.unified or "cpuacct" in tree.options.split(",")][:1]
 _cpu_by_lab: dict[str, float] = {}
 machine.Launcher.start = staticmethod(_launch)  # type: ignore[method-assign,assignment]
+layout.claim = _claim
 Lab.down = _down  # type: ignore[assignment]
 cpu.other_sources.append(_cpu_seconds)

@@ -51,6 +51,8 @@ def sshd(node: LabNode, scratch: Path) -> Iterator[str]:
     (scratch / "sshd_config").write_text(
         f"ListenAddress {node.address}:2222\nHostKey {scratch}/host\nAuthorizedKeysFile {scratch}/user.pub\n"
         "StrictModes no\nPidFile none\nLogLevel ERROR\nSubsystem sftp internal-sftp\n"
+        # The default key exchange takes a tenth of a second of CPU time.
+        "KexAlgorithms curve25519-sha256\n"
     )
     # A private mount namespace keeps this machine's accounts unchanged.
     script = (

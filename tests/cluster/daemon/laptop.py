@@ -3,15 +3,15 @@
 import os
 import shutil
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from flota.lab import Lab, machine
+from flota.lab import Lab
 from flota.lab.lab import LabNode
+from tests.cluster import forking
 from tests.cluster.backups.servers import sshd
 
 PROGRAMS = Path(sys.executable).parent
@@ -21,7 +21,7 @@ PROGRAMS = Path(sys.executable).parent
 class Running:
     """A command in the background."""
 
-    process: subprocess.Popen[bytes]
+    process: forking.Forked
     log: Path
 
     @property
@@ -55,15 +55,8 @@ class Laptop:
 
     def start(self, *argv: str) -> Running:
         log = self.directory / f"{len(self.started)}.log"
-        with log.open("wb") as output:
-            process = subprocess.Popen(
-                machine.entering(self.node.pid, [*self.env, "flota", *argv]),
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                env=self.node.variables(),
-                start_new_session=True,
-            )
+        variables = self.node.variables() | dict(word.split("=", 1) for word in self.env[1:])
+        process = forking.start_flota(argv, log, variables, self.node.pid)
         self.started.append(Running(process, log))
         return self.started[-1]
 

@@ -39,23 +39,7 @@ def unblock(node: LabNode) -> None:
     node.exec(["nft", "delete table inet wall"])
 
 
-def test_doctor_reports_the_loss_of_the_only_manager(make_lab: MakeLab) -> None:
-    lab = make_lab(1, 1)
-    lab.kill("m1")
-    names(lab.nodes["w1"], "2377 cannot be reached", "does it run")
-    names(lab.nodes["w1"], "no session with a manager", "--force-new-cluster")
-
-
-def test_doctor_reports_a_lost_quorum(make_lab: MakeLab) -> None:
-    lab = make_lab(3, 0)
-    lab.kill("m2")
-    lab.kill("m3")
-    names(lab.nodes["m1"], "quorum", "start the managers that are down")
-
-
-def test_doctor_reports_a_manager_with_a_rolled_back_disk_until_it_has_caught_up(
-    make_lab: MakeLab, tmp_path: Path
-) -> None:
+def test_doctor_reports_a_manager_with_a_rolled_back_disk_and_a_lost_quorum(make_lab: MakeLab, tmp_path: Path) -> None:
     lab = make_lab(3, 0)
     m1, m2, m3 = lab.nodes.values()
     raft = m3.disk / "flota/raft"
@@ -74,8 +58,12 @@ def test_doctor_reports_a_manager_with_a_rolled_back_disk_until_it_has_caught_up
     wait_until(lambda: not faults(m1, "doctor"), "all is well")
     assert "lost" in m3.flota("--consistency", "stale", "config", "ls")
 
+    lab.kill("m2")
+    lab.kill("m3")
+    names(m1, "quorum", "start the managers that are down")
 
-def test_doctor_reports_a_daemon_that_is_slow_to_start(make_lab: MakeLab, tmp_path: Path) -> None:
+
+def test_doctor_reports_a_slow_start_and_the_loss_of_the_only_manager(make_lab: MakeLab, tmp_path: Path) -> None:
     lab = make_lab(1, 1)
     m1, w1 = lab.nodes.values()
     python, started, gate = tmp_path / "bin/python", tmp_path / "started", tmp_path / "gate"
@@ -96,6 +84,10 @@ def test_doctor_reports_a_daemon_that_is_slow_to_start(make_lab: MakeLab, tmp_pa
             gate.write_text("")
         upgrading.result()
     wait_until(lambda: not faults(m1, "doctor"), "all is well")
+
+    lab.kill("m1")
+    names(w1, "2377 cannot be reached", "does it run")
+    names(w1, "no session with a manager", "--force-new-cluster")
 
 
 def test_doctor_reports_a_firewall_that_drops_tunnels_behind_nat(make_lab: MakeLab) -> None:

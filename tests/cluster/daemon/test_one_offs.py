@@ -214,9 +214,7 @@ def test_ctrl_c_reaches_a_command_that_has_a_terminal_but_no_input(scene: Scene)
     script = "trap 'exit 5' INT; echo ready; while :; do sleep 0.1; done"
     command = scene.laptop.start("-c", "ann", "run", "-t", "shop_web", "sh", "-c", script)
     wait_until(lambda: "ready" in command.output, "the command runs", 60)
-    # Signal the child of nsenter: nsenter itself would exit on SIGINT.
-    pid = command.process.pid
-    os.kill(int(Path(f"/proc/{pid}/task/{pid}/children").read_text()), signal.SIGINT)
+    os.kill(command.process.pid, signal.SIGINT)
     assert command.process.wait(60) == 5
 
 

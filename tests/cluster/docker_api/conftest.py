@@ -1,20 +1,27 @@
 """A shared swarm for the tests that need only one manager."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import docker
 import pytest
 
 from flota.lab import Lab
-from tests.cluster.labs import lab_up
+from tests.cluster.labs import SharedLab
 from tests.cluster.waiting import wait_until
 
 
 @pytest.fixture(scope="session")
-def swarm() -> Iterator[Lab]:
+def _gateway_lab() -> Iterator[SharedLab]:
+    with closing(SharedLab("_gateway_lab", managers=1, workers=0)) as shared:
+        yield shared
+
+
+@pytest.fixture
+def swarm(_gateway_lab: SharedLab, request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A swarm of one manager. Tests that use it belong to the xdist group `gateway`."""
-    with lab_up(managers=1, workers=0) as lab:
+    with _gateway_lab.used_by(request.node) as lab:
         yield lab
 
 

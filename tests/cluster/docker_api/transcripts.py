@@ -185,7 +185,7 @@ def play(machines: Machines, transcript: Path = COURSE) -> None:
                 return seen == step.expected
 
             try:
-                wait_until(answered, what, _LIMIT, 0.1)
+                wait_until(answered, what, _LIMIT)
             except AssertionError:
                 raise AssertionError(f"{what}\nexpected {step.expected}\nanswered {seen}") from None
         else:

@@ -1,6 +1,7 @@
 """Pruning on all nodes keeps the images that rollbacks need."""
 
 import os
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,6 +12,17 @@ from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
 COMPOSE = "services: {web: {image: app, build: ., command: sleep 999, deploy: {replicas: 0}}}"
+
+
+def test_a_lab_does_not_see_that_the_hosts_disk_is_full(make_lab, monkeypatch) -> None:
+    monkeypatch.setattr("tests.cluster.labs._MIN_FREE_SHARE", 1)
+    lab = make_lab()
+    m1 = lab.nodes["m1"]
+    m1.flota("service", "create", "--mode", "replicated-job", "--mount", "src=data,dst=/etc", "busybox", "true")
+    usage = shutil.disk_usage(m1.disk)
+    assert usage.free > 0.99 * usage.total
+    lab.down()
+    assert not m1.disk.parent.exists()
 
 
 def test_a_prune_on_all_nodes_keeps_what_rollbacks_need(make_lab: Callable[..., Lab], tmp_path: Path) -> None:

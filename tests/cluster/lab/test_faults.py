@@ -6,7 +6,6 @@ import os
 import re
 import statistics
 import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -20,13 +19,13 @@ import pytest
 
 from flota.lab import Lab, LabNode
 from flota.v1.types_pb2 import NODE_STATE_READY
+from tests.cluster import forking
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
 # Both tests are sensitive to other load on the machine.
 pytestmark = pytest.mark.slow
 
-FLOTA = [sys.executable, "-m", "flota.cli"]
 LOG_SIZE = 1 << 20
 PROCESSES = 30
 # awk continues when a fork fails, whereas a shell exits.
@@ -146,8 +145,7 @@ def beside_floods_and_a_bomb(lab: Lab, node: LabNode, swarm: Swarm) -> None:
 
 
 def flota(lab: Lab, *command: str) -> None:
-    environment = os.environ | lab.nodes["m1"].environment()
-    done = subprocess.run([*FLOTA, *command], env=environment, capture_output=True, text=True, timeout=60, check=False)
+    done = forking.flota(*command, **lab.nodes["m1"].environment())
     assert done.returncode == 0, done.stderr
 
 

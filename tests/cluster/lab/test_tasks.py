@@ -12,6 +12,7 @@ import pytest
 from flota.lab import Lab
 from flota.v1.ids import container_id
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
+from tests.cluster import forking
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
@@ -38,10 +39,7 @@ class Cli:
         self.lab = lab
 
     def __call__(self, node: str, *command: str, given: str = "") -> subprocess.CompletedProcess[str]:
-        env = os.environ | {"FLOTA_HOST": self.lab.nodes[node].host}
-        return subprocess.run(
-            [*FLOTA, *command], input=given, capture_output=True, text=True, env=env, timeout=60, check=False
-        )
+        return forking.flota(*command, input=given, FLOTA_HOST=self.lab.nodes[node].host)
 
 
 @pytest.fixture

@@ -30,6 +30,14 @@ for name in sys.argv[1:]:
     found[name] = sorted(str(one.rdata) for one in r.rr) or RCODE[r.header.rcode]
 print(json.dumps(found))
 """
+KEEP_ASKING = """
+import contextlib, itertools, time
+from dnslib import DNSRecord
+for name in itertools.cycle(("web", "new", "old", "tasks.web")):
+    with contextlib.suppress(OSError):
+        DNSRecord.question(name).send("127.0.0.11", 53, timeout=1)
+    time.sleep(0.05)
+"""
 
 
 @pytest.fixture
@@ -79,8 +87,7 @@ def test_all_names_resolve_correctly_after_a_partition(swarm: Swarm, seconds: in
     # A program on the partitioned node queries all names for as long as the partition lasts.
     asking = subprocess.Popen(
         ["nsenter", "-t", str(lab.nodes["w2"].pid), "-m", "nsenter", f"--net=/run/flota/netns/{on['w2'].id}",
-         sys.executable, "-c", "import socket\nwhile True:\n for n in ('web', 'new', 'old', 'tasks.web'):\n"
-         "  try: socket.getaddrinfo(n, 80)\n  except OSError: pass"],
+         sys.executable, "-c", KEEP_ASKING],
         stderr=subprocess.DEVNULL,
     )  # fmt: skip
     try:

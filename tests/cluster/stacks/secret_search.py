@@ -2,10 +2,7 @@
 
 import html
 import json
-import os
 import re
-import subprocess
-import sys
 import urllib.error
 import urllib.request
 import zlib
@@ -22,6 +19,7 @@ from flota.lab import LabNode
 from flota.rpc.auth.rights import NEEDED
 from flota.rpc.contract import methods
 from flota.v1.objects_pb2 import Task
+from tests.cluster import forking
 from tests.cluster.dashboard.scene import dashboard
 
 # `e` makes `ps` append each process's environment to its command.
@@ -96,14 +94,11 @@ def api_answers(manager: LabNode, certificates: Path, tasks: Sequence[Task]) -> 
 
 def command_outputs(manager: LabNode, certificates: Path, commands: Sequence[str]) -> dict[str, bytes]:
     """Return the output of each `flota` command for a user, whether or not it succeeds."""
-    flota = [sys.executable, "-m", "flota.cli", "-H", f"tcp://{manager.address}"]
-    variables = os.environ | {"FLOTA_CERT_PATH": str(certificates)}
-    return {
-        command: subprocess.run(
-            [*flota, *command.split()], env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=120
-        ).stdout
-        for command in commands
-    }
+    outputs = {}
+    for command in commands:
+        done = forking.flota("-H", f"tcp://{manager.address}", *command.split(), FLOTA_CERT_PATH=str(certificates))
+        outputs[command] = (done.stdout + done.stderr).encode()
+    return outputs
 
 
 def dashboard_pages(manager: LabNode, certificates: Path, tasks: Sequence[Task]) -> dict[str, bytes]:

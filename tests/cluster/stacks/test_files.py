@@ -9,5 +9,5 @@ def test_compose_files_deploy_and_run_their_tasks(make_lab, tmp_path):
     cases = {case.name: case for case in CASES}
     with Swarm(make_lab(1, 1)) as swarm:
         for name in ("beyond", "files-and-secrets", "networks", "mesh"):
-            deploy_and_remove(swarm.lab.nodes["m1"].flota, cases[name], tmp_path)
+            deploy_and_remove(swarm.lab.nodes["m1"].flota, cases[name], tmp_path, max_replicas=10)
         assert [swarm.containers(node) for node in swarm.lab.nodes] == [0, 0]

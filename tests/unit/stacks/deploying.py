@@ -16,7 +16,7 @@ _ELSEWHERE = (
 )
 
 
-def portable(service: Any) -> Any:
+def portable(service: Any, max_replicas: int) -> Any:
     """Return the overrides that let a service run in a lab."""
     deploy = service.get("deploy", {})
     job = deploy.get("mode") in JOBS
@@ -26,13 +26,14 @@ def portable(service: Any) -> Any:
         "stop_grace_period": "0s",
         **{key: "!reset null" for key in _ELSEWHERE if key in service},
         "deploy": {key: "!reset null" for key in ("placement", "resources") if key in deploy}
-        | ({} if job else {"update_config": "!override {monitor: 0s}"}),
+        | ({} if job else {"update_config": "!override {monitor: 0s}"})
+        | ({"replicas": max_replicas} if int(deploy.get("replicas", 1)) > max_replicas else {}),
     }
 
 
-def override(case: Case) -> str:
+def override(case: Case, max_replicas: int) -> str:
     """Return an override file for a case. The YAML tags are not data, so they are unquoted by hand."""
-    services = {name: portable(service) for name, service in case.load().tree["services"].items()}
+    services = {name: portable(service, max_replicas) for name, service in case.load().tree["services"].items()}
     text = any_to_yaml({"services": services})
     for tag in ("!reset null", "!override"):
         text = text.replace(f'"{tag}', tag).replace(f"'{tag}", tag)
@@ -42,7 +43,7 @@ def override(case: Case) -> str:
     )
 
 
-def deploy_and_remove(flota: Callable[..., str], case: Case, folder: Path) -> None:
+def deploy_and_remove(flota: Callable[..., str], case: Case, folder: Path, max_replicas: int = 1000) -> None:
     """Deploy a case, check its replicas, and remove it."""
     name = f"t-{case.name}"
     made = []
@@ -50,7 +51,7 @@ def deploy_and_remove(flota: Callable[..., str], case: Case, folder: Path) -> No
         flota(kind, "create", *([resource, __file__] if kind != "network" else [resource]))
         made.append((kind, resource))
     over, env = folder / f"{case.name}.yml", folder / f"{case.name}.env"
-    over.write_text(override(case))
+    over.write_text(override(case, max_replicas))
     env.write_text("".join(f"{key}={value}\n" for key, value in case.environment.items()))
     files = [part for file in case.files for part in ("-c", str(FILES / file))]
     flags = [*files, "-c", str(over), "--env-file", str(env), *(f"--profile={each}" for each in case.profiles)]
