@@ -100,14 +100,16 @@ def test_after_any_change_the_cached_build_equals_one_without_a_cache(node: Node
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", CHANGED)
-def test_every_step_sees_every_change(node: Node, change: str) -> None:
+@pytest.mark.parametrize("step", STEPS)
+def test_every_step_sees_every_change(node: Node, step: str) -> None:
     for version in ("one", "two"):
         node.import_base(f"base:{version}", {"etc/release": version})
-    for step in STEPS:
-        build(node, [step], Inputs())
-        cached, fresh = (build(node, [step], CHANGED[change], no_cache=anew) for anew in (False, True))
-        assert (cached.files, cached.config) == (fresh.files, fresh.config), step
+    build(node, [step], Inputs())
+    # These builds come first, because a build without the cache replaces its entries.
+    cached = {change: build(node, [step], inputs) for change, inputs in CHANGED.items()}
+    for change, inputs in CHANGED.items():
+        fresh = build(node, [step], inputs, no_cache=True)
+        assert (cached[change].files, cached[change].config) == (fresh.files, fresh.config), change
 
 
 def test_a_step_stays_cached_when_inputs_that_it_does_not_read_change(node: Node) -> None:
