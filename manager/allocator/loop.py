@@ -79,10 +79,8 @@ class Allocator(WatchLoop):
                             self._dirty |= {one.id: "service" for one in self._store.services.by("network", network.id)}
                     self._unblock()
                 case Node() as node:
-                    if _frees_subnets(node, event):
-                        self._unblock()
                     # Tasks on a removed or down node no longer reserve their addresses, so retry blocked allocations.
-                    if removed or node.status.state == NodeState.NODE_STATE_DOWN:
+                    if removed or node.status.state == NodeState.NODE_STATE_DOWN or _frees_subnets(node, event):
                         self._unblock()
                 case Cluster() if event.kind == StoreAction.KIND_CREATE:
                     # Rebuild the allocation state, because the address pools were unknown until now.
@@ -248,7 +246,7 @@ class Allocator(WatchLoop):
             _log.warning("cannot allocate", kind=kind, id=object_id, reason=reason)
             if kind == "service":
                 self._refused[object_id] = reason
-        task = self._store.tasks.get(object_id) if kind == "task" else None
+        task = self._store.tasks.get(object_id)
         if task is None or task.status.message == reason:
             return None
         waiting = copy.deepcopy(task)
@@ -269,6 +267,4 @@ def _changes_allocation(service: Service, event: Event) -> bool:
 
 def _frees_subnets(node: Node, event: Event) -> bool:
     held = set(node.description.bridge_subnets)
-    if event.kind == StoreAction.KIND_REMOVE:
-        return bool(held)
     return isinstance(event.old, Node) and not held.issuperset(event.old.description.bridge_subnets)

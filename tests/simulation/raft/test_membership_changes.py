@@ -148,3 +148,27 @@ def test_an_idle_group_commits_nothing(play):
         assert leader.raft.log.last_index == last_index
 
     play(story)
+
+
+def test_a_membership_change_is_reported_until_it_is_applied(play):
+    async def story(world, leader):
+        world.slow_down_disks(0.2, 0.2)
+        removal = asyncio.create_task(leader.remove_member("m3"))
+        await world.until(lambda: leader.raft.is_changing_membership, 3)
+        await removal
+        assert not leader.raft.is_changing_membership
+
+    play(story)
+
+
+def test_a_removal_ends_when_its_leader_is_deposed(play):
+    async def story(world, leader):
+        pause = asyncio.create_task(world.pause("m3", 20))
+        removal = asyncio.create_task(leader.remove_member("m2"))
+        await asyncio.sleep(0.05)
+        await leader.transfer_leadership("m2")
+        with pytest.raises(NotLeader):
+            await removal
+        await pause
+
+    play(story)

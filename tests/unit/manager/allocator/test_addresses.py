@@ -40,3 +40,9 @@ def test_a_requested_address_has_one_user_at_a_time(address):
 def test_the_broadcast_address_cannot_be_requested():
     with pytest.raises(Taken, match="is not one of"):
         Subnet("10.0.0.0/29").take("10.0.0.7")
+
+
+def test_an_address_outside_the_range_takes_nothing_from_the_range():
+    pool = Subnet("10.0.0.0/29", range="10.0.0.4/31")
+    pool.take("10.0.0.2")
+    assert [pool.give(), pool.give()] == ["10.0.0.4/29", "10.0.0.5/29"]

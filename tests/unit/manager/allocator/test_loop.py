@@ -3,12 +3,14 @@
 import asyncio
 import copy
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from flota.manager.allocator.loop import Allocator
 from flota.manager.raft.interface import NoQuorum
 from flota.manager.store import LocalProposer, Store
+from flota.manager.watch_loop import RETRY_DELAY
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import EndpointSpec, TaskState
@@ -325,5 +327,85 @@ def test_objects_that_are_removed_while_they_wait_are_forgotten():
         await leader.change(remove=[*store.tasks, *store.services, *store.networks])
         await leader.change(network("new", SMALL_SUBNET))
         assert store.networks.get("new").ipam
+
+    play(story)
+
+
+def test_a_routine_change_retries_no_waiting_object():
+    async def story(leader, store):
+        web, labelled = service("web"), {"annotations": {"labels": {"tier": "front"}}}
+        cluster = Cluster(id="c", renumbering={"network_ids": ["app"]})
+        await leader.change(cluster, network("app", SMALL_SUBNET), Node(id="n"), web, task("t", web), Task(id="bare"))
+        await leader.change(network("waiting", SMALL_SUBNET))
+        attempts = leader.allocator._allocate = Mock(wraps=leader.allocator._allocate)
+        for table, id, fields, expected in (
+            (store.nodes, "n", {"spec": labelled}, []),
+            (store.services, "web", {"spec": labelled}, ["web"]),
+            (store.tasks, "t", {"status": {"state": TaskState.TASK_STATE_RUNNING}}, []),
+            (store.tasks, "bare", {"status": {"state": FAILED}}, []),
+            # These changes may free something.
+            (store.tasks, "t", {"status": {"state": FAILED}}, ["waiting"]),
+            (store.networks, "app", {"spec": labelled}, ["app", "waiting"]),
+            (store.clusters, "c", {"spec": labelled}, ["waiting"]),
+        ):
+            changed = copy.deepcopy(table.get(id))
+            changed.MergeFrom(type(changed)(**fields))
+            attempts.reset_mock()
+            await leader.change(update=[changed])
+            assert [call.args[0] for call in attempts.call_args_list] == expected, fields
+
+    play(story)
+
+
+def test_failed_commits_are_retried_after_a_pause():
+    async def story(leader, store):
+        await store.update(lambda tx: tx.create(network("app")))
+        leader.failures = 2
+        await asyncio.sleep(RETRY_DELAY / 2)
+        assert leader.failures == 1
+
+    play(story)
+
+
+def test_a_batch_has_all_networks_and_services_but_only_some_tasks(monkeypatch):
+    monkeypatch.setattr("flota.manager.allocator.loop._AT_ONCE", 4)
+
+    async def story(leader, store):
+        web = service("web")
+        await leader.change()
+        services = [web, *(service(f"s{number}") for number in range(8))]
+        await leader.change(network("app"), *services, *(task(f"t{slot}", web, slot) for slot in range(1, 9)))
+        assert len({stored.meta.version.index for stored in (*store.networks, *store.services)}) == 1
+        assert len({stored.meta.version.index for stored in store.tasks}) > 1
+
+    play(story)
+
+
+def test_a_waiting_task_gets_the_address_that_a_slot_gives_up():
+    async def story(leader, store):
+        stable, web = service("stable", is_stable=True), service("web")
+        await leader.change(network("app", SMALL_SUBNET), stable, web, task("t1", web), task("t2", web, 2))
+        await leader.change(task("last", web, 3))
+        assert store.tasks.get("last").status.state == NEW
+        await leader.change(update=[edited(store.services.get("stable"), spec=service("stable").spec)])
+        assert store.tasks.get("last").status.state == PENDING
+
+    play(story)
+
+
+def test_a_task_can_outlive_its_network():
+    async def story(leader, store):
+        await leader.change(network("app"), task("t", service("gone")))
+        await leader.change(remove=[*store.networks, *store.tasks])
+
+    play(story)
+
+
+def test_a_service_without_tasks_follows_a_renumbering():
+    async def story(leader, store):
+        await leader.change(Cluster(id="c", address_pools=["10.8.0.0/16"], subnet_length=24))
+        await leader.change(network("app", SMALL_SUBNET), service("web"))
+        await leader.change(update=[edited(store.cluster, renumbering={"number": 1, "network_ids": ["app"]})])
+        assert store.services.get("web").endpoint.virtual_ips[0].address == "10.8.0.2/24"
 
     play(story)

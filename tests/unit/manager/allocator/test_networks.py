@@ -100,3 +100,9 @@ async def test_retired_subnets_stay_while_tasks_have_or_can_get_their_addresses(
     assert in_use("10.8.0.7/24", is_final=True) == ["10.8.0.2/32", "10.8.0.7/32"]
     assert in_use("10.9.0.7/24", is_final=False) == ["10.8.0.2/32"]
     assert in_use("10.9.0.7/24", is_final=True) == []
+
+
+def test_the_next_leader_does_not_reuse_a_vxlan_id():
+    stored, networks = Networks().allocate(requesting()), Networks()
+    networks.restore(stored)
+    assert networks.allocate(requesting(id="other")).vni != stored.vni

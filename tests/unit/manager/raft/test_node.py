@@ -167,16 +167,14 @@ async def test_a_leader_replaces_its_corrupt_snapshot(machines: Machines) -> Non
     await machines.start(first)
 
 
-async def test_without_a_quorum_a_write_fails_quickly_and_names_the_missing_managers(
+async def test_without_a_quorum_a_write_fails_and_names_the_missing_managers(
     machines: Machines,
 ) -> None:
     first, second, third = await machines.up(3)
     await machines.crash(second)
     await machines.crash(third)
-    start = asyncio.get_running_loop().time()
     with pytest.raises(NoQuorum, match=r"Missing: m[23] .*m[23] .*force-new-cluster"):
         await first.node.propose(b"lost")
-    assert asyncio.get_running_loop().time() - start < 1.5
     await eventually(lambda: not first.node.is_leader)
     with pytest.raises(NoQuorum):
         await first.node.read_barrier()

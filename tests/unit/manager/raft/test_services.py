@@ -141,3 +141,16 @@ async def test_members_tell_each_other_how_slow_they_are(machines, first):
 async def test_a_caller_that_is_no_node_must_name_the_manager_that_leaves():
     with pytest.raises(InvalidArgument, match="the id of a manager is needed"):
         await MembershipServicer().Leave(RaftLeaveRequest(), None)
+
+
+async def test_a_manager_that_names_no_host_joins_with_the_address_that_it_calls_from(machines, first):
+    second = machines.make("m2")
+    await machines.start(second, join=first.address)
+    port = second.address.rpartition(":")[2]
+    response = await second.node.transport.join(first.address, f":{port}", second.node.raft.id)
+    assert {member.address for member in response.members} == {first.address, second.address}
+
+
+async def test_a_snapshot_without_chunks_is_refused(stub):
+    with pytest.raises(grpc.aio.AioRpcError, match="not complete"):
+        await stub.SendSnapshot(iter(()))

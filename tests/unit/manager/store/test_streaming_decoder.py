@@ -52,3 +52,8 @@ def test_an_overlong_number_is_refused_before_more_is_read() -> None:
     with pytest.raises(DecodeError):
         list(whole_fields(pieces))
     assert list(pieces) == [b"unread"]
+
+
+def test_fields_of_fixed_width_are_split_at_their_ends() -> None:
+    fields = [b"\x09" + bytes(8), b"\x15" + bytes(4)]
+    assert list(whole_fields(bytes([byte]) for byte in b"".join(fields))) == fields
