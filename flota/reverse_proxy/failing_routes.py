@@ -32,12 +32,15 @@ _RECOVERY, _EXPIRY = 9.0, 90.0
 # HAProxy waits five minutes for a response, but most clients give up sooner. New requests therefore count as failed
 # once the route's tasks have not responded for this many seconds.
 _MAX_WAIT = 9.0
+# A route is known to serve more than long polls once it has this many successful responses, and their mean response
+# time is below _PROMPT_MILLISECONDS.
+_MIN_RESPONSES, _PROMPT_MILLISECONDS = 10, 1000
 # A short outage begins with this many failures in one reading.
 _MIN_BURST = 2
 # self_check.py sends at most this many requests between two readings.
 _SELF_CHECKS = 2
 _STATUSES = ("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx")
-_COLUMNS = (*_STATUSES, "econ", "eresp", "stot", "scur")
+_COLUMNS = (*_STATUSES, "econ", "eresp", "stot", "scur", "rtime")
 _BACKEND = "BACKEND"
 _FROM_TASKS = "got {status} from its tasks"
 _NO_CONNECTION = "got 503: no connection with its port and protocol"
@@ -67,10 +70,10 @@ class _Streak:
     requests: int = 0
     failures: Counter[str] = field(default_factory=Counter)
 
-    def is_confirmed(self, target: Target) -> bool:
-        # Long polls look like requests to a hung task. If the route has a `timeout`, waiting requests only mark the
-        # start of the outage. They do not count towards _MIN_FAILURES until they time out.
-        undecided = self.failures[_WAITING] if target.route.HasField("timeout") else 0
+    def is_confirmed(self, *, may_be_long_polls: bool) -> bool:
+        # Long polls look like requests to a hung task. Where they are possible, waiting requests only mark the start
+        # of the outage. They do not count towards _MIN_FAILURES until they time out.
+        undecided = self.failures[_WAITING] if may_be_long_polls else 0
         is_long = self.readings >= _MIN_READINGS and self.failed_at - self.began >= _MIN_DURATION
         return is_long and self.failures.total() - undecided >= _MIN_FAILURES
 
@@ -102,7 +105,8 @@ class FailureRates:
         self._process = 0
         self._counters: dict[tuple[str, str], Counter[str]] = {}
         self._errors = Counter[tuple[str, str]]()
-        # These three are keyed by backend.
+        # These four are keyed by backend.
+        self._is_prompt: dict[str, bool] = {}
         self._waiting_since: dict[str, float] = {}
         self._streaks: dict[str, _Streak] = {}
         self._histories: dict[str, _History] = {}
@@ -120,6 +124,7 @@ class FailureRates:
             self._process, self._counters, self._errors = process, {}, Counter()
         to_clients, from_tasks = self._increases(statistics)
         errors = self._new_errors(table)
+        self._is_prompt = {backend: self._answers_promptly(backend) for backend in judged}
         waiting_before, self._waiting_since = self._waiting_since, {}
         failed: dict[str, Counter[str]] = {}
         for backend in judged.keys() & to_clients.keys():
@@ -142,8 +147,18 @@ class FailureRates:
             if backend in judged and now - one.failed_at < _EXPIRY
         }
         causes = {backend: one.cause() for backend, one in self._histories.items() if one.outages.is_alarming(now)}
-        causes |= {backend: one.cause() for backend, one in self._streaks.items() if one.is_confirmed(judged[backend])}
+        for backend, streak in self._streaks.items():
+            may_be_long_polls = judged[backend].route.HasField("timeout") or not self._is_prompt[backend]
+            if streak.is_confirmed(may_be_long_polls=may_be_long_polls):
+                causes[backend] = streak.cause()
         return [(judged[backend], cause) for backend, cause in causes.items()]
+
+    def _answers_promptly(self, backend: str) -> bool:
+        """Whether the route's responses are too quick for long polls. The verdict outlasts a reload of HAProxy."""
+        row = self._counters.get((backend, _BACKEND))
+        if row is None or row["hrsp_2xx"] < _MIN_RESPONSES:
+            return self._is_prompt.get(backend, False)
+        return row["rtime"] < _PROMPT_MILLISECONDS
 
     def _count_outages(self, judged: Mapping[str, Target], failed: Mapping[str, Counter[str]], now: float) -> None:
         before, self._histories = self._histories, {}

@@ -9,7 +9,7 @@ from flota.reverse_proxy.failing_routes import FailureRates
 from flota.reverse_proxy.model import Target
 from flota.v1.routes_pb2 import HttpRoute
 
-COLUMNS = ("scur", "stot", "econ", "eresp", *(f"hrsp_{digit}xx" for digit in range(1, 6)))
+COLUMNS = ("rtime", "scur", "stot", "econ", "eresp", *(f"hrsp_{digit}xx" for digit in range(1, 6)))
 # For each kind of request: the backend counters and the server counters that it increments.
 EFFECTS = {
     "ok": ("hrsp_2xx", "hrsp_2xx"),
@@ -61,12 +61,24 @@ def test_a_failing_route_is_reported_with_its_status_until_it_recovers(kind, sta
 
 def test_requests_that_no_task_answers_count_before_they_time_out():
     route = Route()
+    route.after(10, ok=5)
+    route.reload()
     assert not route.after(35, waiting=5)
     assert "still wait" in route.after(5, waiting=5)
 
 
+@pytest.mark.parametrize(("responses", "milliseconds"), [(0, 0), (3, 2), (500, 25_000)])
+def test_a_route_with_only_long_polls_fails_only_when_they_time_out(responses, milliseconds):
+    route = Route()
+    route.rows["BACKEND"]["rtime"] = milliseconds
+    route.after(5, ok=responses)
+    assert not any(route.after(5, waiting=5) for _ in range(60))
+    assert "got 504" in route.after(10, timeout=5)
+
+
 def test_long_polls_may_wait_for_the_timeout_that_their_route_declares():
     route = Route(timeout={"seconds": 120})
+    route.after(10, ok=5)
     assert not any(route.after(5, waiting=5) for _ in range(22))
     assert not route.after(5, ok=4, error=1) + route.after(5, ok=5)
 
