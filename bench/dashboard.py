@@ -14,6 +14,7 @@ from flota.dashboard import overview
 from flota.dashboard.cluster import Tables
 from flota.dashboard.headline import summarize
 from flota.dashboard.pages import environment, parts_of
+from flota.dashboard.problems import ProblemList
 from flota.dashboard.rights import Rights
 from flota.dashboard.view_models import Views
 from flota.v1.enums import settle_enums
@@ -65,7 +66,7 @@ def main() -> None:
             summary=summarize(services, nodes, []), services=services, nodes=nodes, waiting=[], events=[], charts=[],
             small=overview.needs_compact_layout(nodes),
             bars=overview.bars, far=False, path="/", csrf="", theme="", trouble="",
-            heard=0, missing=[], whole=False, live=True, own=[], may=Rights(),
+            heard=0, missing=[], whole=False, live=True, own=[], may=Rights(), problems=ProblemList([], [], 0),
         )  # fmt: skip
         return time.perf_counter() - begun, text
 

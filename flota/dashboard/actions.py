@@ -15,6 +15,7 @@ from flota.client.formatting import capital
 from flota.client.session import failure_of
 from flota.dashboard.pages import CLUSTER, browser_session_of
 from flota.specs.findings import Finding, Severity
+from flota.specs.wording import readable
 
 _MAX_JOBS = 32
 _MAX_LINES = 200
@@ -68,11 +69,20 @@ class Job:
 
     lines: list[tuple[str, str]] = field(default_factory=list)
     running: bool = True
+    # Why the job has failed, in one line.
+    error: str = ""
     task: asyncio.Task[None] | None = None
 
     def say(self, text: str, tone: str = "") -> None:
-        """Add a line of output; beyond a limit the oldest are dropped."""
-        self.lines = [*self.lines[-_MAX_LINES:], (tone, text)]
+        """Add lines of output; beyond a limit the oldest are dropped."""
+        self.lines = [*self.lines, *((tone, line) for line in text.splitlines())][-_MAX_LINES:]
+
+    def fail(self, report: str) -> None:
+        """Record a failure. The report's first line is the error; the others are log lines and advice."""
+        error, _, details = report.partition("\n")
+        self.error = capital(readable(error))
+        self.say(self.error, "bad")
+        self.say(details)
 
     def warn(self, text: str) -> None:
         """Add a warning."""
@@ -124,9 +134,9 @@ async def _run(job: Job, old: Job | None, work: Callable[[Job], Awaitable[None]]
         await work(job)
         job.say("Done", "ok")
     except ClientError as failure:
-        job.say(capital(str(failure)), "bad")
+        job.fail(str(failure))
     except grpc.aio.AioRpcError as error:
-        job.say(capital(error.details() or error.code().name), "bad")
+        job.fail(error.details() or error.code().name)
     finally:
         job.running = False
         touch()

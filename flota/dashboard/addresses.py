@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -13,15 +14,16 @@ from flota.base.wall_time import wall_time
 from flota.client.formatting import seconds_of
 from flota.client.site_certificates import certificate_for
 from flota.dashboard.cluster import Watched
+from flota.dashboard.tones import tone_of
 from flota.v1.control_pb2 import ListRoutesRequest, ListRoutesResponse
 from flota.v1.objects_pb2 import Service
+from flota.v1.problems_pb2 import Problem
 from flota.v1.reverse_proxy import BY_SERVER_NAME, place_of
 from flota.v1.routes_pb2 import HttpRoute
 
 # Pages share one route listing for this many seconds, because the leader resolves all routes for each listing.
 _FRESH_SECONDS = 3.0
 _CALL_SECONDS = 2.0
-_SOON = 7 * 86400
 
 
 class Address(NamedTuple):
@@ -33,6 +35,8 @@ class Address(NamedTuple):
     trouble: str
     certificate_tone: str
     certificate: str
+    # The name of the secret that holds the certificate.
+    secret: str
 
 
 class Addresses:
@@ -55,13 +59,13 @@ class Addresses:
 
     def of(self, service: Service) -> list[Address]:
         """Return the service's addresses, one per host and path."""
-        return addresses(service, self._listing, wall_time()) if service.spec.routes else []
+        return addresses(service, self._listing, self._cluster.problems, wall_time()) if service.spec.routes else []
 
 
 ADDRESSES = web.AppKey("addresses", Addresses)
 
 
-def addresses(service: Service, listing: ListRoutesResponse, now: float) -> list[Address]:
+def addresses(service: Service, listing: ListRoutesResponse, problems: Sequence[Problem], now: float) -> list[Address]:
     """Return the routes in the service's spec, with their status from `listing`."""
     resolved = [route for one in listing.services if one.service_id == service.id for route in one.routes]
     closed = {place_of(route): route.resolution.closed for route in resolved if route.resolution.closed}
@@ -74,23 +78,26 @@ def addresses(service: Service, listing: ListRoutesResponse, now: float) -> list
         is_page = route.host and not route.host.startswith("*") and route.protocol not in BY_SERVER_NAME
         url = f"{'https' if certificate else 'http'}://{route.host}{route.path}" if is_page else ""
         problem = f"closed: {closed[place]}" if place in closed else "in maintenance" if route.maintenance else ""
-        found[place] = Address(place, url, problem, *_certificate(service, route, certificate, now))
+        tone, words = _certificate(service, route, certificate, now)
+        secret = certificate.secret if certificate else ""
+        tone = tone_of((listed for listed in problems if (listed.kind, listed.name) == ("secret", secret)), tone)
+        found[place] = Address(place, url, problem, tone, words, secret)
     return list(found.values())
 
 
 def _certificate(
     service: Service, route: HttpRoute, found: ListRoutesResponse.Certificate | None, now: float
 ) -> tuple[str, str]:
-    """Return the status colour and status text of a route's certificate."""
+    """Return the status colour and status text of a route's certificate, before problems are applied."""
     if route.protocol == HttpRoute.PROTOCOL_PASSTHROUGH:
         return "off", "the container's own"
     failure = service.certificate_troubles.get(route.host, "")
     if found is None:
-        return ("bad", f"none: {failure}") if failure else ("off", "none")
-    begin, end = seconds_of(found.valid_from), seconds_of(found.expires_at)
+        return ("busy", f"none: {failure}") if failure else ("off", "none")
+    end = seconds_of(found.expires_at)
     day = time.strftime("%Y-%m-%d", time.gmtime(end))
     if end <= now:
-        return "bad", f"expired on {day}"
+        return "busy", f"expired on {day}"
     if failure:
         return "busy", f"until {day}; not renewed: {failure}"
-    return "busy" if end - now < min(_SOON, (end - begin) / 5) else "ok", f"until {day}"
+    return "ok", f"until {day}"

@@ -5,14 +5,24 @@ Sizes are set as attributes, because the pages' Content-Security-Policy forbids 
 
 from __future__ import annotations
 
-import re
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from flota.client.formatting import ago, decimal_size
+from flota.client.formatting import ago
 from flota.dashboard.usage_history import FAR, FAR_STEP, NEAR, STEP, Requests, Used
+from flota.specs.syntax.units import format_size
 
 WIDTH, HEIGHT = 600, 120
+_DESCRIPTIONS = {
+    "Task CPU": "Total; 100 % is one core",
+    "Task memory": "Total in use",
+    "Task traffic": "Total received and sent",
+    "Requests": "Through all routes",
+    "Errors": "Status 500 and above",
+    "Latency": "Mean time to the first byte",
+    "Replicas": "Running tasks",
+}
 
 
 @dataclass(frozen=True)
@@ -30,6 +40,8 @@ class Chart:
     """A chart of one metric over time."""
 
     title: str
+    # What the chart measures, and in which unit.
+    description: str
     top: str
     curves: tuple[Curve, ...]
     # Label of the left edge.
@@ -45,9 +57,9 @@ def charts(points: Sequence[tuple[float, Used]], now: float, far: bool) -> list[
     """Return the charts of CPU, memory and network traffic."""
     cpu, memory, received, sent = ([(at, used[index]) for at, used in points] for index in range(4))
     return [
-        _chart("CPU", percent, 10.0, {"": cpu}, now, far),
-        _chart("Memory", size, float(1 << 20), {"": memory}, now, far),
-        _chart("Traffic", rate, 1000.0, {"in": received, "out": sent}, now, far),
+        _chart("Task CPU", percent, 10.0, {"": cpu}, now, far),
+        _chart("Task memory", size, float(1 << 20), {"": memory}, now, far),
+        _chart("Task traffic", rate, 1024.0, {"in": received, "out": sent}, now, far),
     ]
 
 
@@ -87,13 +99,14 @@ def _chart(
     # Shortly after the dashboard starts, the time axis covers only the period for which there is data.
     known = now - min((line[0][0] for line in (*lines.values(), beside) if line), default=now)
     span = min(many * step, max(12 * step, known))
-    top = nice(max([least, *(value for line in lines.values() for _, value in line)]))
+    highest = max([least, *(value for line in lines.values() for _, value in line)])
+    top = 2 ** math.ceil(math.log2(highest)) if form in (size, rate) else nice(highest)
     curves = tuple(
         Curve(name, *draw(line, now, span, step, top), form(line[-1][1]) if _is_current(line, now, step) else "–")
         for name, line in lines.items()
     )
     told = ", ".join(f"{curve.name} {curve.now}".strip() for curve in curves)
-    return Chart(title, form(top), curves, ago(span), f"{title} over time; now {told}")
+    return Chart(title, _DESCRIPTIONS[title], form(top), curves, ago(span), f"{title} over time; now {told}")
 
 
 def _is_current(line: Series, now: float, step: float) -> bool:
@@ -111,7 +124,7 @@ def percent(value: float) -> str:
 
 def size(value: float) -> str:
     """Format a number of bytes."""
-    return re.sub(r"(?<=\d)(?=[A-Za-z])", " ", decimal_size(int(value)))
+    return format_size(int(value))
 
 
 def rate(value: float) -> str:

@@ -18,7 +18,7 @@ from flota.client.formatting import seconds_of
 from flota.client.logs import LineSink, follow, select_by_name
 from flota.client.summaries import display_name
 from flota.dashboard import services
-from flota.dashboard.pages import CLUSTER, open_stream, session_of, show, tell
+from flota.dashboard.pages import CLUSTER, open_stream, segment, session_of, show, tell
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions, LogSelector, LogStream
 from flota.v1.task_states import slot_name
 
@@ -127,15 +127,15 @@ async def logs_by_name(request: web.Request) -> web.StreamResponse:
     return await show(request, "logs.html", make, live=False)
 
 
-def _subscription(request: web.Request) -> tuple[LogSelector, LogOptions]:
+def _subscription(request: web.Request, *, is_live: bool = True) -> tuple[LogSelector, LogOptions]:
     query, services = request.query, request.app[CLUSTER].tables.services
-    options = LogOptions(follow=True, text=query.get("q", "").strip(), ignore_case=True)
+    options = LogOptions(follow=is_live, text=query.get("q", "").strip(), ignore_case=True)
     since = _SINCE.get(query.get("since", ""), 0)
     if re.fullmatch(r"[0-9]{1,11}", query.get("after", "")):
         options.since.FromSeconds(int(query["after"]))
     elif since:
         options.since.FromSeconds(int(wall_time()) - since)
-    elif not options.text:
+    elif is_live and not options.text:
         options.tail = _TAIL
     if query.get("task"):
         task = request.app[CLUSTER].tables.task_named(query["task"])
@@ -147,7 +147,7 @@ def _subscription(request: web.Request) -> tuple[LogSelector, LogOptions]:
     else:
         selector = select_by_name(query.get("name", ""), services.values())
     # To tail an existing service, its current tasks suffice. Other queries also need the logs of removed tasks.
-    options.archived = bool(since or options.text or not selector.service_ids)
+    options.archived = bool(since or options.text or not selector.service_ids or not is_live)
     return selector if options.archived else LogSelector(service_ids=selector.service_ids), options
 
 
@@ -188,4 +188,53 @@ def _ending(following: asyncio.Task[None]) -> tuple[str, str]:
     error = following.exception()
     if isinstance(error, grpc.aio.AioRpcError):
         return "lost" if error.code() == grpc.StatusCode.UNAVAILABLE else "end", error.details() or error.code().name
-    return "end", str(error) if error is not None else "All that was written has been shown: nothing more will come."
+    return "end", str(error) if error is not None else "End of the log."
+
+
+class _Download(LineSink):
+    """Writes whole lines to a response. The response begins with the first line, so an early error gets a page."""
+
+    def __init__(self, request: web.Request, response: web.StreamResponse, text: str) -> None:
+        super().__init__()
+        self._request = request
+        self._response = response
+        self._text = text.encode().lower()
+        self.warnings: list[str] = []
+
+    async def show_line(self, message: LogMessage, data: bytes) -> None:
+        # Filter here too, because a leader of an earlier release sends all lines.
+        if self._text in data.lower():
+            task, node = Names(self._request).of(message.context)
+            await self.send(f"{message.timestamp.ToJsonString()} {task}@{node} | {data.decode(errors='replace')}")
+
+    def warn(self, text: str) -> None:
+        self.warnings = [*self.warnings, text][:_MAX_NOTES]
+
+    async def send(self, line: str) -> None:
+        await self._response.prepare(self._request)
+        await self._response.write(_CODES.sub("", line).rstrip("\n").encode() + b"\n")
+
+
+@routes.get("/lines/download")
+async def download(request: web.Request) -> web.StreamResponse:
+    """Send all matching lines as a text file, followed by any warnings. The parameters are those of `lines`."""
+    selector, options = _subscription(request, is_live=False)
+    name = selector.service_name or selector.stack or next(iter(selector.task_ids), "")
+    if not name:
+        raise web.HTTPBadRequest(text="Enter the name of a stack or service.")
+    with open_stream(request) as response:
+        response.headers["Content-Type"] = "text/plain; charset=utf-8"
+        response.headers["Content-Disposition"] = f'attachment; filename="{segment(name)}.log"'
+        file = _Download(request, response, options.text)
+        try:
+            await follow(session_of(request), selector, options, file)
+        except grpc.aio.AioRpcError as error:
+            if response.prepared:
+                file.warnings.append(f"the log is incomplete: {error.details()}")
+            elif error.code() == grpc.StatusCode.NOT_FOUND:
+                raise web.HTTPNotFound(text=f"No node has logs of {name}.") from None
+            else:
+                raise
+        for warning in file.warnings:
+            await file.send(f"Warning: {warning}")
+    return response

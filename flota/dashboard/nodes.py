@@ -16,8 +16,11 @@ from flota.client.nodes import change
 from flota.client.nodes import remove as remove_node
 from flota.dashboard.actions import done, field_of, warner
 from flota.dashboard.charts import charts
+from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
-from flota.dashboard.services import unreachable_waits
+from flota.dashboard.problems import problems_of
+from flota.dashboard.remedies import node_removal_question
+from flota.dashboard.services import task_listing, unreachable_waits
 from flota.dashboard.view_models import NodeView
 from flota.specs.errors import BadValue
 from flota.specs.findings import Severity, at_least
@@ -50,7 +53,22 @@ async def nodes(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         app[VIEWS].services(app[CLUSTER].tables)
-        return {"nodes": app[VIEWS].nodes(app[CLUSTER].tables)}
+        listing = Listing(
+            request.query,
+            app[VIEWS].nodes(app[CLUSTER].tables),
+            {
+                "Name": lambda node: node.name,
+                "State": lambda node: node.words,
+                "Role": lambda node: f"leader {node.role}" if node.leader else node.role,
+                "Tasks": lambda node: len(node.cells),
+                "CPU": lambda node: node.cpu or 0,
+                "Memory": lambda node: node.memory or 0,
+                "Disk": lambda node: node.disk or 0,
+                "Labels": lambda node: " ".join(map("=".join, node.labels)),
+                "Address": lambda node: node.address,
+            },
+        )
+        return {"listing": listing}
 
     return await show(request, "nodes.html", make)
 
@@ -63,13 +81,16 @@ async def node(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         found = find(request)
+        used = {cell.id: app[FIGURES].now([cell.id]) for cell in found.cells}
         return {
             "node": found,
-            "used": {cell.id: app[FIGURES].now([cell.id]) for cell in found.cells},
+            "problems": problems_of(request, "node", found.name),
+            "listing": task_listing(request, found.cells, used, {}),
+            "used": used,
             "charts": charts(app[FIGURES].points(found.id, far), wall_time(), far),
             "far": far,
             "status": app[CLUSTER].tables.nodes[found.id].status.message,
-            "homes": sorted(home.name for home in app[CLUSTER].storage.homes if home.node_id == found.id),
+            "removal_question": node_removal_question(app[CLUSTER].tables.nodes[found.id], app[CLUSTER]),
             "waits": await unreachable_waits(request, found.cells),
         }
 

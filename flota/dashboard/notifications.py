@@ -11,6 +11,7 @@ from aiohttp import web
 from flota.client.formatting import seconds_of
 from flota.dashboard.actions import done
 from flota.dashboard.pages import session_of, show
+from flota.dashboard.problems import problems_of
 from flota.specs.notifications import open_alerts, status_text, topics_text
 from flota.v1.notifications_pb2 import ListNotifiersRequest, TestNotifierRequest
 
@@ -27,6 +28,7 @@ async def notifications(request: web.Request) -> web.StreamResponse:
         except grpc.aio.AioRpcError as error:
             return {"refusal": error.details() or error.code().name}
         return {
+            "problems": problems_of(request, "notifier"),
             "alerts": list(dict.fromkeys(text for one in listed for text in open_alerts(one))),
             "notifiers": [
                 (one.name, one.scheme, topics_text(one), seconds_of(one.sent_at), status_text(one))

@@ -13,11 +13,12 @@ from flota.client.formatting import natural, seconds_of
 from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
 from flota.dashboard.cluster import Tables
-from flota.dashboard.headline import alert, summarize
+from flota.dashboard.headline import summarize
 from flota.dashboard.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, browser_session_of, segment, show
+from flota.dashboard.problems import problem_list, visible_problems
 from flota.dashboard.usage_history import ALL
 from flota.dashboard.view_models import NodeView, ServiceView
-from flota.specs.problems import may_see
+from flota.specs.wording import readable
 from flota.v1.stack_records import is_record
 from flota.v1.store_pb2 import SwarmEvent
 from flota.v1.task_states import is_wanted
@@ -28,7 +29,6 @@ routes = web.RouteTableDef()
 _MAX_CELLS = 1500
 _MAX_TILES = 120
 _MAX_EVENTS = 8
-_MAX_PROBLEMS = 30
 _MAX_FOUND = 30
 # The task styles, in the left-to-right order of a bar's segments.
 STYLES = ("ok", "new", "old", "unready", "starting", "waiting", "bad", "silent", "leaving", "done")
@@ -44,13 +44,9 @@ async def overview(request: web.Request) -> web.StreamResponse:
         tables, rights = app[CLUSTER].tables, browser_session_of(request).rights
         services = app[VIEWS].services(tables)
         nodes = app[VIEWS].nodes(tables)
-        problems = [
-            one for one in app[CLUSTER].problems if may_see(one, browser_session_of(request).name, rights.admin)
-        ]
         return {
-            "summary": summarize(services, nodes, problems),
-            "problems": list(map(alert, problems[:_MAX_PROBLEMS])),
-            "more_problems": len(problems[_MAX_PROBLEMS:]),
+            "summary": summarize(services, nodes, visible_problems(request)),
+            "problems": problem_list(request, lambda _: True),
             "services": rights.own_first(services, lambda each: each.stack),
             "own": [(name, [each for each in services if each.stack == name]) for name in rights.stacks],
             "nodes": nodes,
@@ -109,7 +105,7 @@ _UPDATES = {
     "rollback_completed": "was rolled back",
     "rollback_paused": "has paused its rollback",
 }
-_VERBS = {"create": "was created", "remove": "was removed", "running": "runs", "complete": "is done"}
+_VERBS = {"create": "was created", "remove": "was removed", "running": "started", "complete": "completed"}
 
 
 def tell(event: SwarmEvent) -> EventLine | None:
@@ -123,12 +119,13 @@ def tell(event: SwarmEvent) -> EventLine | None:
         reason = attributes.get("error", "") or (
             attributes.get("exitCode", "") and f"exit code {attributes['exitCode']}"
         )
-        text = _VERBS.get(event.action, event.action) + (f": {reason}" if reason else "")
-        where = attributes.get("node", "")
+        text = _VERBS.get(event.action, event.action)
+        if node := attributes.get("node", ""):
+            text += f" on {node}"
+        if reason:
+            text += f": {readable(reason)}"
         name = name.removesuffix(f".{event.id}")
-        return EventLine(
-            _TONES.get(event.action, ""), name, text + (f" on {where}" if where else ""), f"/tasks/{event.id}", at
-        )
+        return EventLine(_TONES.get(event.action, ""), name, text, f"/tasks/{event.id}", at)
     if event.kind == "backup":
         text = {"complete": "is backed up", "overdue": "has an overdue backup"}.get(event.action, "was not backed up")
         return EventLine("ok" if event.action == "complete" else "bad", name, text, "/resources/backups", at)
@@ -151,7 +148,7 @@ def tell(event: SwarmEvent) -> EventLine | None:
         return None
     text = ", ".join(changes) if changes else _VERBS.get(event.action, event.action)
     tone = "bad" if attributes.get("state.new") == "down" else _TONES.get(event.action, "")
-    return EventLine(tone, name, text, link, at)
+    return EventLine(tone, name, readable(text), link, at)
 
 
 # --- search -----------------------------------------------------------------------------------------------------------

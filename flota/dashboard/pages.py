@@ -36,6 +36,7 @@ from flota.dashboard.cluster import Watched
 from flota.dashboard.polled_state import web_page_of
 from flota.dashboard.usage_history import Figures
 from flota.dashboard.view_models import Views
+from flota.specs.wording import readable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -122,6 +123,7 @@ def environment() -> jinja2.Environment:
         "clock": lambda seconds: time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds)),
         "bytes": size,
         "capital": capital,
+        "readable": readable,
         "segment": segment,
         "web_page": web_page_of,
     }
@@ -175,6 +177,7 @@ def _frame(request: web.Request) -> dict[str, Any]:
     theme = request.cookies.get("theme", "")
     return {
         "path": request.rel_url.raw_path,
+        "is_post": request.method == "POST",
         "csrf": browser_session_of(request).csrf,
         "person": browser_session_of(request).name,
         "may": browser_session_of(request).rights,

@@ -1,24 +1,28 @@
-"""Secrets, configs and networks, and the services that use them. Contents of secrets are never read."""
+"""Secrets, configs and networks, and what uses them. Contents of secrets are never read."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from aiohttp import web
 
 from flota.client.formatting import natural, seconds_of
 from flota.dashboard.cluster import Watched
-from flota.dashboard.pages import CLUSTER, browser_session_of, show
+from flota.dashboard.listing import Listing
+from flota.dashboard.pages import CLUSTER, browser_session_of, session_of, show
+from flota.dashboard.problems import problems_of
+from flota.dashboard.uses import Uses, UsesById
 from flota.specs.ownership import BACKUP_SECRET, SHARED
 from flota.specs.syntax.traefik import sections, traefik_labels
 from flota.stacks import versions
 from flota.stacks.translation.names import NAMESPACE
-from flota.v1.objects_pb2 import Service
+from flota.v1.control_pb2 import GetConfigRequest, ListUsesResponse
+from flota.v1.objects_pb2 import Network, Service
 from flota.v1.reverse_proxy import PAGE, PURPOSE, USERS
 from flota.v1.stack_records import is_record
-from flota.v1.types_pb2 import Mount, PortConfig
+from flota.v1.types_pb2 import Mount
 
 routes = web.RouteTableDef()
 
@@ -32,8 +36,11 @@ class Resource(NamedTuple):
     stack: str
     note: str
     since: float
-    users: list[str]
+    # None if the leader has not answered.
+    uses: Sequence[ListUsesResponse.Use] | None
     id: str
+    # The services that a rotation updates.
+    users: Sequence[str] = ()
     # For a secret or config: why it cannot be rotated here; empty if it can.
     fixed_by: str = ""
     can_remove: bool = False
@@ -49,15 +56,51 @@ async def first(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/resources/{kind:networks|secrets|configs}")
 async def resources(request: web.Request) -> web.StreamResponse:
-    """List the networks, secrets or configs, with the services that use each."""
-    kind = request.match_info["kind"]
+    """List the networks, secrets or configs, and what uses each. `show` is the id of a config to display."""
+    kind, cluster = request.match_info["kind"], request.app[CLUSTER]
+    uses = Uses(request, kind)
+    content = await _content(request) if kind == "configs" else None
 
     async def make() -> Mapping[str, Any]:
-        cluster = request.app[CLUSTER]
-        found = browser_session_of(request).rights.own_first(things(kind, cluster), lambda each: each.stack)
-        return {"kind": kind, "kinds": tabs(cluster), "things": found}
+        rows = things(kind, cluster, await uses.of([obj.id for obj in _objects(kind, cluster)]))
+        listing = Listing(
+            request.query,
+            browser_session_of(request).rights.own_first(rows, lambda row: row.stack),
+            {
+                "Name": lambda row: row.name,
+                "Used by": lambda row: " ".join(f"{use.kind} {use.name}" for use in row.uses or ()),
+                "Stack": lambda row: row.stack,
+                "Details": lambda row: row.note,
+                "Created": lambda row: row.since,
+            },
+        )
+        problems = problems_of(request, kind.removesuffix("s"))
+        return {"kind": kind, "kinds": tabs(cluster), "listing": listing, "problems": problems, "content": content}
 
     return await show(request, "resources.html", make)
+
+
+class Content(NamedTuple):
+    """A config's content. `text` is None for binary data."""
+
+    name: str
+    size: int
+    text: str | None
+
+
+async def _content(request: web.Request) -> Content | None:
+    """Read the requested config with the user's rights. Raises HTTPNotFound, AioRpcError."""
+    if not (id := request.query.get("show")):
+        return None
+    if id not in (config.id for config in _objects("configs", request.app[CLUSTER])):
+        raise web.HTTPNotFound(text="There is no such config.")
+    spec = (await session_of(request).control.GetConfig(GetConfigRequest(config_id=id))).config.spec
+    text = None if b"\0" in spec.data else spec.data.decode(errors="replace")
+    return Content(spec.annotations.name, len(spec.data), text)
+
+
+def _objects(kind: str, cluster: Watched) -> list[Any]:
+    return [obj for obj in getattr(cluster.tables, kind).values() if kind != "configs" or not is_record(obj)]
 
 
 def tabs(cluster: Watched) -> list[tuple[str, int]]:
@@ -65,14 +108,14 @@ def tabs(cluster: Watched) -> list[tuple[str, int]]:
     names = (volume.name for node in cluster.tables.nodes.values() for volume in node.description.volumes)
     lost = sum(home.node_id not in cluster.tables.nodes for home in cluster.storage.homes)
     return [
-        *((kind, len(things(kind, cluster))) for kind in KINDS),
+        *((kind, len(_objects(kind, cluster))) for kind in KINDS),
         ("volumes", sum(not name.endswith(".copy") for name in names) + lost),
         ("backups", len(cluster.storage.backups)),
     ]
 
 
-def used_by(services: Iterable[Service], kind: str) -> defaultdict[str, list[str]]:
-    """Map each object of `kind` to the names of the services that use it.
+def referring_services(services: Iterable[Service], kind: str) -> defaultdict[str, list[str]]:
+    """Map each secret, config or volume to the services whose current spec names it.
 
     Objects are keyed by id. Volumes, and the secrets and configs that routes refer to, are keyed by name.
     """
@@ -80,7 +123,6 @@ def used_by(services: Iterable[Service], kind: str) -> defaultdict[str, list[str
     for service in services:
         container, routes = service.spec.task.container, service.spec.routes
         keys = {
-            "networks": [each.target for each in service.spec.task.networks],
             "secrets": [each.secret_id for each in container.secrets] + [each.users_secret for each in routes],
             "configs": [each.config_id for each in container.configs] + [each.error_page for each in routes],
             "volumes": [each.source for each in container.mounts if each.type == Mount.TYPE_VOLUME],
@@ -90,61 +132,36 @@ def used_by(services: Iterable[Service], kind: str) -> defaultdict[str, list[str
     return users
 
 
-def things(kind: str, cluster: Watched) -> list[Resource]:
+def things(kind: str, cluster: Watched, uses: UsesById) -> list[Resource]:
     """Return the rows of one kind, sorted by name."""
-    tables = cluster.tables
-    users = used_by(tables.services.values(), kind)
-    found: list[Resource] = []
     if kind == "networks":
-        publishing = [each.spec.annotations.name for each in tables.services.values() if _is_published(each)]
-        for network in tables.networks.values():
-            if network.spec.ingress:
-                users[network.id] += publishing
-            notes = [", ".join(each.subnet for each in network.ipam)]
-            notes += ["ingress"] * network.spec.ingress + ["internal"] * network.spec.internal
-            notes += ["encrypted"] * ("encrypted" in network.spec.driver.options)
-            found.append(_thing(network, " · ".join(filter(None, notes)), users))
-    elif kind == "secrets":
-        found = _files(list(tables.secrets.values()), users, _named_in_settings(cluster))
+        rows = [_row(network, uses)._replace(note=_network_details(network)) for network in _objects(kind, cluster)]
     else:
-        found = _files([each for each in tables.configs.values() if not is_record(each)], users, {})
-    if kind != "networks":
-        found = _with_old_versions(found, kind, tables.services.values())
-    return sorted(found, key=lambda each: natural(each.name))
+        rows = _files(kind, cluster, uses)
+    return sorted(rows, key=lambda row: natural(row.name))
 
 
-def _with_old_versions(rows: list[Resource], kind: str, services: Iterable[Service]) -> list[Resource]:
-    """Mark secrets or configs as in use if a service's previous spec still needs them.
-
-    Replicas keep running the previous spec until the update's canary or release command has passed.
-    """
-    users = used_by((Service(spec=one.previous_spec) for one in services if one.gate.stage), kind)
-    notes = {key: f"used by the old version of {', '.join(sorted(names))}" for key, names in users.items()}
-    return [
-        row._replace(note=notes[row.id], fixed_by=notes[row.id], can_remove=False)
-        if row.id in notes and not row.users
-        else row
-        for row in rows
-    ]
+def _network_details(network: Network) -> str:
+    spec = network.spec
+    flags = {"ingress": spec.ingress, "internal": spec.internal, "encrypted": "encrypted" in spec.driver.options}
+    return " · ".join([*(pool.subnet for pool in network.ipam), *(name for name, is_set in flags.items() if is_set)])
 
 
-def _is_published(service: Service) -> bool:
-    return any(port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in service.endpoint.ports)
-
-
-def _thing(thing: Any, note: str, users: Mapping[str, list[str]]) -> Resource:
-    annotations = thing.spec.annotations
+def _row(obj: Any, uses: UsesById) -> Resource:
+    annotations = obj.spec.annotations
     stack = annotations.labels.get(NAMESPACE, "")
-    names = sorted({*users.get(thing.id, []), *users.get(annotations.name, [])})
-    return Resource(annotations.name, stack, note, seconds_of(thing.meta.created_at), names, thing.id)
+    return Resource(annotations.name, stack, "", seconds_of(obj.meta.created_at), uses.get(obj.id), obj.id)
 
 
-def _files(files: list[Any], users: Mapping[str, list[str]], named: Mapping[str, str]) -> list[Resource]:
-    """Return the rows for secrets or configs.
-
-    `named` describes where each object is referenced by name. A rotation would not update such a reference.
-    """
-    rows = {one.id: _thing(one, "", users) for one in files}
+def _files(kind: str, cluster: Watched, uses: UsesById) -> list[Resource]:
+    """Return the rows for secrets or configs."""
+    files = _objects(kind, cluster)
+    users = referring_services(cluster.tables.services.values(), kind)
+    named = _named_in_labels(cluster) if kind == "secrets" else {}
+    rows = {}
+    for file in files:
+        row = _row(file, uses)
+        rows[file.id] = row._replace(users=sorted({*users[row.id], *users[row.name]}))
     # Only the current version of an object can be rotated. That is the newest version in use, or the newest version if
     # none is in use.
     ranked = sorted(files, key=lambda one: (bool(rows[one.id].users), versions.number_of(one)))
@@ -159,21 +176,25 @@ def _files(files: list[Any], users: Mapping[str, list[str]], named: Mapping[str,
         found.append(
             row._replace(
                 note=other_use or replaced,
-                fixed_by=other_use or replaced,
-                can_remove=not (other_use or row.users),
+                fixed_by=other_use or replaced or _use_beyond_rotation(row),
+                can_remove=not (other_use or row.users or row.uses),
                 is_reserved=is_managers or SHARED in labels,
             )
         )
     return found
 
 
-def _named_in_settings(cluster: Watched) -> dict[str, str]:
-    """Return the secret names used by followed stacks and Traefik labels, each with a description of its use."""
+def _use_beyond_rotation(row: Resource) -> str:
+    """Describe a user of the object that a rotation would not update; empty if there is none."""
+    for use in row.uses or ():
+        if use.kind != "service" or use.name not in row.users:
+            return f"used by {use.kind} {use.name}".strip()
+    return ""
+
+
+def _named_in_labels(cluster: Watched) -> dict[str, str]:
+    """Describe the secrets that Traefik labels name. A rotation would not update a label."""
     named = {}
-    for stack, followed in cluster.storage.followed.items():
-        spec = followed.spec
-        for name in filter(None, (spec.git_secret, spec.age_secret, spec.webhook_secret, spec.registry_secret)):
-            named[name] = f"used to follow the repository of {stack}"
     for service in cluster.tables.services.values():
         annotations = service.spec.annotations
         for options in sections(traefik_labels(service.spec), "http", "middlewares").values():

@@ -13,6 +13,7 @@ from flota.client.retry import retry_on_conflict
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.pages import CLUSTER, session_of
 from flota.dashboard.resources import things
+from flota.dashboard.uses import Uses
 from flota.specs.ownership import FINGERPRINT, STACK
 from flota.stacks import versions
 from flota.v1.control_pb2 import (
@@ -80,7 +81,8 @@ async def rotate(request: web.Request) -> web.StreamResponse:
     """
     kind, old, session = request.match_info["kind"], _find(request), session_of(request)
     tables, former = request.app[CLUSTER].tables, old.spec.annotations.name
-    row = next((one for one in things(kind, request.app[CLUSTER]) if one.id == old.id), None)
+    uses = await Uses(request, kind).of([old.id])
+    row = next((one for one in things(kind, request.app[CLUSTER], uses) if one.id == old.id), None)
     if row is None or row.fixed_by:
         why = row.fixed_by if row is not None else "a record of the managers"
         raise ClientError(f"{former} cannot be rotated here: it is {why}")

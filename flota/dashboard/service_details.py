@@ -104,14 +104,14 @@ def last_crash(tasks: Iterable[Task], since: float, should_run: bool = False) ->
     task = max(failed, key=lambda one: seconds_of(one.status.timestamp))
     name = display_name(task) if task.slot else task.service_annotations.name
     at, status = seconds_of(task.status.timestamp), _exit_status(task.status.container.exit_code)
-    status = "exit status 0" if task.status.state == TaskState.TASK_STATE_COMPLETE else status
+    status = "exit code 0" if task.status.state == TaskState.TASK_STATE_COMPLETE else status
     return Crash(task.id, name, task.node_id, at, status, task.status.error or task.status.message, len(failed))
 
 
 def _exit_status(code: int) -> str:
     with suppress(ValueError):
-        return f"exit status {code} ({signal.Signals(code - 128).name})"
-    return f"exit status {code}" if code else ""
+        return f"exit code {code} ({signal.Signals(code - 128).name})"
+    return f"exit code {code}" if code else ""
 
 
 class Canary(NamedTuple):

@@ -18,7 +18,18 @@ from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.charts import charts, replica_chart, request_charts
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
 from flota.dashboard.polled_state import following
-from flota.dashboard.services import Editable, ended, facts, find, is_hook, replicas_of, runs, unreachable_waits
+from flota.dashboard.problems import problem_list
+from flota.dashboard.services import (
+    Editable,
+    ended,
+    facts,
+    find,
+    is_hook,
+    replicas_of,
+    runs,
+    task_listing,
+    unreachable_waits,
+)
 from flota.dashboard.view_models import FRESH_SECONDS
 from flota.dashboard.volumes import volume_rows
 from flota.specs.schedules import schedule_facts
@@ -46,7 +57,7 @@ async def service(request: web.Request) -> web.StreamResponse:
         tables = cluster.tables
         stored, tasks = tables.services[found.id], list(tables.of_service.get(found.id, {}).values())
         spec, names = stored.spec, {node.id: node.name for node in app[VIEWS].nodes(tables)}
-        since = 0.0 if found.tone == "bad" and found.has_crashed else date_before(FRESH_SECONDS)
+        since = 0.0 if found.tone in ("bad", "busy") and found.has_crashed else date_before(FRESH_SECONDS)
         crash = service_details.last_crash(tasks, since, should_run=not may_end(stored))
         if found.is_scheduled and found.tone == "ok" and not stored.schedule_status.HasField("active"):
             # The job's last run succeeded. Earlier failures appear in the table of runs.
@@ -59,11 +70,20 @@ async def service(request: web.Request) -> web.StreamResponse:
                     lines[crash.task_id] = newest
         addresses = app[ADDRESSES].of(stored)
         from_git = cluster.storage.followed.get(found.stack)
+        volumes = [row for row in volume_rows(cluster) if found.name in row.users] if spec.task.container.mounts else []
+        objects = {
+            ("service", found.name),
+            *(("volume", volume.name) for volume in volumes),
+            *(("secret", address.secret) for address in addresses),
+        }
+        used = {cell.id: figures.now([cell.id]) for cell in found.cells}
         return {
             "service": found,
+            "problems": problem_list(request, lambda problem: (problem.kind, problem.name) in objects),
+            "listing": task_listing(request, found.cells, used, names),
             "may_edit": await editable(found.id),
             "names": names,
-            "used": {cell.id: figures.now([cell.id]) for cell in found.cells},
+            "used": used,
             "ended": ended(tasks, names),
             "waits": await unreachable_waits(request, found.cells),
             "crash": crash,
@@ -74,9 +94,7 @@ async def service(request: web.Request) -> web.StreamResponse:
             "environment": service_details.environment(spec),
             "limits": service_details.limits(spec),
             "mounts": service_details.mounts(spec),
-            "volumes": [row for row in volume_rows(cluster) if found.name in row.users]
-            if service_details.mounts(spec)
-            else [],
+            "volumes": volumes,
             "git": from_git and following(from_git),
             "schedule": schedule_facts(stored),
             "next_run": seconds_of(stored.schedule_status.next_at),

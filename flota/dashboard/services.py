@@ -28,7 +28,9 @@ from flota.client.services import (
 from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of, warner
 from flota.dashboard.addresses import ADDRESSES
+from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, session_of, show
+from flota.dashboard.usage_history import Used
 from flota.dashboard.view_models import Cell, ServiceView
 from flota.specs.ownership import HOOK, HOOK_SERVICE, STACK
 from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
@@ -42,6 +44,7 @@ from flota.v1.control_pb2 import (
     NodeVerdict,
     PromoteUpdateRequest,
     RemoveServiceRequest,
+    ResumeUpdateRequest,
     RunServiceRequest,
     UpdateServiceRequest,
 )
@@ -78,14 +81,42 @@ async def services(request: web.Request) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
         await app[ADDRESSES].refresh()
         tables = app[CLUSTER].tables
-        found = sorted(app[VIEWS].services(tables), key=lambda each: each.tone != "bad")
-        return {
-            "services": browser_session_of(request).rights.own_first(found, lambda each: each.stack),
-            "addresses": {each.id: app[ADDRESSES].of(tables.services[each.id]) for each in found},
-            "now": {each.id: app[FIGURES].now(cell.id for cell in each.cells) for each in found},
-        }
+        found = sorted(app[VIEWS].services(tables), key=lambda each: (each.tone != "bad", each.tone != "busy"))
+        used = {each.id: app[FIGURES].now(cell.id for cell in each.cells) for each in found}
+        listing = Listing(
+            request.query,
+            browser_session_of(request).rights.own_first(found, lambda each: each.stack),
+            {
+                "Name": lambda service: service.name,
+                "State": lambda service: service.words,
+                "Tasks": lambda service: service.done,
+                "Image": lambda service: service.image,
+                "Routes and ports": lambda service: " ".join((*service.routes, service.ports)),
+                "CPU": lambda service: used[service.id].cpu,
+                "Memory": lambda service: used[service.id].memory,
+            },
+        )
+        addresses = {each.id: app[ADDRESSES].of(tables.services[each.id]) for each in listing.rows}
+        return {"listing": listing, "addresses": addresses, "now": used}
 
     return await show(request, "services.html", make)
+
+
+def task_listing(
+    request: web.Request, cells: Iterable[Cell], used: Mapping[str, Used], node_names: Mapping[str, str]
+) -> Listing[Cell]:
+    """The table of tasks on the page of a service or node."""
+    return Listing(
+        request.query,
+        cells,
+        {
+            "Task": lambda task: task.name,
+            "State": lambda task: task.state,
+            "Node": lambda task: node_names.get(task.node, ""),
+            "CPU": lambda task: used[task.id].cpu,
+            "Memory": lambda task: used[task.id].memory,
+        },
+    )
 
 
 class Ended(NamedTuple):
@@ -392,7 +423,7 @@ async def end_canary(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/services/{name}/rollback")
 async def rollback(request: web.Request) -> web.StreamResponse:
-    """Roll back to a revision."""
+    """Roll back to a revision; 0 stands for the previous version."""
     name, number = request.match_info["name"], await field_of(request, "revision")
     if not number.isascii() or not number.isdigit():
         raise ClientError(f"invalid revision {number!r}: a number is needed")
@@ -405,7 +436,16 @@ async def rollback(request: web.Request) -> web.StreamResponse:
         UpdateServiceRequest(spec=service.spec, rollback=back, rollback_to=int(number)),
         warner(request),
     )
-    return await done(request, f"{name} goes back to revision {number}", f"/services/{name}")
+    target = f"revision {number}" if int(number) else "its previous version"
+    return await done(request, f"{name} goes back to {target}", f"/services/{name}")
+
+
+@routes.post("/services/{name}/resume")
+async def resume(request: web.Request) -> web.StreamResponse:
+    """Resume a paused update."""
+    service = find(request)
+    await session_of(request).control.ResumeUpdate(ResumeUpdateRequest(service_id=service.id))
+    return await done(request, f"The update of {service.name} continues")
 
 
 @routes.post("/services/{name}/remove")

@@ -125,7 +125,7 @@ def make_app(
     app[PEOPLE] = UserSessions(app[CLUSTER], connect) if connect is not None else None
     app[ADDRESSES] = Addresses(app[CLUSTER])
     app[FIGURES] = Figures(session)
-    app[VIEWS] = Views()
+    app[VIEWS] = Views(lambda: app[CLUSTER].problems)
     app[JOBS] = Jobs()
     app[SIZES] = VolumeSizes(app[CLUSTER], app[JOBS])
     app.on_response_prepare.append(_add_headers)
@@ -247,7 +247,7 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     request[VISITOR] = visitor
     if request.method in _CHANGES and not is_right(visitor, str((await request.post()).get("csrf", ""))):
         why = "Nothing was changed. The page was too old, or not this server's: load it again."
-        return _failed(request, 403, "That was refused", why, await unsent(request))
+        return _failed(request, 403, "Request refused", why, await unsent(request))
     if kind != "leave" and not await request.app[CLUSTER].until_known(_FIRST_STATE_SECONDS):
         return _nothing_known(request)
     task = asyncio.current_task()
@@ -270,13 +270,13 @@ async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse
         if request.method == "POST" and VISITOR in request:
             return await done(request, capital(text), tone="bad")
         if isinstance(error, grpc.aio.AioRpcError) and error.code() in _NOT_ALLOWED:
-            return _failed(request, 403, "You may not see this", text, await unsent(request))
+            return _failed(request, 403, "Access denied", text, await unsent(request))
         return _failed(request, 502, "The cluster did not answer", text, await unsent(request))
     except web.HTTPRequestEntityTooLarge:
         why = f"Nothing was changed. A form may have {_MAX_BYTES >> 20} MiB at most, its files included."
-        return _failed(request, 413, "That is too large", why)
+        return _failed(request, 413, "Request too large", why)
     except web.HTTPClientError as error:
-        title = "There is no such thing" if error.status == 404 else "That was refused"
+        title = "Not found" if error.status == 404 else "Request refused"
         return _failed(request, error.status, title, error.text or "")
 
 

@@ -15,6 +15,7 @@ from flota.client.formatting import seconds_of, short_image
 from flota.client.summaries import display_name, state_word_of, waiting_note
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, require, session_of, show
+from flota.dashboard.problems import problems_of
 from flota.dashboard.services import Editable
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
@@ -46,13 +47,17 @@ async def task(request: web.Request) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
         found = find(request)
         nodes = {node.id: node.name for node in app[VIEWS].nodes(app[CLUSTER].tables)}
+        services = (view for view in app[VIEWS].services(app[CLUSTER].tables) if view.id == found.service_id)
+        cell = next((cell for service in services for cell in service.cells if cell.id == found.id), None)
         return {
             "task": found,
+            "problems": problems_of(request, "service", found.service_annotations.name),
+            "is_ready": cell is not None and cell.style in ("ok", "new", "old"),
             "name": display_name(found) if found.slot else found.service_annotations.name,
             "node": nodes.get(found.node_id, ""),
             "image": short_image(found.spec.container.image),
-            "state": state_word_of(found),
-            "why": found.status.error or waiting_note(found),
+            "state": cell.state if cell else state_word_of(found),
+            "why": cell.note if cell else found.status.error or waiting_note(found),
             "since": seconds_of(found.status.timestamp),
             "runs": found.status.state == TaskState.TASK_STATE_RUNNING,
             "may_enter": await editable(found.service_id),

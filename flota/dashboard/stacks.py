@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
@@ -15,14 +16,28 @@ from flota.client.stacks.inventory import find_revision, history, services_of
 from flota.client.stacks.releases import decide, release_of
 from flota.client.stacks.reporting import Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of
+from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, VIEWS, browser_session_of, require, segment, session_of, show
 from flota.dashboard.polled_state import following
+from flota.dashboard.problems import problem_list, visible_problems
+from flota.dashboard.remedies import sync_question
+from flota.dashboard.tones import count_of, tone_of
 from flota.dashboard.view_models import ServiceView
 from flota.specs import stack_releases
 from flota.specs.dashboard import host_of
-from flota.v1.stack_pb2 import StackRevision
+from flota.specs.problems import is_advice
+from flota.specs.wording import readable
+from flota.v1.following_pb2 import SyncStackRequest
+from flota.v1.problems_pb2 import Problem
+from flota.v1.stack_pb2 import Release, StackRevision
 
 routes = web.RouteTableDef()
+
+# Problems that repeat the error of a release or of a followed repository, which a stack's page shows in a panel.
+_REPEATING_RELEASE = ("update-failed", "service-replicas", "service-crashing", "job-failed")
+_REPEATING_GIT = ("commit-failed", "release-held", "source-unreadable")
+# A revision stores only the beginning of a long error.
+_COMPARED_LENGTH = 60
 
 
 def grouped(services: list[ServiceView], followed_names: Iterable[str]) -> list[tuple[str, list[ServiceView]]]:
@@ -38,13 +53,32 @@ async def stacks(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         found = grouped(app[VIEWS].services(app[CLUSTER].tables), app[CLUSTER].storage.followed)
+        listing = Listing(
+            request.query,
+            browser_session_of(request).rights.own_first(found, lambda each: each[0]),
+            {"Name": lambda stack: stack[0], "Services": lambda stack: len(stack[1])},
+        )
         return {
-            "stacks": browser_session_of(request).rights.own_first(found, lambda each: each[0]),
+            "listing": listing,
+            "statuses": {name: _status(request, name) for name, _ in listing.rows},
             "git": {name: following(one) for name, one in app[CLUSTER].storage.followed.items()},
             "followed": app[CLUSTER].storage.followed,
         }
 
     return await show(request, "stacks.html", make)
+
+
+def _status(request: web.Request, name: str) -> tuple[str, str] | None:
+    """The colour and the number of the problems of a stack and its objects; None if there is none."""
+    problems = [problem for problem in visible_problems(request) if problem.stack == name and not is_advice(problem)]
+    return (tone_of(problems, "ok"), count_of(problems)) if problems else None
+
+
+def _without(error: str, text: str) -> str:
+    """Return the part of `text` that precedes `error`, or all of it if it does not repeat the error."""
+    if error and (repeated := re.search(re.escape(readable(error)), readable(text), re.IGNORECASE)):
+        return repeated.string[: repeated.start()].rstrip(": ")
+    return text
 
 
 @routes.get("/stacks/{name}")
@@ -59,13 +93,35 @@ async def stack(request: web.Request) -> web.StreamResponse:
         if not services and job is None and from_git is None:
             raise web.HTTPNotFound(text=f"No stack is called {name}.")
         revisions = await history(session_of(request), name)
+        release = await release_of(session_of(request), name)
+        git = from_git and following(from_git)
+        state, note = stack_releases.shown(release)
+        if release.state in (Release.STATE_FAILED, Release.STATE_ROLLED_BACK):
+            state, note = stack_releases.state_name(release.state), stack_releases.summary(release)
+        error = release.reason if note else ""
+        outcomes = [each.outcome for each in revisions]
+        if error and outcomes and error[:_COMPARED_LENGTH] in outcomes[0]:
+            outcomes[0] = state
+
+        def is_listed(problem: Problem) -> bool:
+            if problem.code in _REPEATING_RELEASE and problem.name in re.findall(r"[\w-]+", note):
+                return False
+            if problem.code in _REPEATING_GIT and problem.kind == "stack" and git and git.note:
+                return False
+            return problem.stack == name
+
         return {
             "name": name,
+            "status": _status(request, name),
+            "problems": problem_list(request, is_listed, with_causes=not note),
+            "sync_question": sync_question(name),
+            "log": [(tone, rest) for tone, text in (job.lines if job else ()) if (rest := _without(error, text))],
             "services": services,
             "job": job,
-            "release": stack_releases.shown(await release_of(session_of(request), name)),
+            "release_state": state if note else "",
+            "release_note": "" if git and error and error in git.note else note,
             "route": host_of(app[CLUSTER].cluster),
-            "git": from_git and following(from_git),
+            "git": git,
             "followed": from_git,
             "revisions": [
                 {
@@ -74,11 +130,11 @@ async def stack(request: web.Request) -> web.StreamResponse:
                     "by": each.revision.deployed_by,
                     "source": each.revision.source,
                     "summary": each.revision.summary,
-                    "outcome": each.outcome,
+                    "outcome": outcome,
                     "warnings": list(each.revision.warnings),
                     "removes": _removed_by(each.revision, (service.name for service in services)),
                 }
-                for each in revisions
+                for each, outcome in zip(revisions, outcomes, strict=True)
             ],
         }
 
@@ -141,6 +197,15 @@ async def decide_release(request: web.Request) -> web.StreamResponse:
     start_job(request, name, lambda reporter: decide(session, name, reporter, aborts=aborts))
     text = f"The release of stack {name} is being {'aborted' if aborts else 'promoted'}"
     return await done(request, text, f"/stacks/{segment(name)}")
+
+
+@routes.post("/stacks/{name}/sync")
+async def sync(request: web.Request) -> web.StreamResponse:
+    """Deploy the newest commit of a followed stack now. The stack's page shows the outcome."""
+    name = request.match_info["name"]
+    require_stack(request, name)
+    await session_of(request).control.SyncStack(SyncStackRequest(name=name))
+    return await done(request, f"Stack {name} is being synced", f"/stacks/{segment(name)}")
 
 
 @routes.post("/stacks/{name}/remove")

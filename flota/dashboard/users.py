@@ -13,7 +13,9 @@ from flota.client.formatting import seconds_of
 from flota.client.invitations import Invitation
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.audit_sentences import change_sentence, sentence
+from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, session_of, show
+from flota.dashboard.problems import problems_of
 from flota.dashboard.rights import Rights
 from flota.rpc.auth.rights import role_word
 from flota.specs.dashboard import ROLES, invitation_url
@@ -59,7 +61,17 @@ async def users(request: web.Request) -> web.StreamResponse:
         listed = await session_of(request).users.ListUsers(ListUsersRequest())
         provider = request.app[CLUSTER].cluster.spec.dashboard.sign_on
         groups = [(group.name, Rights(group.role, tuple(group.stacks))) for group in provider.groups]
-        return {"users": [*map(_row, listed.users)], "roles": ROLES, "issuer": provider.issuer, "groups": groups}
+        listing = Listing(
+            request.query,
+            map(_row, listed.users),
+            {
+                "Name": lambda user: user.name,
+                "Role": lambda user: " ".join((user.role, *user.stacks)),
+                "Created": lambda user: user.since,
+            },
+        )
+        problems = problems_of(request, "user")
+        return {"listing": listing, "problems": problems, "roles": ROLES, "issuer": provider.issuer, "groups": groups}
 
     return await show(request, "users.html", make, live=False)
 

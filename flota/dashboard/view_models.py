@@ -1,29 +1,30 @@
 """View models of the pages, computed from the cluster's objects. Pure; produces display texts, but no markup.
 
-A service's state comes from `flota.specs.services.convergence`, which the CLI also uses when it waits.
+Only a problem in the leader's list makes a service or node red. Without one, amber marks work in progress.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, TypeVar
 
-from flota.base.wall_time import age_of
 from flota.client.formatting import natural, seconds_of, short_image
 from flota.client.summaries import display_name, mode_words, ports_text, state_word_of, waiting_note
+from flota.dashboard.tones import status_with
 from flota.specs.docker_api.values import word
 from flota.specs.rollout import updates
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.status import evaluate
 from flota.specs.schedules import FAILURES, last_result, state_word
 from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
+from flota.specs.wording import readable
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.problems_pb2 import Problem
 from flota.v1.reverse_proxy import place_of
-from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.task_states import is_one_off, is_presumed_lost, is_release, is_terminal, is_wanted
+from flota.v1.task_states import is_one_off, is_presumed_lost, is_release, is_terminal
 from flota.v1.types_pb2 import (
     NodeAvailability,
     NodePressure,
@@ -41,15 +42,9 @@ HUES = 10
 # Seconds for which a failure is shown.
 FRESH_SECONDS = 900.0
 # Cached: looking up an enum's name takes a microsecond, and there may be 20,000 tasks.
-_PENDING, _RUNNING, _COMPLETE = (
-    TaskState.TASK_STATE_PENDING,
-    TaskState.TASK_STATE_RUNNING,
-    TaskState.TASK_STATE_COMPLETE,
-)
+_RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED, TaskState.TASK_STATE_ORPHANED)
 _DOWN = NodeState.NODE_STATE_DOWN
-# For these causes, the rollout's message is more informative than the tasks' errors.
-_EXPLAINED = (RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP, RolloutCause.ROLLOUT_CAUSE_UNHEALTHY)
 
 
 @dataclass(frozen=True)
@@ -87,8 +82,8 @@ class ServiceView:
     tone: str
     # A short status text.
     words: str
-    # The problem; empty when there is none.
-    trouble: str
+    # The dependency that the service waits for, if any.
+    waits_for: str
     updating: bool
     # Number of updated tasks during an update.
     updated: int
@@ -100,6 +95,10 @@ class ServiceView:
     # True if a task has failed or was rejected, and the service is not waiting for placement or a dependency.
     has_crashed: bool = False
     is_scheduled: bool = False
+    # Stopped or asleep.
+    is_idle: bool = False
+    # Tasks are being started or replaced.
+    is_changing: bool = False
 
 
 @dataclass(frozen=True)
@@ -134,10 +133,14 @@ class NodeView:
         return counts
 
 
+_View = TypeVar("_View", ServiceView, NodeView)
+
+
 @dataclass
 class Views:
     """All views, each cached until its objects change."""
 
+    problems: Callable[[], Sequence[Problem]] = tuple
     _services: dict[str, tuple[object, ServiceView]] = field(default_factory=dict)
     _nodes: dict[str, tuple[object, NodeView]] = field(default_factory=dict)
     _hues: dict[str, int] = field(default_factory=dict)
@@ -157,7 +160,8 @@ class Views:
                 kept = mark, view_service(service, tasks, tables.nodes, self._hues.get(service.id, 0))
             made[service.id] = kept
         self._services = made
-        return sorted((each for _, each in made.values()), key=lambda each: natural(each.name))
+        views = self._with_problems("service", [view for _, view in made.values()])
+        return sorted(views, key=lambda view: natural(view.name))
 
     def nodes(self, tables: Tables) -> list[NodeView]:
         """Return the node views: managers first, then by name. Call `services` first, which builds the task cells."""
@@ -175,9 +179,15 @@ class Views:
                 kept = mark, view_node(node, own)
             made[node.id] = kept
         self._nodes = made
-        return sorted(
-            (each for _, each in made.values()), key=lambda each: (each.role != "manager", natural(each.name))
-        )
+        views = self._with_problems("node", [view for _, view in made.values()])
+        return sorted(views, key=lambda view: (view.role != "manager", natural(view.name)))
+
+    def _with_problems(self, kind: str, views: list[_View]) -> list[_View]:
+        by_name: dict[str, list[Problem]] = {}
+        for problem in self.problems():
+            if problem.kind == kind:
+                by_name.setdefault(problem.name, []).append(problem)
+        return [_coloured(view, by_name[view.name]) if view.name in by_name else view for view in views]
 
     def _choose_hues(self, tables: Tables) -> None:
         """Assign each service a stable colour.
@@ -199,6 +209,11 @@ class Views:
                 used[hue] += 1
 
 
+def _coloured(view: _View, problems: list[Problem]) -> _View:
+    tone, words = status_with(problems, view.tone, view.words)
+    return replace(view, tone=tone, words=words)
+
+
 def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node], hue: int) -> ServiceView:
     tasks = list(tasks)
     rollout = evaluate(service, tasks, nodes, None, 0.0).rollout
@@ -215,17 +230,13 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
     running = sum(cell.style in ("ok", "new", "old", "unready") for cell in cells if cell.wanted and cell.id in serving)
     completed = sum(has_done_its_work(service, task) for task in rests.values())
     spec = service.spec
-    unreachable = next(
-        (f"node {_name(nodes, cell.node)} is unreachable" for cell in cells if cell.style == "silent"), ""
-    )
-    problem = _problem(service, tasks, rollout) or unreachable
     is_waiting = bool(service.waits_for) or any(cell.style == "waiting" and cell.note for cell in cells)
     if spec.stopped:
         tone, words = "off", "Stopped"
     elif is_asleep(service):
         tone, words = "off", "Asleep"
     elif is_scheduled(service):
-        tone, words, problem = _schedule_state(service, problem)
+        tone, words = _schedule_state(service)
     elif updating:
         rolling = updates.is_rolling_back(service)
         tone, words = "busy", f"{'Rolling back' if rolling else 'Updating'}, {rollout.ready} of {rollout.desired}"
@@ -233,30 +244,29 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
         whole = rollout.desired and rollout.ready >= rollout.desired
         tone, words = ("ok", "Done") if whole else ("busy", f"{rollout.ready} of {rollout.desired} done")
     elif updates.is_paused(service):
-        tone, words = "bad", "Update paused"
+        tone, words = "busy", "Update paused"
     elif completed and completed >= rollout.desired:
         tone, words = "ok", "Done"
     elif running + completed < rollout.desired:
-        tone = "bad" if problem else "busy"
-        words = f"{running} of {rollout.desired} running"
+        tone, words = "busy", f"{running} of {rollout.desired} running"
     elif rollout.cause == RolloutCause.ROLLOUT_CAUSE_UNHEALTHY:
-        tone, words = "bad", f"{rollout.ready} of {rollout.desired} ready"
+        tone, words = "busy", f"{rollout.ready} of {rollout.desired} ready"
     elif rollout.cause == RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK:
-        tone, words = "bad", "Rolled back"
+        tone, words = "busy", "Rolled back"
     else:
-        tone, words = "ok", "Running" if rollout.desired else "Nothing to run"
+        tone, words = "ok", "Running" if rollout.desired else "No replicas"
     return ServiceView(
         id=service.id,
         name=spec.annotations.name,
         stack=spec.annotations.labels.get(NAMESPACE, ""),
         mode=mode_words(service),
-        image=short_image(spec.task.container.image),
+        image=readable(short_image(spec.task.container.image)),
         ports=ports_text(service.endpoint.ports),
         done=rollout.ready if job else running + completed,
         wanted=rollout.desired,
         tone=tone,
         words=words,
-        trouble=problem if tone in ("bad", "busy") else "",
+        waits_for=service.waits_for,
         updating=updating,
         updated=rollout.ready,
         hue=hue,
@@ -265,35 +275,18 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
         routes=tuple(dict.fromkeys(place_of(route) for route in spec.routes if not route.auth_only)),
         has_crashed=not is_waiting and any(task.status.state in _FAILED[:2] for task in tasks),
         is_scheduled=is_scheduled(service),
+        is_idle=tone == "off",
+        is_changing=tone == "busy" and (updating or job or running + completed < rollout.desired),
     )
 
 
-def _schedule_state(service: Service, problem: str) -> tuple[str, str, str]:
-    """The colour, status text and problem text of a scheduled job."""
+def _schedule_state(service: Service) -> tuple[str, str]:
+    """The colour and status text of a scheduled job."""
     status = service.schedule_status
     last = last_result(status)
     if last is not None and last.state in FAILURES:
-        return "bad", f"Last run {state_word(last)}", last.message
-    return "ok", "Running" if status.HasField("active") else "Scheduled", problem
-
-
-def _problem(service: Service, tasks: list[Task], rollout: Rollout) -> str:
-    """The newest reason why a task does not run as it should."""
-    if rollout.phase == Rollout.PHASE_FAILED or rollout.cause in _EXPLAINED or updates.is_paused(service):
-        return rollout.message
-    if service.waits_for:
-        return f"waits for {service.waits_for}"
-    waiting = [task for task in tasks if is_wanted(task) and task.status.state <= _PENDING]
-    said = [task.status.error for task in waiting if task.status.error]
-    if said:
-        return said[-1]
-    failed = [
-        task
-        for task in tasks
-        if task.status.state in _FAILED and age_of(seconds_of(task.status.timestamp)) < FRESH_SECONDS
-    ]
-    newest = max(failed, key=lambda task: seconds_of(task.status.timestamp), default=None)
-    return (newest.status.error or newest.status.message) if newest is not None else ""
+        return "busy", f"Last run {state_word(last)}"
+    return "ok", "Running" if status.HasField("active") else "Scheduled"
 
 
 def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, updating: bool, rests: bool) -> Cell:
@@ -326,7 +319,7 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         hue=hue,
         service=service.spec.annotations.name,
         node=task.node_id,
-        note=task.status.error or (waiting_note(task) if style in ("starting", "waiting") else ""),
+        note=readable(task.status.error) or (waiting_note(task) if style in ("starting", "waiting") else ""),
         since=seconds_of(nodes[task.node_id].status.silent_since if style == "silent" else task.status.timestamp),
         wanted=_is_to_run(task),
     )
@@ -348,15 +341,15 @@ def view_node(node: Node, cells: tuple[Cell, ...]) -> NodeView:
     pressures = [word(NodePressure.Name(each), "NODE_PRESSURE_") for each in node.description.pressures]
     unreachable = node.HasField("manager_status") and node.manager_status.reachability == 1
     if state == NodeState.NODE_STATE_DOWN:
-        tone, words = "bad", "Down"
+        tone, words = "busy", "Down"
     elif state == NodeState.NODE_STATE_DISCONNECTED and node.status.HasField("back_by"):
-        tone, words = "busy", "Daemon stopped; containers run on"
+        tone, words = "busy", "Daemon stopped; containers keep running"
     elif state != NodeState.NODE_STATE_READY:
         tone, words = "busy", "No heartbeat yet" if state == NodeState.NODE_STATE_UNKNOWN else "Connection lost"
     elif unreachable:
-        tone, words = "bad", node.manager_status.trouble or "Manager cannot be reached"
+        tone, words = "busy", node.manager_status.trouble or "Manager cannot be reached"
     elif pressures:
-        tone, words = "bad", f"Low on {' and '.join(pressures)}"
+        tone, words = "busy", f"Low on {' and '.join(pressures)}"
     elif availability != "active":
         tone, words = "busy", "Drained" if availability == "drain" and not cells else availability.capitalize()
     else:

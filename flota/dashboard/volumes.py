@@ -13,8 +13,11 @@ from flota.client.formatting import natural, seconds_of
 from flota.dashboard.actions import JOBS, Job, done
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
+from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, browser_session_of, session_of, show
-from flota.dashboard.resources import tabs, used_by
+from flota.dashboard.problems import problems_of
+from flota.dashboard.resources import referring_services, tabs
+from flota.dashboard.tones import status_with, tone_of
 from flota.dashboard.volume_sizes import SIZES
 from flota.specs.volumes.backup_status import remark, state, subject, time_taken
 from flota.stacks.translation.names import NAMESPACE
@@ -24,7 +27,7 @@ from flota.v1.types_pb2 import NodeState, Volume
 
 routes = web.RouteTableDef()
 
-_BACKUP_TONES = {"failed": "bad", "overdue": "bad", "running": "busy", "ok": "ok", "planned": "off"}
+_BACKUP_TONES = {"ok": "ok", "planned": "off"}
 _MOVING = (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING)
 _SHOWN_SNAPSHOTS = 200
 _REFUSAL_SECONDS = 1.0
@@ -77,10 +80,22 @@ async def volumes(request: web.Request) -> web.StreamResponse:
         # As with `flota system df`, viewers get no sizes.
         if rights.operate:
             sizes.refresh()
+        listing = Listing(
+            request.query,
+            volume_rows(cluster),
+            {
+                "Name": lambda volume: volume.name,
+                "State": lambda volume: volume.words,
+                "Node": lambda volume: volume.node,
+                "Used by": lambda volume: " ".join(volume.users),
+                "Stack": lambda volume: volume.stack,
+            },
+        )
         return {
             "kind": "volumes",
             "kinds": tabs(cluster),
-            "volumes": volume_rows(cluster),
+            "listing": listing,
+            "problems": problems_of(request, "volume"),
             "size_of": sizes.of if rights.operate else None,
             "jobs": request.app[JOBS].with_prefix(RECOVERY_JOB)[:_SHOWN_JOBS] if rights.admin else [],
         }
@@ -94,12 +109,22 @@ async def backups(request: web.Request) -> web.StreamResponse:
     cluster = request.app[CLUSTER]
 
     async def make() -> Mapping[str, Any]:
-        rows = [_backup_row(status, cluster) for status in cluster.storage.backups]
+        listing = Listing(
+            request.query,
+            [_backup_row(status, cluster) for status in cluster.storage.backups],
+            {
+                "Volume": lambda row: row.status.volume or "The swarm",
+                "State": lambda row: row.words,
+                "Target": lambda row: row.status.target,
+                "Last success": lambda row: row.status.last.time.seconds,
+                "Size": lambda row: row.status.last.size_bytes,
+            },
+        )
         # An operator may back up the volumes of the stacks that they may change.
         rights, stacks = browser_session_of(request).rights, {row.name: row.stack for row in volume_rows(cluster)}
         own = {name for name, stack in stacks.items() if rights.change(stack)}
-        shown = {"backups": rows, "targets": cluster.storage.targets, "own": own}
-        return {"kind": "backups", "kinds": tabs(cluster), **shown}
+        shown = {"listing": listing, "targets": cluster.storage.targets, "own": own}
+        return {"kind": "backups", "kinds": tabs(cluster), "problems": problems_of(request, "backup"), **shown}
 
     return await show(request, "backups.html", make)
 
@@ -131,8 +156,8 @@ async def back_up(request: web.Request) -> web.StreamResponse:
     # A refusal (of a viewer, for example) arrives at once and is not recorded in the backup status.
     if (job := jobs.of(key)) is not None and job.task is not None:
         await asyncio.wait([job.task], timeout=_REFUSAL_SECONDS)
-        if job.lines and job.lines[-1][0] == "bad":
-            return await done(request, job.lines[-1][1], tone="bad")
+        if job.error:
+            return await done(request, job.error, tone="bad")
     return await done(request, f"The backup of {subject(status)} has begun")
 
 
@@ -155,7 +180,9 @@ def _hostname(node_id: str, cluster: Watched) -> str:
 
 def _backup_row(status: BackupStatus, cluster: Watched) -> BackupRow:
     words = "running" if status.running else state(status)
-    return BackupRow(status, _hostname(status.only_node_id, cluster), _BACKUP_TONES[words], words)
+    problems = (problem for problem in cluster.problems if problem.topic == "backup" and status.id in problem.id)
+    tone = tone_of(problems, _BACKUP_TONES.get(words, "busy"))
+    return BackupRow(status, _hostname(status.only_node_id, cluster), tone, words)
 
 
 def volume_rows(cluster: Watched) -> list[VolumeRow]:
@@ -163,17 +190,23 @@ def volume_rows(cluster: Watched) -> list[VolumeRow]:
 
     Copies are listed in their volume's row. A volume keeps its row even if its home node was removed.
     """
-    users = used_by(cluster.tables.services.values(), "volumes")
+    users = referring_services(cluster.tables.services.values(), "volumes")
     statuses: defaultdict[str, list[BackupStatus]] = defaultdict(list)
     for status in cluster.storage.backups:
         statuses[status.volume].append(status)
     homes = {(home.name, home.node_id): home for home in cluster.storage.homes}
     with_home = {name for name, _ in homes}
+    problems = defaultdict(list)
+    for problem in cluster.problems:
+        problems[problem.kind, problem.name].append(problem)
     rows = []
     for (name, node_id), volume in _placed(cluster).items():
         home = homes.get((name, node_id))
         is_stray = home is None and name in with_home
         tone, words, note = ("off", "not the home", "") if is_stray else _condition(node_id, home, volume, cluster)
+        if not is_stray:
+            of_node = problems["node", _hostname(node_id, cluster)] if _is_lost(node_id, cluster) else []
+            tone, words = status_with([*problems["volume", name], *of_node], tone, words)
         own = [one for one in statuses[name] if one.only_node_id == node_id or not (one.only_node_id or is_stray)]
         rows.append(
             VolumeRow(
@@ -220,22 +253,24 @@ def _is_lost(node_id: str, cluster: Watched) -> bool:
 
 
 def _condition(node_id: str, home: VolumeHome | None, volume: Volume, cluster: Watched) -> tuple[str, str, str]:
-    """Return the volume's status colour, status text and a longer note."""
+    """Return the volume's status colour, status text and a longer note, before problems are applied."""
     node = cluster.tables.nodes.get(node_id)
     if _is_lost(node_id, cluster):
-        advice = f"To go on from a copy: flota volume promote {home.name}" if home is not None and home.copies else ""
-        return "bad", "node removed" if node is None else "node down", advice
+        advice = (
+            f"To continue from a copy: flota volume promote {home.name}" if home is not None and home.copies else ""
+        )
+        return "busy", "node removed" if node is None else "node down", advice
     if volume.trouble:
-        return "bad", "unusable", volume.trouble
+        return "busy", "unusable", volume.trouble
     if home is None:
-        return "ok", "ready", volume.options.get("type", "")
+        return "ok", "ready", "" if volume.options.get("type") == "none" else volume.options.get("type", "")
     move, target = home.move, _hostname(home.move.target_id, cluster)
     if move.phase in _MOVING:
         step = "copying while its tasks run" if move.phase == VolumeMove.PHASE_COPYING else "copying the rest"
         return "busy", f"moving to {target}", f"{size(move.size_bytes)}, {step}"
     if home.copy_trouble:
-        return "bad", "copy behind", home.copy_trouble
+        return "busy", "copy behind", home.copy_trouble
     if move.phase == VolumeMove.PHASE_FAILED and move.source_id == node_id:
-        return "bad", "move failed", move.error
+        return "busy", "move failed", move.error
     has_moved = move.phase in (VolumeMove.PHASE_ARRIVED, VolumeMove.PHASE_DONE) and move.target_id == node_id
     return "ok", "ready", f"moved from {_hostname(move.source_id, cluster)}" if has_moved else ""

@@ -130,7 +130,7 @@ async function look() {
   choose(0);
 }
 function choose(step) {
-  const rows = [...document.querySelectorAll("#found li:not(.empty)")];
+  const rows = [...document.querySelectorAll("#found a")];
   const now = rows.findIndex((row) => row.getAttribute("aria-selected") === "true");
   const next = step ? Math.max(0, Math.min(rows.length - 1, now + step)) : 0;
   rows.forEach((row, index) => row.setAttribute("aria-selected", String(index === next)));
@@ -143,7 +143,7 @@ $("#find")?.addEventListener("click", openSearch);
 words?.addEventListener("input", look);
 words?.addEventListener("keydown", (event) => {
   if (event.key === "ArrowDown" || event.key === "ArrowUp") { event.preventDefault(); choose(event.key === "ArrowDown" ? 1 : -1); }
-  if (event.key === "Enter") { event.preventDefault(); $("#found [aria-selected=true] a")?.click(); }
+  if (event.key === "Enter") { event.preventDefault(); $("#found [aria-selected=true]")?.click(); }
 });
 for (const dialog of document.querySelectorAll("dialog")) {
   dialog.addEventListener("click", (event) => { if (event.target === dialog) dialog.close(); });
@@ -155,6 +155,33 @@ $("#theme")?.addEventListener("click", () => {
   const dark = root.dataset.theme ? root.dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
   root.dataset.theme = dark ? "light" : "dark";
   document.cookie = `theme=${root.dataset.theme}; path=/; max-age=31536000; samesite=strict`;
+});
+
+// --- filtering and sorting: the server does both, so a live page only needs a stream for its new address ---
+let filterTimer = 0;
+document.addEventListener("input", (event) => {
+  const form = event.target.closest("#list-filter");
+  if (!form) return;
+  if (!("live" in live.dataset)) {
+    if (event.target.name === "sort") form.submit();
+    return;
+  }
+  clearTimeout(filterTimer);
+  filterTimer = setTimeout(() => {
+    history.replaceState(null, "", `?${new URLSearchParams([...new FormData(form)].filter(([, value]) => value))}`);
+    rest();
+    follow();
+  }, 200);
+});
+
+// --- unsaved text in an editor; a page with a plan or an error begins with unsaved text ---
+const editor = $("#editor");
+let isSubmitting = false;
+editor?.addEventListener("submit", () => { isSubmitting = true; });
+if (editor) addEventListener("beforeunload", (event) => {
+  const isEdited = [...editor.querySelectorAll("input, textarea")].some((field) => field.value !== field.defaultValue);
+  if (!isSubmitting && (isEdited || "unsaved" in editor.dataset)) event.preventDefault();
+  isSubmitting = false;
 });
 
 // --- forms ---

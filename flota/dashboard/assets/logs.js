@@ -1,7 +1,7 @@
 // The log viewer: shows a bounded number of lines as plain text, newest last.
 "use strict";
 {
-  const MOST = 5000;
+  const MAX_LINES = 5000;
   // Seconds of log that a reconnect requests again, because lines from some nodes may have been delayed.
   const OVERLAP = 60;
   const LOST = "The connection is lost";
@@ -10,6 +10,7 @@
   const filter = document.querySelector("#filter");
   const told = document.querySelector("#told");
   const hold = document.querySelector("#hold");
+  const download = document.querySelector("#download");
   let stream = null;
   let waiting = [];
   let timer = 0;
@@ -68,14 +69,14 @@
   }
   function show(lines) {
     if (hold.getAttribute("aria-pressed") === "true") {
-      waiting = [...waiting, ...lines].slice(-MOST);
-      told.textContent = `${waiting.length} lines wait`;
+      waiting = [...waiting, ...lines].slice(-MAX_LINES);
+      told.textContent = `${waiting.length} new lines`;
       return;
     }
     const below = list.scrollHeight - list.scrollTop - list.clientHeight < 40;
     const words = filter.q.value.trim().toLowerCase();
-    list.append(...lines.slice(-MOST).map((line) => row(line, words)));
-    while (list.childElementCount > MOST) list.firstElementChild.remove();
+    list.append(...lines.slice(-MAX_LINES).map((line) => row(line, words)));
+    while (list.childElementCount > MAX_LINES) list.firstElementChild.remove();
     told.textContent = `${list.childElementCount} lines`;
     if (below) list.scrollTop = list.scrollHeight;
   }
@@ -85,14 +86,17 @@
     waiting = [];
     heard = new Map();
     const words = filter.q.value.trim();
-    if (whose().name === "") {
+    const query = { ...whose(), q: words, since: filter.since.value };
+    download.search = new URLSearchParams(query);
+    download.hidden = query.name === "";
+    if (query.name === "") {
       stream?.close();
       stream = null;
       told.textContent = "Enter the name of a stack or service.";
       return;
     }
     told.textContent = words ? `Searching for “${words}”…` : "Reading…";
-    connect({ ...whose(), q: words, since: filter.since.value });
+    connect(query);
   }
   // When the connection is lost, the lines stay on the page and the next connection resumes after them.
   function connect(query) {
@@ -126,7 +130,7 @@
   hold.addEventListener("click", () => {
     const on = hold.getAttribute("aria-pressed") !== "true";
     hold.setAttribute("aria-pressed", String(on));
-    hold.textContent = on ? "Go on" : "Pause";
+    hold.textContent = on ? "Resume" : "Pause";
     if (!on) { const lines = waiting; waiting = []; show(lines); }
   });
   addEventListener("pagehide", () => stream?.close());

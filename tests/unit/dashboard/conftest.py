@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -59,6 +60,15 @@ class Site:
             assert answer.status == status, text
             return text
 
+    async def shows(self, path: str, pattern: str) -> str:
+        """Wait until the page matches the pattern, and return it."""
+        deadline = time.monotonic() + 30
+        async for _ in self.cluster.changes(1):
+            if re.search(pattern, page := await self.get(path)):
+                break
+            assert time.monotonic() < deadline, page
+        return page
+
     async def post(self, path: str, **fields: str) -> str:
         """Submit a form and return the resulting page."""
         async with self.client.post(self.url(path), data={"csrf": self.csrf, "back": "/", **fields}) as answer:
@@ -75,14 +85,14 @@ class Site:
         assert {"csrf", *typed} <= fields.keys()
         return await self.post(action, **(fields | typed))
 
-    async def deploy(self, text: str, **fields: str) -> str:
+    async def deploy(self, text: str, *, fails: bool = False, **fields: str) -> str:
         """Plan and deploy `text` as the stack shop, and wait for completion. Return the plan page."""
         page = await self.post("/plan", name="shop", text=text, **fields)
         (plan,) = re.findall(r'name="plan" value="(\w+)"', page) or [page]
         assert "is being deployed" in await self.post("/deploy", name="shop", text=text, plan=plan, **fields)
         job = self.server.app[JOBS].of("stack shop")
         await job.task
-        assert job.lines[-1] == ("ok", "Done")
+        assert (job.lines[-1] != ("ok", "Done")) == fails, job.lines
         return page
 
     async def create(self, name: str, image: str = "web:1", replicas: int = 2) -> None:

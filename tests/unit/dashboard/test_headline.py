@@ -27,10 +27,3 @@ def problem(kind, name, severity=Problem.SEVERITY_WARNING, **fields):
 def test_the_title_and_tone_summarize_the_problems(problems, tone, title):
     summary = summarize([], [], problems)
     assert (summary.tone, summary.title) == (tone, title)
-
-
-def test_each_alert_links_to_its_object():
-    problems = [problem("service", "web"), problem("volume", "db"), *(problem("node", "a/b") for _ in range(10))]
-    summary = summarize([], [], problems)
-    assert [alert.link for alert in summary.alerts[:3]] == ["/services/web", "/resources/volumes", "/nodes/a%2Fb"]
-    assert len(summary.alerts) + summary.more == 12

@@ -10,10 +10,10 @@ from flota.client.errors import ClientError
 from flota.client.services import change
 from flota.dashboard import serving
 from flota.dashboard.cluster import Tables
+from flota.rpc.errors import Unavailable
 from flota.specs.rollout.updates import is_paused
 from flota.v1.control_pb2 import UpdateNodeRequest
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream, SubscribeLogsMessage
-from flota.v1.problems_pb2 import Problem
 from flota.v1.types_pb2 import NodeAvailability, NodeRole
 from tests.unit.dashboard.conftest import Site
 from tests.unit.dashboard.forms import Forms
@@ -29,7 +29,7 @@ configs: {motd: {content: "<b>hello</b>"}}
 async def test_all_pages_render_and_unknown_names_are_escaped(site: Site) -> None:
     await site.create("web")
     task = next(iter(site.cluster.tables.tasks))
-    assert "Everything runs" in await site.get("/")
+    await site.shows("/", "Everything runs")
     paths = ("/services", "/services/web", "/services/web/logs", "/services/web/placement", "/nodes", "/nodes/w1",
              f"/tasks/{task}", f"/tasks/{task}/shell", "/resources/networks", "/resources/secrets",
              "/resources/configs", "/resources/volumes", "/resources/backups", "/stacks", "/new-stack",
@@ -41,16 +41,6 @@ async def test_all_pages_render_and_unknown_names_are_escaped(site: Site) -> Non
         assert "<!--" not in text
     assert "No service is called nope" in await site.get("/services/nope", 404)
     assert "No service is called &lt;b&gt;" in await site.get("/services/%3Cb%3E", 404)
-
-
-async def test_the_overview_lists_advice_with_its_remedy(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def listed(_: object) -> list[Problem]:
-        return [Problem(kind="swarm", severity=Problem.SEVERITY_ADVICE, text="there is no backup", fix="make one")]
-
-    monkeypatch.setattr("flota.dashboard.cluster.list_problems", listed)
-    site.cluster.problems = await listed(None)
-    headline, _, problems = (await site.get("/")).partition('id="problems"')
-    assert ("no backup" in headline, "no backup" in problems, "<code>make one" in problems) == (False, True, True)
 
 
 async def test_scale_restart_stop_start(site: Site) -> None:
@@ -91,9 +81,9 @@ async def test_roll_back_to_a_revision_with_its_differences(site: Site) -> None:
 async def test_a_button_or_a_webhook_updates_to_the_newest_image(site: Site) -> None:
     site.daemon.agent.registry = {"shop/web:1": "sha256:" + "1" * 64}
     await site.create("web", "shop/web:1")
-    assert "web is updated to the newest image" in await site.press("/services/web", "Take the newest image")
-    assert "web has the newest image" in await site.press("/services/web", "Take the newest image")
-    page = await site.press("/services/web", "Make a webhook")
+    assert "web is updated to the newest image" in await site.press("/services/web", "Update image")
+    assert "web has the newest image" in await site.press("/services/web", "Update image")
+    page = await site.press("/services/web", "Create a webhook")
     address = re.findall(r"curl -X POST (\S+)</code>", page)[0]
     await site.until(lambda: "/hook/remove" in page or site.cluster.tables.configs)
     # A CI job calls the webhook without a session.
@@ -108,7 +98,7 @@ async def test_a_button_or_a_webhook_updates_to_the_newest_image(site: Site) -> 
 
 async def test_a_removed_service_leaves_no_webhook(site: Site) -> None:
     await site.create("web")
-    await site.press("/services/web", "Make a webhook")
+    await site.press("/services/web", "Create a webhook")
     await site.until(lambda: site.cluster.tables.configs)
     assert "type web to remove it" in await site.post("/services/web/remove", name="")
     await site.post("/services/web/remove", name="web")
@@ -236,6 +226,24 @@ async def test_logs_of_a_removed_service_are_found_by_name(site: Site) -> None:
         told = await anext(json.loads(raw[5:]) async for raw in answer.content if raw.startswith(b"data:"))
     assert (told["lines"][0][1], told["lines"][0][4], told["notes"]) == ("gone.2", "cause", ["node w1 is down"])
     assert site.daemon.logs.requests[0].selector.stack == "gone"
+
+
+async def test_a_downloaded_log_has_whole_lines_and_says_what_is_missing(site: Site) -> None:
+    context, long = LogContext(task_id="t1", service_name="gone", slot=2, node_id="n1"), "x" * 20_000
+    lines = [LogMessage(context=context, data=data) for data in (b"\x1b[31mred\n", long.encode())]
+    site.daemon.logs.answers = [[SubscribeLogsMessage(messages=lines, warnings=["w1 is down"]), Unavailable("lost")]]
+    async with site.client.get(site.url("/lines/download?name=gone")) as answer:
+        assert answer.content_disposition.filename == "gone.log"
+        assert (await answer.text()).splitlines() == [
+            "1970-01-01T00:00:00Z gone.2@n1 | red",
+            f"1970-01-01T00:00:00Z gone.2@n1 | {long}",
+            "Warning: w1 is down",
+            "Warning: the log is incomplete: lost",
+        ]
+    options = site.daemon.logs.requests[0].options
+    assert (options.follow, options.HasField("tail"), options.archived) == (False, False, True)
+    await site.get("/lines/download?name=unknown", 404)
+    await site.get("/lines/download", 400)
 
 
 async def test_the_event_stream_sends_the_page_and_then_updates(site: Site) -> None:

@@ -23,6 +23,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import RELEASE_SLOT, RUN_SLOTS
 from flota.v1.tasks_pb2 import RouteStats, StatsResponse, TaskStats
 from flota.v1.types_pb2 import TaskState
+from tests.unit.cli.stacks import QUICK
 from tests.unit.dashboard.conftest import Site
 
 
@@ -75,11 +76,11 @@ def test_last_crash_returns_the_newest_crash_with_its_signal() -> None:
         return Task(id=name, status=status)
 
     crash = service_details.last_crash([task("a", 10, 1), task("b", 20, 137)], 0)
-    assert (crash.task_id, crash.status, crash.count_of_failed) == ("b", "exit status 137 (SIGKILL)", 2)
+    assert (crash.task_id, crash.status, crash.count_of_failed) == ("b", "exit code 137 (SIGKILL)", 2)
     assert service_details.last_crash([task("a", 10, 1)], 15) is None
     ended = Task(status={"state": TaskState.TASK_STATE_COMPLETE, "timestamp": {"seconds": 10}})
     assert service_details.last_crash([ended], 0) is None
-    assert service_details.last_crash([ended], 0, should_run=True).status == "exit status 0"
+    assert service_details.last_crash([ended], 0, should_run=True).status == "exit code 0"
     ended.slot = RELEASE_SLOT
     assert service_details.last_crash([ended], 0, should_run=True) is None
     ended.status.state = TaskState.TASK_STATE_FAILED
@@ -93,7 +94,7 @@ def test_a_one_off_task_is_neither_a_replica_nor_a_crash(state: str) -> None:
     task.status.state, task.status.message = f"TASK_STATE_{state}", "ended"
     task.status.timestamp.GetCurrentTime()
     view = view_service(service, [task], {}, 0)
-    assert (view.words, view.trouble, view.has_crashed) == ("0 of 1 running", "", False)
+    assert (view.words, view.has_crashed) == ("0 of 1 running", False)
     assert service_details.last_crash([task], 0, should_run=True) is None
 
 
@@ -129,20 +130,25 @@ async def test_promote_and_abort_apply_only_to_the_canary_that_was_shown(site: S
         return re.findall(r'name="attempt" value="(\d+)"', await site.get("/services/web"))[0]
 
     await site.create("web")
-    first, second = await shown("web:2"), await shown("web:3")
+    first = await shown("web:2")
+    await shown("web:3")
     assert "web has another canary by now" in await site.post(f"/services/web/{verb}", attempt=first)
-    assert said in await site.post(f"/services/web/{verb}", attempt=second)
+    assert said in await site.press("/services/web", f"{verb.capitalize()} the canary")
 
 
 async def test_a_secret_of_the_previous_spec_is_in_use_during_a_canary(site: Site) -> None:
-    await site.post("/resources/secrets", name="key", content="first")
-    await site.until(lambda: site.cluster.tables.secrets)
-    [key] = site.cluster.tables.secrets
-    old = {"annotations": {"name": "web"}, "task": {"container": {"secrets": [{"secret_id": key}]}}}
-    for stage, is_used in ((Gate.STAGE_CANARY, True), (Gate.STAGE_OPEN, False)):
-        site.cluster.tables.put("service", Service(id="web", previous_spec=old, gate={"stage": stage}))
-        page = await site.get("/resources/secrets")
-        assert ("used by the old version of web" in page, f"{key}/remove" not in page) == (is_used, is_used)
+    def drop_the_secret(spec: ServiceSpec) -> None:
+        del spec.task.container.secrets[:]
+        spec.canary.steps.add(percent=50)
+        spec.routes.add(host="web.example.com")
+
+    await site.deploy(
+        QUICK + "services: {web: {<<: *quick, image: web, secrets: [key]}}\nsecrets: {key: {content: abc}}"
+    )
+    await services.change(site.cluster.session, "shop_web", drop_the_secret)
+    await site.until(lambda: any(service.gate.stage for service in site.cluster.tables.services.values()))
+    page = await site.get("/resources/secrets")
+    assert ('href="/services/shop_web"' in page, "/remove" in page, "/rotate" in page) == (True, False, False)
 
 
 @pytest.mark.parametrize("kind", ["secrets", "configs"])
@@ -197,5 +203,5 @@ async def test_table_cells_have_labels_for_the_mobile_layout(site: Site) -> None
     await site.create("web")
     for path in ("/services", "/services/web", "/nodes", "/nodes/w1", "/resources/networks", "/audit"):
         for head, body in re.findall(r'class="rows".*?<thead>(.*?)</thead>(.*?)</tr>', await site.get(path), re.S):
-            labels = re.findall(r"<th(?: [^>]*)?>([^<]+)</th>", head)[1:]
+            labels = re.findall(r"<th(?: [^>]*)?>(?:<a [^>]*>)?([^<]+)<", head)[1:]
             assert re.findall(r'data-label="([^"]+)"', body) == labels, path

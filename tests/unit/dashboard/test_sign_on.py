@@ -1,4 +1,4 @@
-"""Single sign-on against fake providers with quirks. tests/cluster/dashboard/test_team.py uses a real provider."""
+"""Single sign-on against fake providers with quirks. tests/cluster/dashboard uses a real provider."""
 
 import re
 import ssl

@@ -43,7 +43,9 @@ def publish(spec: ServiceSpec) -> None:
 
 async def offered(site: Site, path: str) -> set[str]:
     page = (await site.get(path)).partition("<main")[2].partition("</main>")[0]
-    return set(re.findall(r'method="post" action="([^"]+)"', page) + re.findall(r'"([^"]+/(?:edit|shell))"', page))
+    return set(
+        re.findall(r'method="post" action="([^"]+)"', page) + re.findall(r'"([^"]*/(?:edit|shell|new-stack))"', page)
+    )
 
 
 async def test_an_invitation_opens_one_session(routed: Site) -> None:
@@ -92,11 +94,14 @@ async def test_an_edited_file_is_not_lost_when_the_session_expires(routed: Site)
 
 async def test_pages_offer_only_the_actions_that_the_role_allows(routed: Site) -> None:
     await log_in(routed, "vera", "viewer")
-    for path in ("/", "/services/shop_web", "/stacks", "/stacks/shop", "/nodes", "/nodes/w1", "/resources/secrets"):
+    assert 'href="/users"' not in await routed.get("/")
+    for path in ("/", "/services", "/services/shop_web", "/services/shop_web/revisions", "/stacks", "/stacks/shop",
+                 "/nodes", "/nodes/w1", "/resources/secrets", "/resources/backups"):  # fmt: skip
         assert await offered(routed, path) == set(), path
     await log_in(routed, "otto", "operator", "shop")
     assert "/services/shop_web/scale" in await offered(routed, "/services/shop_web")
-    assert await offered(routed, "/stacks") == {"/stacks/shop/edit"}
+    assert await offered(routed, "/stacks") == {"/stacks/shop/edit", "/new-stack"}
+    assert "shop_web" in (await routed.get("/")).partition("Your stack")[2].partition("</section>")[0]
     assert await offered(routed, "/services/blog_web") == await offered(routed, "/nodes/w1") == set()
     # Skip the overview's problems and events, which mention services in a different order.
     for path, heading in (("/", 'id="services-title"'), ("/services", "<main"), ("/stacks", "<main")):
@@ -122,7 +127,7 @@ async def test_unauthorized_users_cannot_change_a_stack_or_replace_its_running_j
     for user in (("vera", "viewer"), ("otto", "operator", "shop")):
         await log_in(routed, *user)
         form = {"csrf": routed.csrf, "name": "blog", "text": "services: {web: {image: web:1}}"}
-        for path in ("/stacks/blog/remove", "/deploy"):
+        for path in ("/stacks/blog/remove", "/stacks/blog/sync", "/deploy"):
             async with routed.client.post(routed.url(path), data=form) as answer:
                 assert "may not change the stack blog" in await answer.text()
         await routed.get("/stacks/blog/edit", 403)

@@ -59,14 +59,14 @@ def test_cells_show_the_progress_of_an_update() -> None:
     assert [cell.style for cell in node.cells] == ["new", "old", "starting"]
 
 
-def test_a_down_node_needs_attention() -> None:
+def test_a_down_node_is_not_green_even_before_the_leader_lists_it() -> None:
     tables, views = cluster(), Views()
     node = Node()
     node.CopyFrom(tables.nodes["node1"])
     node.status.state = NodeState.NODE_STATE_DOWN
     tables.put("node", node)
     (service,), (shown,) = views.services(tables), views.nodes(tables)
-    assert (service.tone, shown.tone, service.trouble) == ("bad", "bad", f"node {shown.name} is unreachable")
+    assert (service.tone, service.words, shown.tone, shown.words) == ("busy", "0 of 3 running", "busy", "Down")
     assert {cell.style for cell in shown.cells} == {"silent"}
 
 
@@ -97,7 +97,7 @@ def test_refusing_filters_become_the_steps_of_the_placement_funnel() -> None:
 
 def test_a_chart_ends_at_the_current_time_and_shows_no_stale_value_as_current() -> None:
     memory = charts([(995.0, Used(0, 1000)), (1005.0, Used(0, 2000))], 1001.0, far=False)[1].curves[0]
-    assert (memory.now, memory.path.split()[-2]) == ("1 kB", "L600")
+    assert (memory.now, memory.path.split()[-2]) == ("1000B", "L600")
     assert charts([(900.0, Used(0, 1000))], 1001.0, far=False)[1].curves[0].now == "–"
 
 
@@ -135,9 +135,9 @@ def test_a_chart_starts_at_the_oldest_data_point() -> None:
     cpu, memory, traffic = charts(points, 1000.0 + STEP * 20, False)
     assert cpu.start == "About a minute ago"
     assert cpu.curves[0].path.startswith("M0 120")
-    assert (cpu.curves[0].now, memory.curves[0].now, len(traffic.curves)) == ("19 %", "0 B", 2)
+    assert (cpu.curves[0].now, memory.curves[0].now, len(traffic.curves)) == ("19 %", "0B", 2)
     assert charts([], 0.0, True)[0].curves[0].path == ""
-    assert (nice(37), nice(10), size(1_500_000)) == (50, 10, "1.5 MB")
+    assert (nice(37), nice(10), size(1_500_000)) == (50, 10, "1.431MiB")
     assert NEAR * STEP == 600
     assert FAR == 360
 

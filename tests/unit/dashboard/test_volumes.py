@@ -5,6 +5,7 @@ from flota.dashboard.polled_state import Storage
 from flota.dashboard.volumes import volume_rows
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.objects_pb2 import Node, VolumeHome, VolumeMove
+from flota.v1.problems_pb2 import Problem
 from flota.v1.types_pb2 import NodeState
 
 
@@ -36,3 +37,14 @@ def test_a_volume_has_one_row_with_its_copies_move_and_backups() -> None:
     ]
     assert [row.name for row in rows if row.can_promote] == ["lost"]
     assert "flota volume promote lost" in rows[-1].note
+
+
+def test_volumes_and_backups_have_the_colour_of_their_problems() -> None:
+    statuses = [BackupStatus(id=f"id-{target}", volume="db", target=target) for target in ("nas", "s3")]
+    cluster = watched({"w1": ["db", "files"]}, Storage([], statuses))
+    cluster.problems = [
+        Problem(id="backup/id-s3", topic="backup", kind="volume", name="db", severity="SEVERITY_CRITICAL")
+    ]
+    db, files = volume_rows(cluster)
+    assert (db.tone, db.words, files.tone) == ("bad", "ready, 1 problem", "ok")
+    assert [backup.tone for backup in db.backups] == ["off", "bad"]

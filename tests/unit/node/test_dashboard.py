@@ -151,7 +151,7 @@ async def test_a_manager_serves_the_dashboard_and_enforces_roles(
             stranger = ssl.create_default_context(cafile=tmp_path / "tls/cert.pem")
             async with client.get(url, ssl=stranger) as answer:
                 assert answer.status == 401
-                assert "Who are you?" in await answer.text()
+                assert "Certificate required" in await answer.text()
             async with client.post(url + "hooks/guess", ssl=stranger) as answer:
                 assert answer.status == 404
             # A node's certificate does not authenticate a user.

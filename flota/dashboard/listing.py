@@ -1,0 +1,53 @@
+"""Sorts and filters a page's list by the query parameters `sort` and `q`. Pure.
+
+The page's update stream has the same parameters, so live updates keep the order and the filter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Generic, TypeVar
+from urllib.parse import urlencode
+
+from flota.client.formatting import natural
+
+T = TypeVar("T")
+
+
+class Listing(Generic[T]):
+    """The rows to show. `sort` is a column's label in lower case, with a leading "-" for descending order."""
+
+    def __init__(
+        self, query: Mapping[str, str], rows: Iterable[T], columns: Mapping[str, Callable[[T], str | float]]
+    ) -> None:
+        """`columns` returns a row's value by label. The filter searches the values that are text."""
+        self.labels = list(columns)
+        self.text = query.get("q", "")
+        self.sort = query.get("sort", "")
+        self.rows = list(rows)
+        self.total = len(self.rows)
+        # The page's other parameters, such as the range of its charts. `page` belongs to the update stream.
+        self.other_parameters = {name: value for name, value in query.items() if name not in ("q", "sort", "page")}
+        if words := self.text.casefold().split():
+            self.rows = [row for row in self.rows if _contains([value(row) for value in columns.values()], words)]
+        if value_of := {label.lower(): value for label, value in columns.items()}.get(self.sort.removeprefix("-")):
+            self.rows.sort(key=lambda row: _sort_key(value_of(row)), reverse=self.sort.startswith("-"))
+
+    def direction(self, label: str) -> str:
+        """Return the column's value for `aria-sort`, or "" if the list is not sorted by it."""
+        return {label.lower(): "ascending", f"-{label.lower()}": "descending"}.get(self.sort, "")
+
+    def link(self, label: str) -> str:
+        """Return the link that sorts by a column, or reverses its order."""
+        sign = "-" if self.direction(label) == "ascending" else ""
+        parameters = {**self.other_parameters, "q": self.text, "sort": sign + label.lower()}
+        return f"?{urlencode({name: value for name, value in parameters.items() if value})}"
+
+
+def _contains(values: list[str | float], words: list[str]) -> bool:
+    text = " ".join(value for value in values if isinstance(value, str)).casefold()
+    return all(word in text for word in words)
+
+
+def _sort_key(value: str | float) -> tuple[float, list[tuple[int, int, str]]]:
+    return (0, natural(value.casefold())) if isinstance(value, str) else (value, [])

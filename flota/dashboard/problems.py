@@ -1,0 +1,107 @@
+"""The leader's problems as pages list them: each once, below its cause, with its remedies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from aiohttp import web
+
+from flota.dashboard.pages import CLUSTER, browser_session_of, segment
+from flota.dashboard.remedies import Remedy, remedies
+from flota.dashboard.tones import tone_of
+from flota.specs.problems import by_cause, is_advice, may_see, severity_word
+from flota.specs.wording import readable
+from flota.v1.problems_pb2 import Problem
+
+_MAX_CAUSES = 30
+_MAX_CONSEQUENCES = 10
+# The page for each kind of object that has no page of its own.
+_LIST_PAGES = {
+    "backup": "/resources/backups",
+    "volume": "/resources/volumes",
+    "secret": "/resources/secrets",
+    "user": "/users",
+    "notifier": "/notifications",
+}
+
+
+class ProblemRow(NamedTuple):
+    """One problem. `link` is the page of its object, or empty."""
+
+    problem: Problem
+    text: str
+    link: str
+    tone: str
+    severity: str
+    remedies: list[Remedy]
+    consequences: list[ProblemRow]
+
+
+class ProblemList(NamedTuple):
+    """The problems of one page. `omitted` counts those beyond the page's limits."""
+
+    rows: list[ProblemRow]
+    advice: list[ProblemRow]
+    omitted: int
+
+
+def visible_problems(request: web.Request) -> list[Problem]:
+    """Return the problems that the user may see, the most urgent first."""
+    visitor = browser_session_of(request)
+    return [
+        problem for problem in request.app[CLUSTER].problems if may_see(problem, visitor.name, visitor.rights.admin)
+    ]
+
+
+def problem_list(request: web.Request, matches: Callable[[Problem], bool], *, with_causes: bool = True) -> ProblemList:
+    """List the matching problems, with their consequences and, by default, their causes."""
+
+    def row(problem: Problem, *consequences: Problem) -> ProblemRow:
+        return ProblemRow(
+            problem,
+            readable(problem.text),
+            link_of(problem),
+            tone_of([problem], "off"),
+            severity_word(problem),
+            remedies(problem, request.app[CLUSTER], browser_session_of(request).rights),
+            [row(consequence) for consequence in consequences],
+        )
+
+    groups = []
+    for cause, *consequences in by_cause(visible_problems(request)):
+        if matches(cause):
+            groups.append([cause, *consequences])
+        elif not with_causes:
+            groups += [[problem] for problem in filter(matches, consequences)]
+        elif matching := list(filter(matches, consequences)):
+            groups.append([cause, *matching])
+    groups.sort(key=lambda group: tone_of(group, "") != "bad")
+    shown = [group[: 1 + _MAX_CONSEQUENCES] for group in groups[:_MAX_CAUSES]]
+    return ProblemList(
+        rows=[row(*group) for group in shown if not is_advice(group[0])],
+        advice=[row(*group) for group in shown if is_advice(group[0])],
+        omitted=sum(map(len, groups)) - sum(map(len, shown)),
+    )
+
+
+def problems_of(request: web.Request, kind: str, name: str | None = None) -> ProblemList:
+    """List the problems of one object, or of all objects of a kind."""
+    return problem_list(
+        request, lambda problem: kind in (problem.kind, kind_of(problem)) and name in (None, problem.name)
+    )
+
+
+def kind_of(problem: Problem) -> str:
+    """Return the kind of object that a problem concerns. Managers of release 0.2.0 do not set `kind`."""
+    if problem.topic == "backup" and problem.kind != "service":
+        return "backup"
+    return problem.kind or "problem"
+
+
+def link_of(problem: Problem) -> str:
+    """Return the page of the problem's object, which lists the problem too."""
+    kind = kind_of(problem)
+    if kind in ("service", "node", "stack") and not problem.name.startswith("("):
+        return f"/{kind}s/{segment(problem.name)}"
+    return _LIST_PAGES.get(kind, "")

@@ -1,0 +1,123 @@
+"""Pages take their colours, problems and remedies from the leader's list."""
+
+import re
+
+import pytest
+
+from flota.client.services import change
+from flota.dashboard.tones import tone_of
+from flota.specs.rollout.updates import is_paused
+from flota.v1.control_pb2 import PauseUpdateRequest
+from flota.v1.problems_pb2 import Problem
+from tests.unit.dashboard.conftest import Site
+from tests.unit.dashboard.forms import Forms
+from tests.unit.dashboard.logins import log_in
+from tests.unit.dashboard.routed import routed
+
+__all__ = ["routed"]
+
+
+def problem(kind: str, name: str, severity: str = "CRITICAL", **fields) -> Problem:
+    return Problem(id=name, kind=kind, name=name, severity=f"SEVERITY_{severity}", text=f"{name} is broken", **fields)
+
+
+@pytest.fixture
+def report(routed: Site, monkeypatch: pytest.MonkeyPatch):
+    """Replace the leader's list. The tests of its rules are in tests/unit/manager/problems."""
+
+    async def report(*problems: Problem) -> None:
+        async def listed(_) -> list[Problem]:
+            return list(problems)
+
+        monkeypatch.setattr("flota.dashboard.cluster.list_problems", listed)
+        await routed.until(lambda: routed.cluster.problems == list(problems) and routed.running("shop_web"))
+
+    return report
+
+
+@pytest.mark.parametrize(
+    ("severity", "fields", "tone"),
+    [("CRITICAL", {}, "bad"), ("CRITICAL", {"pending": True}, "bad"), ("WARNING", {}, "busy"), ("ADVICE", {}, "ok"),
+     ("CRITICAL", {"pending": True, "planned": True}, "busy"), ("CRITICAL", {"acknowledgement": {}}, "busy")],
+)  # fmt: skip
+def test_the_colour_follows_severity_and_state(severity, fields, tone):
+    assert tone_of([problem("node", "w1", severity, **fields)], "ok") == tone
+
+
+async def test_each_problem_is_listed_once_on_the_overview_and_on_its_objects_page(routed: Site, report):
+    await log_in(routed, "ada", "admin")
+    await report(
+        problem("node", "w1"),
+        problem("service", "shop_web", cause="w1", stack="shop"),
+        problem("stack", "blog", stack="blog"),
+        problem("volume", "data"),
+        problem("volume", "files", topic="backup"),
+        problem("secret", "key"),
+        problem("user", "ben", admin_only=True),
+        problem("node", "w2", "ADVICE"),
+    )
+    overview = await routed.get("/")
+    links = re.findall(r'href="([^"]+)">(\w+ is broken)', overview)
+    assert len(links) == overview.count("is broken") == 8
+    assert re.search(
+        r"(?s)w1 is broken.*Consequences.*shop_web is broken.*blog is broken.*Advice.*w2 is broken", overview
+    )
+    for path, text in links:
+        assert (await routed.get(path)).count(text) == 1, path
+    for path in ("/services/shop_web", "/stacks/shop", "/nodes/w1"):
+        page = await routed.get(path)
+        assert re.findall(r"(\w+) is broken", page) == ["w1", "shop_web"], path
+        assert re.search(r'<h1>.*"state bad">.*1 problem', page), path
+    for path, count in (("/services", 1), ("/nodes", 1), ("/stacks", 2), ("/nodes/w2", 0), ("/services/blog_web", 0)):
+        assert (await routed.get(path)).count("state bad") == count, path
+    await log_in(routed, "vera", "viewer")
+    assert "ben is broken" not in await routed.get("/")
+
+
+async def test_remedies_are_offered_by_role_and_stack(routed: Site, report):
+    await report(
+        problem("node", "w1", fix="start it; if it is gone: flota node rm w1"),
+        problem("service", "shop_web", stack="shop", fix="flota logs shop_web; or: flota service restart shop_web"),
+        problem("service", "blog_web", stack="blog", fix="flota service update --force --image IMAGE blog_web"),
+        problem("stack", "blog", stack="blog", fix="repair it, then: flota stack sync blog"),
+    )
+    for user, buttons in (
+        (("vera", "viewer"), set()),
+        (("otto", "operator", "shop"), {"Restart"}),
+        (("bea", "operator", "blog"), {"Sync now"}),
+        (("ada", "admin"), {"Remove w1", "Restart", "Sync now"}),
+    ):
+        await log_in(routed, *user)
+        page = await routed.get("/")
+        assert set(Forms(page).by_button) == buttons
+        assert 'href="/services/shop_web/logs"' in page
+
+
+async def test_the_buttons_of_real_problems_resolve_them(site: Site):
+    def service():
+        return site.daemon.cluster.service("web")
+
+    session = site.cluster.session
+    await site.create("web", replicas=0)
+    await change(session, "web", lambda spec: spec.routes.add(host="web.test"))
+    await site.press("/", "Scale to 1")
+    await site.until(lambda: site.running("web") == 1)
+
+    await change(session, "web", lambda spec: setattr(spec.task.container, "image", "crash"))
+    await site.press("/", "Roll back")
+    assert service().spec.task.container.image == "web:1"
+
+    await change(session, "web", lambda spec: setattr(spec.task.container, "image", "web:2"))
+    await session.control.PauseUpdate(PauseUpdateRequest(service_id=service().id))
+    await site.press("/services/web", "Resume the update")
+    assert not is_paused(service())
+
+    assert "w1 becomes a manager" in await site.press("/", "Promote w1")
+
+
+async def test_a_pending_task_links_to_the_filter_that_refuses_it(site: Site):
+    text = "services: {it: {image: 'web:1', deploy: {placement: {constraints: [node.labels.gpu == yes]}}}}"
+    await site.post("/deploy", name="lost", text=text)
+    await site.shows("/", 'href="/services/lost_it">service lost_it has 0 of 1')
+    await site.shows("/services/lost_it", 'href="/services/lost_it/placement">Why')
+    await site.shows("/services/lost_it/placement", '(?s)No node would take it.*class="no"><b>✕</b> [^<]*gpu')

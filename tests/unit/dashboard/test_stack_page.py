@@ -1,0 +1,73 @@
+"""A stack's page: failed deploys, held releases and followed repositories."""
+
+import pytest
+
+from flota.dashboard.actions import JOBS
+from flota.manager.controllers.git_sync.loop import FollowedStacks
+from flota.v1.following_pb2 import FollowStackRequest
+from flota.v1.logs_pb2 import SubscribeLogsMessage
+from flota.v1.stack_pb2 import Release
+from tests.simulation.orchestration.followed import Servers
+from tests.unit.dashboard.conftest import Site
+
+
+def file(image: str, action: str = "pause", options: str = "{}") -> str:
+    return f"""services:
+  web:
+    image: {image}@sha256:{"1" * 64}
+    x-flota: {options}
+    deploy:
+      restart_policy: {{delay: 1ms}}
+      rollback_config: {{monitor: 1ms}}
+      update_config: {{monitor: {"1m" if image == "crash" else "1ms"}, failure_action: {action}}}
+"""
+
+
+@pytest.mark.parametrize(("is_update", "action"), [(False, "pause"), (True, "pause"), (True, "rollback")])
+async def test_a_failed_deploy_shows_its_error_once_and_its_log_as_lines(site: Site, is_update, action):
+    if is_update:
+        await site.deploy(file("web", action))
+    log = SubscribeLogsMessage(messages=[{"data": b"no database\n"}, {"data": b"giving up\n"}])
+    site.daemon.logs.answers = [[log], [log]]
+    await site.deploy(file("crash", action), fails=True)
+    page = await site.shows("/stacks/shop", r"<h1>.*\d problem")
+    assert page.count(": ended") == 1
+    assert '>  no database</li>\n<li class="">  giving up</li>' in page
+    await site.shows("/services/shop_web", '(?s)id="crash".*no database\ngiving up</pre>')
+
+
+@pytest.mark.parametrize(
+    ("button", "image", "state"), [("Abort", "old", "ROLLED_BACK"), ("Promote", "new", "COMPLETED")]
+)
+async def test_a_held_release_is_aborted_or_promoted(site: Site, button, image, state):
+    canary = "{routes: ['gated.test,plain'], canary: '10%:1s'}"
+    await site.deploy(file("old", options=canary))
+    await site.deploy(file("new", options=canary), fails=True)
+    await site.press("/stacks/shop", button)
+    await site.server.app[JOBS].of("stack shop").task
+    assert site.daemon.cluster.service("shop_web").spec.task.container.image.startswith(image)
+    assert site.daemon.cluster.store.stacks.by_name("shop").release.state == Release.State.Value(f"STATE_{state}")
+    assert "/promote" not in await site.get("/stacks/shop")
+
+
+async def test_a_followed_stack_is_synced_and_shows_a_failed_commit_beside_the_running_one(site: Site):
+    git, control = Servers(), site.daemon.control
+    git.build_seconds = 0
+    control.followed = FollowedStacks(site.daemon.operations, git, control.followers, lambda _: False)
+    site.daemon.begin_soon(control.followed.run())
+    good = git.push(file("web"))[:10]
+    spec = {"url": "git://git.test/shop", "branch": "main", "every": {"seconds": 3600}}
+    await site.cluster.session.control.FollowStack(FollowStackRequest(name="shop", spec=spec))
+    await site.shows("/stacks/shop", 'state ok">synced')
+
+    bad = git.push("services: [")[:10]
+    await site.press("/stacks/shop", "Sync now")
+    await site.shows("/", "1 stack needs attention")
+    page = await site.shows("/stacks/shop", f"(?s)<dd>commit {good}.*Commit {bad} failed")
+    assert page.count(bad) == 1
+    assert "/edit" not in page
+    await site.shows("/stacks", f"Commit {bad} failed")
+
+    repaired = git.push(file("other"))[:10]
+    await site.press("/stacks/shop", "Sync now")
+    await site.shows("/stacks/shop", f'(?s)<dd>commit {repaired}.*state ok">synced')
