@@ -70,3 +70,12 @@ if [ ! -x .cache/canaille/bin/canaille ]; then
     && .cache/uv/bin/uv pip install --quiet --python .cache/canaille 'canaille[front,oidc]==0.3.6' 'authlib==1.10.*'; } \
     >/dev/null 2>&1 || say "canaille is unavailable"
 fi
+
+# The accessibility checker that runs in the dashboard's pages.
+axe="axe-core-4.14.1"
+if [ ! -f ".cache/$axe/axe.min.js" ]; then
+  say "fetching axe-core, for tests"
+  mkdir -p ".cache/$axe"
+  (cd ".cache/$axe" && npm pack "axe-core@${axe##*-}" && tar -xzf "$axe.tgz" --strip-components=1 package/axe.min.js) \
+    >/dev/null 2>&1 || say "axe-core is unavailable (it needs npm)"
+fi

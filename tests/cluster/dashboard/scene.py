@@ -53,7 +53,6 @@ volumes: {data: {}}
 secrets: {api-key: {file: ./key}}
 configs: {settings: {content: "currency=EUR"}}
 """
-_FAINT = (Path(__file__).parent / "faint.js").read_text()
 Theme = Literal["light", "dark"]
 # Turn off Chromium's background traffic: no external host is reachable.
 _ARGUMENTS = ("--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync")
@@ -133,12 +132,6 @@ def new_page(browser: Browser, base: str, *, theme: Theme = "light", width: int 
     page.on("console", note)
     page.on("pageerror", lambda error: errors.append(str(error)))
     return page
-
-
-def check_legible(page: Page) -> None:
-    """Every text has enough contrast, and nothing is wider than the window."""
-    assert page.evaluate(_FAINT) == [], page.url
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"{page.url} is too wide"
 
 
 def visit(browser: Browser, link: str, **style: Any) -> Page:

@@ -89,12 +89,12 @@ def team_screenshots(lab: Lab, root: str, browser: Browser, folder: Path) -> Non
     take(admin, browser, folder / "change.webp")
     admin.goto("/audit")
     take(admin, browser, folder / "audit.webp")
-    admin.set_viewport_size({"width": 1440, "height": 560})
+    admin.set_viewport_size({"width": 1440, "height": 700})
     script = "echo 'listening on :8000'; echo 'cannot connect to db:5432: connection refused' >&2; exit 3"
     lab.nodes["m1"].flota("service", "create", "-d", "--name=billing", "busybox:latest", "sh", "-c", script)
     admin.goto("/")
-    admin.locator(".alerts a", has_text="billing").click()
-    admin.wait_for_selector("#crash.bad pre")
+    admin.locator("#problems p a", has_text="billing").first.click()
+    admin.wait_for_selector("#crash pre")
     take(admin, browser, folder / "crash.webp")
 
 
@@ -115,8 +115,8 @@ def wiki_screenshots(lab: Lab, browser: Browser, scratch: Path, folder: Path) ->
     lab.kill(page.locator("#tasks [data-label=Node]").inner_text())
     expect(page.locator("#tasks")).to_contain_text("only writer", timeout=60_000)
     take(page, browser, folder / "silent.webp")
-    admin = team.enter(browser, team.invite(lab, "eve", "--role=admin"), height=1020)
-    expect(admin.locator("#problems")).to_contain_text("is down", timeout=60_000)
+    admin = team.enter(browser, team.invite(lab, "eve", "--role=admin"), height=1100)
+    expect(admin.locator("#problems")).to_contain_text("Consequences", timeout=60_000)
     take(admin, browser, folder / "problems.webp")
     admin.set_viewport_size({"width": 1440, "height": 460})
     admin.goto("/resources/volumes")

@@ -36,12 +36,17 @@ def lab_with_doors(managers: int, workers: int) -> Lab:
         return lab_up(managers, workers)
 
 
+def connect(address: str, root: str, host: str) -> HTTPConnection:
+    """Connect to a node's reverse proxy, and verify its certificate for `host` against `root`."""
+    connection, plain = HTTPConnection(host), socket.create_connection((address, 443), timeout=30)
+    connection.sock = ssl.create_default_context(cadata=root).wrap_socket(plain, server_hostname=host)
+    return connection
+
+
 def ask(lab: Lab, root: str, host: str, path: str = "/", method: str = "GET") -> int:
     """Send a request to w1's reverse proxy, verified against `root`. Return the status, or 0 without a response."""
     try:
-        with closing(HTTPConnection(host)) as connection:
-            plain = socket.create_connection((lab.nodes["w1"].address, 443), timeout=30)
-            connection.sock = ssl.create_default_context(cadata=root).wrap_socket(plain, server_hostname=host)
+        with closing(connect(lab.nodes["w1"].address, root, host)) as connection:
             connection.request(method, path)
             return connection.getresponse().status
     except (OSError, HTTPException):

@@ -11,7 +11,7 @@ COMPOSE = """services:
     image: busybox:latest
     stop_grace_period: 1s
     command: [sh, -c, "head -c 3000000 /dev/urandom >/data/pages; exec sleep 100000"]
-    volumes: [{type: volume, source: data, target: /data, volume: {x-flota: {copies: 2, every: 2s}}}]
+    volumes: [{type: volume, source: data, target: /data, volume: {x-flota: {copies: 2, every: 10s}}}]
     deploy: {placement: {constraints: [node.role == worker]}}
     x-flota: {backups: [{to: nas, schedule: "@daily"}]}
   export:
@@ -35,5 +35,5 @@ def follow(lab: Lab, folder: Path) -> Repository:
     m1.flota("backup", "create", "--to", "nas")
     repository.commit({"compose.yml": COMPOSE})
     m1.exec(["git", "daemon", "--detach", "--export-all", f"--listen={m1.address}", f"--base-path={folder}/served"])
-    m1.flota("stack", "follow", "wiki", "--git", f"git://{m1.address}/wiki", "--every", "2s")
+    m1.flota("stack", "follow", "wiki", "--git", f"git://{m1.address}/wiki", "--every", "1h")
     return repository

@@ -1,0 +1,83 @@
+"""Opens each kind of page, and checks it with axe-core."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from playwright.sync_api import Page
+
+from tests.needs import TOOLS, require
+
+_FINDINGS = """async (rules) => {
+  // The rules with less impact would take much of the time. The public list of rules has no impacts.
+  const serious = axe._audit.rules.filter((rule) => rule.enabled && !rule.tags.includes("experimental"))
+    .filter((rule) => ["serious", "critical"].includes(rule.impact)).map((rule) => rule.id);
+  const options = { runOnly: rules ?? serious, resultTypes: ["violations"], preload: false, selectors: false };
+  const { violations } = await axe.run(options);
+  const findings = violations.map((rule) => `${rule.id}: ${rule.nodes[0].html} ${rule.nodes[0].failureSummary}`);
+  return document.documentElement.scrollWidth > innerWidth ? [...findings, "wider than the window"] : findings;
+}"""
+# Only these rules depend on the theme, so the others run once for each width.
+_COLOUR_RULES = ["color-contrast", "link-in-text-block"]
+_VARIANTS = ((1440, "light", None), (1440, "dark", _COLOUR_RULES), (375, "dark", None), (375, "light", _COLOUR_RULES))
+
+
+def findings(page: Page) -> list[str]:
+    """Return the serious and critical findings at desktop and phone width, in both themes."""
+    require("axe-core")
+    page.wait_for_load_state()
+    # Stop live updates, which would change the page during a check.
+    page.evaluate("dispatchEvent(new Event('pagehide'))")
+    page.evaluate(f"() => {{ {Path(TOOLS['axe-core']).read_text()}\n}}")
+    results = []
+    for width, theme, rules in _VARIANTS:
+        page.set_viewport_size({"width": width, "height": 900})
+        page.emulate_media(color_scheme=theme)
+        results += [f"{page.url}, {width} px, {theme}: {finding}" for finding in page.evaluate(_FINDINGS, rules)]
+    return results
+
+
+def every_page(page: Page) -> Iterator[str]:
+    """Open the pages as an admin, and yield the name of each one's template. The wiki's volume has lost its node."""
+    # A template, its address (empty to stay), the links and buttons to click, and what the page then has.
+    for template, path, clicks, selector in (
+        ("overview", "/", (), "#problems li"),
+        ("found", "", ("Search",), "#found a"),
+        ("services", "/services", (), "table"),
+        ("service", "/services/wiki_db", (), "#problems li"),
+        ("service", "/services/wiki_export", (), "#runs"),
+        ("placement", "/services/wiki_db/placement", (), ".matrix .no"),
+        ("revisions", "/services/shop_mail/revisions", (), ".revisions"),
+        ("logs", "/services/wiki_export/logs", (), "#lines .err"),
+        ("change", "/services/shop_site/change", ("Show the differences",), ".plan"),
+        ("hook", "/services/shop_api", ("More", "Create a webhook"), "#command"),
+        ("nodes", "/nodes", (), "table"),
+        ("join", "", ("Add a worker",), "#command"),
+        ("node", "/nodes/m1", (), "table"),
+        ("drain", "", ("Drain", "Yes"), ".warning"),
+        ("task", "/services/files", ("files.1",), "text=Open a shell"),
+        ("shell", "", ("Open a shell",), ".xterm-rows"),
+        ("stacks", "/stacks", (), ".card"),
+        ("stack", "/stacks/wiki", (), "#git"),
+        ("edit", "/new-stack?name=blog", ("Show the plan",), ".plan"),
+        ("resources", "/resources/configs", ("View",), "#content"),
+        ("volumes", "/resources/volumes", (), "table"),
+        ("promote", "", ("Promote a copy",), "text=Promote the copy"),
+        ("backups", "/resources/backups", (), "table"),
+        ("snapshots", "", ("wiki_data",), "text=manual"),
+        ("restore", "", ("Restore",), "#place-title"),
+        ("users", "/users", (), "table"),
+        ("invited", "", ("Invite again",), "#link"),
+        ("audit", "/audit?q=invited", (), "table"),
+        ("notifications", "/notifications", (), "h1"),
+        ("failed", "/services/unknown", (), "h1"),
+        ("closed", "/notifications", ("Log out",), ".alone"),
+    ):
+        page.set_viewport_size({"width": 1440, "height": 900})
+        if path:
+            page.goto(path)
+        for label in clicks:
+            control = page.get_by_text(label, exact=True).or_(page.get_by_label(label, exact=True))
+            control.locator("visible=true").first.click()
+            page.wait_for_load_state()
+        page.wait_for_selector(selector)
+        yield template
