@@ -17,6 +17,7 @@ from pathlib import Path
 from flota.base.background import in_thread
 from flota.base.package_files import CHUNK_SIZE, MAX_SIZE, BadPackage, describe, file_name, pack_installed
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from flota.specs.syntax.units import format_size
 from flota.v1.upgrades_pb2 import Package, PackagePart
 
 # The number of packages kept in addition to that of the running release.
@@ -89,7 +90,9 @@ class KeptPackages:
             free = (await in_thread(shutil.disk_usage, self._directory)).free
             needed = _SPACE_FACTOR * announced.size
             if free < needed:
-                raise FailedPrecondition(f"its disk has {free >> 20} MiB free, the package needs {needed >> 20} MiB")
+                raise FailedPrecondition(
+                    f"its disk has {format_size(free)} free, the package needs {format_size(needed)}"
+                )
             scratch = self._directory / f".{secrets.token_hex(6)}"
             try:
                 await in_thread(scratch.mkdir)

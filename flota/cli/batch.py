@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 
-import click
-
 from flota.cli.failures import fail_with
+from flota.cli.output.screen import echo
 from flota.client.errors import ClientError
 
 if TYPE_CHECKING:
@@ -29,7 +28,7 @@ async def for_each(session: Session, wanted: Iterable[str], act: Callable[[str],
         except grpc.aio.AioRpcError as error:
             failures.append(str(await explained(session, error)))
         else:
-            click.echo(line)
+            echo(line, exact=True)
     fail_with(failures)
 
 

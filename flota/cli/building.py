@@ -6,9 +6,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import click
-
 from flota.cli.failures import CommandFailed
+from flota.cli.output.screen import echo
 from flota.client.building import Options, build
 from flota.client.stacks.building import check_architecture, dockerfile_of, run_builds, text_of, use_images
 from flota.client.stacks.inventory import services_of
@@ -66,7 +65,7 @@ async def build_stack(session: Session, stack: Stack, *, quiet: bool = False) ->
         raise CommandFailed(str(error)) from None
     stack.warnings += warnings
     for warning in warnings:
-        click.echo(f"Warning: {warning}", err=True)
+        echo(f"Warning: {warning}", err=True)
     for spec in stack.services:
         platform = platforms.get(spec.task.container.image)
         if platform is not None and platform.os and not spec.task.placement.platforms:

@@ -10,12 +10,14 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import click
 
+from flota.cli.output.screen import echo
 from flota.cli.typed_values import as_typed
 from flota.client.errors import ClientError, InvalidInput
+from flota.client.lines import lines_of, multiline, prefixed
 
 # The prefix of protobuf's error for a number that does not fit its field.
 _OUT_OF_RANGE = "Value out of range: "
@@ -54,32 +56,36 @@ def discard_output() -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def report(error: BaseException, arguments: Iterable[str] = ()) -> int:
-    """Print a message for `error`, which the command line `arguments` caused. Return the exit status."""
+def report(error: BaseException, arguments: Sequence[str] = (), command: str = "") -> int:
+    """Print a message for `error`, which `command` with these `arguments` caused. Return the exit status."""
     if os.environ.get("FLOTA_DEBUG"):
         import traceback
 
         traceback.print_exception(error)
-    line, status = describe(error)
-    if line:
-        print(as_typed(line, arguments), file=sys.stderr)
+    message, status = describe(error, arguments)
+    if message:
+        from flota.cli.help.next_steps import with_next_step
+
+        # Other lines, such as a task's log, only add detail.
+        lines = (with_next_step(line, command) if line.startswith("flota: ") else line for line in lines_of(message))
+        echo(*(as_typed(line, arguments) for line in lines), err=True)
     return status
 
 
-def describe(error: BaseException) -> tuple[str, int]:
+def describe(error: BaseException, arguments: Sequence[str] = ()) -> tuple[str, int]:
     """The line to print (empty: none) and the exit status for `error`."""
     if isinstance(error, click.exceptions.Exit):
         return "", error.exit_code
     if isinstance(error, KeyboardInterrupt | click.Abort):
         return "", INTERRUPTED
     if isinstance(error, click.UsageError):
-        return _usage(error), USAGE
+        return _usage(error, arguments), USAGE
     if isinstance(error, click.ClickException):
         return f"flota: {error.format_message()}", error.exit_code
     if isinstance(error, CommandFailed):
-        return f"flota: {error}", error.status
+        return prefixed("flota: ", str(error)), error.status
     if isinstance(error, ClientError):
-        return f"flota: {error}", USAGE if isinstance(error, InvalidInput) else FAILED
+        return prefixed("flota: ", str(error)), USAGE if isinstance(error, InvalidInput) else FAILED
     if isinstance(error, BaseExceptionGroup):
         return describe(error.exceptions[0])
     grpc = sys.modules.get("grpc")
@@ -89,26 +95,32 @@ def describe(error: BaseException) -> tuple[str, int]:
         return f"flota: {error.strerror or error}{f': {error.filename}' if error.filename else ''}", FAILED
     if isinstance(error, ValueError) and str(error).startswith(_OUT_OF_RANGE):
         return f"flota: the number {str(error).removeprefix(_OUT_OF_RANGE)} is too large or too small", USAGE
+    if isinstance(error, UnicodeDecodeError) and error.encoding == "utf-8":
+        return "flota: a file or standard input is not text in UTF-8", FAILED
     if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
         # Do not quote the text: it may be a password.
         return "flota: an argument, a variable or a file name is not valid UTF-8", USAGE
     return f"flota: this is a defect of flota: {type(error).__name__}: {error} (FLOTA_DEBUG=1 shows where)", FAILED
 
 
-def _usage(error: click.UsageError) -> str:
+def _usage(error: click.UsageError, arguments: Sequence[str]) -> str:
+    from flota.cli.help.habits import instead_of
+
     path = error.ctx.command_path if error.ctx is not None else "flota"
-    if isinstance(error, click.NoSuchOption | click.NoSuchCommand):
-        nearest = f"; did you mean {error.possibilities[0]!r}?" if error.possibilities else "."
-        message = error.message.rstrip(".") + nearest
-    else:
-        message = " ".join(error.format_message().split()).rstrip(".") + "."
-    return f"{path}: {message[:1].lower()}{message[1:]} See '{path} --help'."
+    is_unknown = isinstance(error, click.NoSuchOption | click.NoSuchCommand)
+    message = error.message if is_unknown else " ".join(error.format_message().split())
+    message = f"{path}: {message[:1].lower()}{message[1:].rstrip('.')}"
+    if hint := instead_of(error, arguments):
+        return f"{message}. Use{':' * hint.startswith('flota ')} {hint}"
+    similar = getattr(error, "possibilities", None)
+    nearest = f"; did you mean {similar[0]!r}?" if similar else "."
+    return f"{message}{nearest} See '{path} --help'."
 
 
 def fail_with(failures: Iterable[str]) -> None:
-    """Raise CommandFailed with a line for each failure, if any."""
-    if lines := list(failures):
-        raise CommandFailed("\nflota: ".join(lines))
+    """Raise CommandFailed with a line for each distinct failure, if any."""
+    if lines := list(dict.fromkeys(failures)):
+        raise CommandFailed(multiline([lines[0], *(prefixed("flota: ", line) for line in lines[1:])]))
 
 
 def require_linux(what: str) -> None:

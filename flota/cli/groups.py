@@ -1,7 +1,7 @@
 """Command groups that import a command's module only when the command is used.
 
 `flota --help` must not import gRPC, YAML or protobuf messages, so a group stores only each command's module, attribute
-and one-line help. Examples appear at the end of each command's help.
+and one-line help.
 """
 
 from __future__ import annotations
@@ -12,12 +12,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from flota.cli.output.screen import echo
+
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 
 # Docker's aliases for commands; they work, but are not listed. `stack` has more.
 ALIASES = {"list": "ls", "remove": "rm"}
+# The key in a context's `meta` of the command that runs, such as "service create".
+INVOKED = "flota.invoked"
 
 
 class Lazy(NamedTuple):
@@ -29,7 +33,7 @@ class Lazy(NamedTuple):
 
 
 class Command(click.Command):
-    """A command whose help ends with examples to copy."""
+    """A command whose help has examples to copy."""
 
     def __init__(self, *args: Any, examples: Sequence[str] = (), **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -37,18 +41,16 @@ class Command(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Read the arguments; flags may be written --flag=true and --flag=false, as Docker's may."""
+        ctx.meta[INVOKED] = ctx.command_path.partition(" ")[2]
         plain = _plain_flags(self, ctx, args)
         rest = super().parse_args(ctx, list(plain))
         _warn_of_repeats(self, ctx, plain)
         return rest
 
-    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the examples below the options, without wrapping them."""
-        super().format_epilog(ctx, formatter)
-        if self.examples:
-            with formatter.section("Examples"):
-                for line in self.examples:
-                    formatter.write(f"{'':>{formatter.current_indent}}{line}\n")
+    def get_help(self, ctx: click.Context) -> str:
+        from flota.cli.help.page import help_page
+
+        return help_page(ctx, self.examples)
 
 
 def _plain_flags(command: click.Command, ctx: click.Context, args: list[str]) -> list[str]:
@@ -73,7 +75,7 @@ def _plain_flags(command: click.Command, ctx: click.Context, args: list[str]) ->
         elif option.secondary_opts:
             plain.append(option.secondary_opts[0])
         elif not ctx.resilient_parsing and any(word in option.opts for word in plain):
-            click.echo(f"Warning: {arg} does not undo the {name} before it", err=True)
+            echo(f"Warning: {arg} does not undo the {name} before it", err=True)
     return plain + list(rest)
 
 
@@ -147,10 +149,11 @@ class Group(click.Group):
             (name, command.get_short_help_str(80)) for name, command in self.commands.items() if not command.hidden
         ]
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+    def get_help(self, ctx: click.Context) -> str:
         """List the commands without importing the lazy ones."""
-        with formatter.section("Commands"):
-            formatter.write_dl(self._rows())
+        from flota.cli.help.page import help_page
+
+        return help_page(ctx, commands=self._rows())
 
 
 Group.group_class = Group

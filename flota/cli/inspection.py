@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import click
-
 from flota.cli.failures import BadFlag, fail_with
+from flota.cli.output.screen import echo
 from flota.client import lookup
 
 if TYPE_CHECKING:
@@ -35,7 +34,10 @@ async def inspect_each(
     found, failures = await lookup.each(session, find, wanted)
     extras = [() if uses is None else (await uses(thing),) for thing in found]
     if pretty is not None:
-        click.echo("\n".join(pretty(thing, *more) for thing, more in zip(found, extras, strict=True)), nl=False)
+        for number, (thing, more) in enumerate(zip(found, extras, strict=True)):
+            if number:
+                echo("")
+            echo(pretty(thing, *more), exact=True)
     elif found or not form:
         from flota.cli.output.objects import print_objects
 

@@ -5,9 +5,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 
-import click
-
 from flota.cli.failures import CommandFailed
+from flota.cli.output.screen import echo
 
 # The active timeout. Both a timeout and Ctrl-C cancel the wait, so this is needed to tell them apart.
 _limit: ContextVar[asyncio.Timeout | None] = ContextVar("limit", default=None)
@@ -25,7 +24,7 @@ def continue_in_background(command: str, *, succeed: bool = True) -> None:
     """
     if (limit := _limit.get()) is not None and limit.expired():
         raise asyncio.CancelledError
-    click.echo(f"Operation continuing in background.\nUse `{command}` to check progress.")
+    echo("Operation continuing in background.", f"Use `{command}` to check progress.")
     if succeed and (task := asyncio.current_task()) is not None:
         task.uncancel()
 

@@ -14,7 +14,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.variables import COMPLETE_VARIABLE
 from flota.cli.failures import discard_output, report
-from flota.cli.groups import Group, Lazy
+from flota.cli.groups import INVOKED, Group, Lazy
 from flota.cli.output.screen import guarded
 from flota.client.addresses import DEFAULT_HOST
 
@@ -87,7 +87,7 @@ COMMANDS = dict(
     cls=Group,
     lazy=COMMANDS,
     hidden_lazy={"dial-stdio": Lazy("flota.cli.commands.dial_stdio", "dial_stdio", "")},
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
+    context_settings={"help_option_names": ["-h", "--help"]},
     no_args_is_help=False,
     invoke_without_command=True,
 )
@@ -131,6 +131,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def _run(argv: list[str]) -> int:
+    ctx = None
     try:
         if os.environ.get(COMPLETE_VARIABLE):
             root.main(prog_name="flota")
@@ -145,7 +146,7 @@ def _run(argv: list[str]) -> int:
         click.echo(error.ctx.get_help())
         return 0
     except (Exception, KeyboardInterrupt, click.exceptions.Exit) as error:  # noqa: BLE001 - reported to the user
-        return report(error, argv)
+        return report(error, argv, ctx.meta.get(INVOKED, "") if ctx else "")
     return 0
 
 

@@ -8,6 +8,7 @@ import click
 import grpc
 
 from flota.cli.output.problems import acknowledgement_line, consequence_lines, problem_line
+from flota.cli.output.screen import escaped
 from flota.cli.session import Session, talks
 from flota.client.compat.problems import EARLIER_RELEASE
 from flota.client.errors import ClientError
@@ -67,4 +68,4 @@ def result(listed: Sequence[Problem]) -> tuple[int, list[str]]:
 
 def _plain(text: str) -> str:
     """Put the text on one line and replace vertical bars, which would start the performance data."""
-    return " ".join(text.replace("|", "¦").split())
+    return escaped(" ".join(text.replace("|", "¦").split()))

@@ -11,12 +11,14 @@ import shutil
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 
 from flota.cli.interrupts import continue_in_background
-from flota.cli.output.screen import order, shown
+from flota.cli.output.screen import echo, order, screen_lines
 from flota.client.session import Session
 from flota.client.waiting import REDRAW_SECONDS, Display, Waiter
 from flota.specs.services.convergence import Progress, TaskLine
+from flota.specs.wording import readable
 from flota.v1.objects_pb2 import Service, Task
 
 _MAX_BARS = 20
@@ -30,13 +32,16 @@ class PlainDisplay(Display):
         self._several = several
         self._last: dict[str, str] = {}
         self._notes: set[str] = set()
+        self._causes: set[tuple[str, str]] = set()
 
     def show(self, name: str, progress: Progress, seconds_left: float | None) -> None:
         prefix = f"{name}: " if self._several else ""
+        progress = _without_repeats(progress)
         if progress.message:
             self.note(prefix + progress.message)
         for line in progress.lines:
-            if line.note:
+            if line.note and (name, line.cause) not in self._causes:
+                self._causes.add((name, line.cause))
                 self.note(f"{prefix}{line.place}/{progress.wanted}: {line.state}: {line.note}")
         self._once(
             name, "progress", f"{prefix}overall progress: {progress.done} out of {progress.wanted} {progress.word}"
@@ -52,12 +57,12 @@ class PlainDisplay(Display):
     def note(self, text: str) -> None:
         if text not in self._notes:
             self._notes.add(text)
-            print(text, flush=True)
+            echo(text)
 
     def _once(self, name: str, what: str, text: str) -> None:
         if self._last.get(f"{name} {what}") != text:
             self._last[f"{name} {what}"] = text
-            print(text, flush=True)
+            echo(text)
 
 
 class LiveDisplay(Display):
@@ -72,7 +77,7 @@ class LiveDisplay(Display):
         self.due = False
 
     def show(self, name: str, progress: Progress, seconds_left: float | None) -> None:
-        self._blocks[name] = list(self._lines(name, progress, seconds_left))
+        self._blocks[name] = self._lines(name, _without_repeats(progress), seconds_left)
         self.due = True
         if time.monotonic() - self._drawn_at >= REDRAW_SECONDS:
             self._draw()
@@ -81,6 +86,10 @@ class LiveDisplay(Display):
         if text not in self._notes:
             self._notes.append(text)
             self.due = True
+
+    def drop_details(self) -> None:
+        self._blocks = {name: lines[:1] for name, lines in self._blocks.items()}
+        self._notes, self.due = [], True
 
     def close(self) -> None:
         if self.due:
@@ -102,11 +111,22 @@ class LiveDisplay(Display):
     def _draw(self) -> None:
         width, height = shutil.get_terminal_size()
         lines = [line for block in self._blocks.values() for line in block] + self._notes
-        lines = [line[: width - 1] for line in lines[-(height - 1) :]]
+        # The terminal must not wrap a line itself: the next redraw counts the lines.
+        lines = [row[: width - 1] for line in lines for row in screen_lines(line, width - 1)][-(height - 1) :]
         back = f"\x1b[{self._drawn}A" if self._drawn else ""
-        order(back + "".join(f"\r\x1b[2K{shown(line)}\n" for line in lines) + "\x1b[J")
+        order(back + "".join(f"\r\x1b[2K{line}\n" for line in lines) + "\x1b[J")
         sys.stdout.flush()
         self._drawn, self._drawn_at, self.due = len(lines), time.monotonic(), False
+
+
+def _without_repeats(progress: Progress) -> Progress:
+    """Drop the notes whose cause is in the message, in another task's note, or in the error that ends the wait."""
+    summary, causes, lines = readable(progress.failure or progress.message), set(), []
+    for line in progress.lines:
+        is_repeated = line.note and (line.cause in causes or line.cause in summary)
+        lines.append(replace(line, note="") if is_repeated else line)
+        causes.add(line.cause)
+    return replace(progress, lines=tuple(lines))
 
 
 def new_display(several: bool) -> Display:
@@ -153,4 +173,4 @@ async def wait_for(
     try:
         await waiter.run()
     except asyncio.CancelledError:
-        continue_in_background(hint or f"flota service ps {services[0].id}")
+        continue_in_background(hint or f"flota service ps {services[0].spec.annotations.name}")

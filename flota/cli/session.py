@@ -8,6 +8,7 @@ from typing import Any, Concatenate, ParamSpec
 
 import click
 
+from flota.cli.output.screen import echo
 from flota.client.errors import status_of
 from flota.client.names import explained
 from flota.client.session import Session, connect
@@ -26,11 +27,11 @@ def warn(text: str) -> None:
 
     severity = Finding.of(text).severity
     label = "Warning:" if severity >= Severity.WARNING else "Note:"
-    click.echo(f"{label} {text}", err=True)
+    echo(f"{label} {text}", err=True)
 
 
 def _warn_stale(reason: str) -> None:
-    click.echo(f"flota: warning: this may be old: {reason}", err=True)
+    echo(f"flota: warning: this may be old: {reason}", err=True)
 
 
 def talks(

@@ -15,6 +15,7 @@ from pathlib import Path
 from flota.base.fingerprints import CAPABILITY, FINGERPRINT_BYTES, capability_of, fingerprint
 from flota.client.context_selection import Selection
 from flota.client.errors import ClientError
+from flota.client.files import read_file
 from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.patterns import IGNORING, Ignored
 from flota.stacks.encodings import decoded
@@ -117,7 +118,7 @@ def ignore_file(directory: Path, dockerfile: Path | None) -> Path:
 
 def _ignored(file: Path) -> Ignored:
     # File names may be invalid UTF-8.
-    return Ignored(decoded(file.read_bytes() if file.exists() else b"", "surrogateescape").split("\n"))
+    return Ignored(decoded(read_file(file) if file.exists() else b"", "surrogateescape").split("\n"))
 
 
 def _files(directory: Path, dockerfile: str, elsewhere: Path | None, paths: Iterable[str]) -> Iterator[tuple[str, str]]:

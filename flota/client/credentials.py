@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from flota.client.addresses import TCP, address_of
 from flota.client.errors import ClientError, InvalidInput
+from flota.client.files import read_file
 
 _PREFIX = "FLTCRD-1-"
 # Size limit in bytes for an unpacked value. One with RSA roots has about 10,000.
@@ -32,7 +33,7 @@ class Credentials(NamedTuple):
 def read(directory: Path, address: str) -> Credentials:
     """Read the credential files in `directory`. Raises ClientError."""
     try:
-        return Credentials(*((directory / name).read_bytes() for name in FILES))
+        return Credentials(*(read_file(directory / name) for name in FILES))
     except OSError as error:
         raise ClientError(
             f"no certificate for {address}: {error.filename}: {error.strerror} (FLOTA_CERT_PATH; an admin makes one: "

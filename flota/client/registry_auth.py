@@ -17,6 +17,7 @@ from typing import Any
 
 from flota.base import blocking_programs
 from flota.client.errors import ClientError
+from flota.client.files import read_file
 from flota.stacks.encodings import decoded
 
 _HUB = "https://index.docker.io/v1/"
@@ -123,7 +124,7 @@ def _file() -> Path:
 
 def _read() -> dict[str, Any]:
     try:
-        config = json.loads(decoded(_file().read_bytes()) or "{}")
+        config = json.loads(decoded(read_file(_file())) or "{}")
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:

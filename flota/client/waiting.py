@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from flota.client.compat.calls import unless_unimplemented
 from flota.client.compat.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.errors import NotConverged
+from flota.client.lines import multiline
 from flota.client.logs import last_lines
 from flota.client.reconnect import until_answered
 from flota.client.watch import Selector, View
@@ -29,8 +30,8 @@ _LOG_LINES = 10
 async def failure_report(session: Session, reason: str, task_id: str, advice: Sequence[str]) -> str:
     """Format a failure: the reason, the last log lines of the failed task (if any), and the advice."""
     lines = await last_lines(session, task_id, _LOG_LINES) if task_id else []
-    logs = [f"Last log lines of task {task_id[:12]}:", *(f"  {line}" for line in lines)] if lines else []
-    return "\n".join([reason, *logs, *advice])
+    logs = ["Last log lines of the failed task:", *(f"  {line}" for line in lines)] if lines else []
+    return multiline([reason, *logs, *advice])
 
 
 async def are_confirmed(session: Session, waits: Collection[Stability]) -> bool:
@@ -99,6 +100,7 @@ class Waiter:
                 if await are_confirmed(self._session, [self._stability]):
                     break
         except Stuck as stuck:
+            self._display.drop_details()
             raise NotConverged(await failure_report(self._session, str(stuck), stuck.task_id, stuck.advice)) from None
         finally:
             self._display.close()
@@ -146,6 +148,9 @@ class Display:
 
     def note(self, text: str) -> None:
         """Show a line once."""
+
+    def drop_details(self) -> None:
+        """Remove, if possible, what the error of a failed wait will repeat."""
 
     def close(self) -> None:
         """End the display."""

@@ -126,7 +126,7 @@ def guarded(
         remote = LARGEST_TAKEN if method.path in _LARGE_CALLS else _LARGEST_OF.get(method.service, _LARGEST)
         most = MAX_MESSAGE_BYTES if local else remote
         if len(request) > most:
-            raise ResourceExhausted(f"a request to {method.path} has {len(request)} bytes: {most} are allowed")
+            raise ResourceExhausted(f"the request has {len(request)} bytes: {most} are allowed")
         try:
             return handler.request_deserializer(request)
         except DecodeError:

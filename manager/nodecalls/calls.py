@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 from flota.base.pipe import Pipe
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
+from flota.rpc.call_names import action_of
 from flota.rpc.errors import FailedPrecondition, Internal, NotFound, PermissionDenied, Unavailable, error_of
 from flota.specs.node_names import node_name
 from flota.v1 import tasks_pb2_grpc
@@ -137,7 +138,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
         async with aclosing(self.call(node_id, method, only(request))) as answers:
             async for answer in answers:
                 return kind.FromString(answer)
-        raise Internal(f"node {self._name_of(node_id)} gave no answer to {method}")
+        raise Internal(f"node {self._name_of(node_id)} gave no answer when {action_of(method)}")
 
     async def _listener(self, node_id: str) -> Pipe[NodeCall]:
         """The node's stream for calls. Waits for a node that is up but has not connected yet (to a new leader)."""

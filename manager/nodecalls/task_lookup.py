@@ -7,6 +7,7 @@ from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.services.task_names import BadTaskName, Match, TaskResolver
+from flota.specs.wording import readable
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_ready, is_running, short_name, task_name
 
@@ -65,5 +66,5 @@ def _resolve(tables: ReadTables, wanted: str) -> Match:
 def _state(task: Task) -> str:
     words = [f"it is {short_name(task.status.state).lower()}"]
     if task.status.error:
-        words.append(task.status.error)
+        words.append(readable(task.status.error))
     return ", ".join(words)

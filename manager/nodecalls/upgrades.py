@@ -131,4 +131,4 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
             raise FailedPrecondition(_KEEPS_NONE) from None
         except InvalidArgument as error:
             raise (broken[0] if broken else error) from None
-        raise Internal(f"node {node_id} gave no answer to PutPackage")
+        raise Internal(f"node {node_id} gave no answer to the upload of the package")

@@ -18,6 +18,7 @@ from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.specs.constraints import RESERVED_FOR, is_admitted, node_fits
 from flota.specs.limits import ALL_OF_NODE, DEFAULT_REPLICAS_PER_NODE
+from flota.specs.syntax.units import format_size
 from flota.v1 import features
 from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Task
@@ -25,7 +26,6 @@ from flota.v1.platforms import platform_fits
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeState
 from flota.v1.volume_moves import MOVES_TO
 
-MIB = 1 << 20
 _DEFAULT_MAXIMUM = f"{DEFAULT_REPLICAS_PER_NODE} of its replicas, the default of --replicas-max-per-node"
 _SHORT = {
     NodePressure.NODE_PRESSURE_DISK: "disk space",
@@ -136,7 +136,7 @@ def _missing_resources(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
     if demand.cpu and info.cpu < demand.cpu:
         lacks.append(f"{demand.cpu / 1e9:g} CPUs are asked for, {max(info.cpu, 0) / 1e9:g} are free")
     if demand.memory and info.memory < demand.memory:
-        lacks.append(f"{demand.memory / MIB:g} MiB are asked for, {max(info.memory, 0) / MIB:.0f} are free")
+        lacks.append(f"{format_size(demand.memory)} are asked for, {format_size(max(info.memory, 0))} are free")
     if demand.generic and not info.generic.has(demand.generic):
         lacks.append("asked for are " + ", ".join(map(_generic_text, demand.generic)))
     return "; ".join(lacks)

@@ -17,6 +17,7 @@ from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.ports import ALLOW
 from flota.stacks.compose.tree import Items, Map, key_path, place_at
+from flota.stacks.compose.value_warnings import note
 from flota.stacks.errors import ComposeError
 from flota.stacks.fields import EXTENSION, extension_schema
 
@@ -57,6 +58,23 @@ def validate(tree: Map) -> None:
     found = problems(tree)
     if found:
         raise found[0]
+    _warn_of_misspelt_extension(tree)
+
+
+def _warn_of_misspelt_extension(tree: Map) -> None:
+    """Any `x-` key is valid in a service and its mounts, so a misspelt x-flota gets only a warning."""
+    from difflib import get_close_matches
+
+    for service in (tree.get("services") or {}).values():
+        if not isinstance(service, Map):
+            continue
+        mounts = [mount for mount in service.get("volumes") or () if isinstance(mount, Map)]
+        for mapping in (service, service.get("deploy"), *mounts, *(mount.get("volume") for mount in mounts)):
+            if not isinstance(mapping, Map):
+                continue
+            for key in mapping:
+                if key != EXTENSION and get_close_matches(key.lower(), [EXTENSION], cutoff=0.8):
+                    note(mapping.place_of(key), f"{key} is ignored; did you mean {EXTENSION!r}?")
 
 
 def problems(tree: Map) -> list[ComposeError]:

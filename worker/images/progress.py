@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
-_MEGABYTE = 1_000_000
+from flota.specs.syntax.units import format_size
+
 _SHORT = 12
 # Seconds between byte-count updates.
 _PERIOD = 1.0
@@ -49,7 +50,7 @@ class Transfer:
             self.say(layer, message)
         now = asyncio.get_running_loop().time()
         current, total = sum(self.done.values()), sum(self.sizes.values())
-        line = f"{self._action} {current / _MEGABYTE:.1f} MB of {total / _MEGABYTE:.1f} MB"
+        line = f"{self._action} {format_size(current)} of {format_size(total)}"
         if now - self._reported_at >= _PERIOD and line != self._reported:
             self._reported_at, self._reported = now, line
             self._report(Progress(line, current, total))

@@ -4,9 +4,29 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import BinaryIO
+from typing import IO, AnyStr, BinaryIO
 
 from flota.cli.failures import BadFlag, CommandFailed
+from flota.client.files import MAX_FILE_BYTES
+
+
+def read_limited(file: IO[AnyStr], limit: int = MAX_FILE_BYTES) -> AnyStr:
+    """Read an open file to its end. Raises CommandFailed if it has more than `limit` bytes."""
+    return _within(limit, file, file.read(limit + 1))
+
+
+def read_line(file: IO[str]) -> str:
+    """Read the first line, without a byte order mark and surrounding spaces. Raises CommandFailed."""
+    return _within(MAX_FILE_BYTES, file, file.readline(MAX_FILE_BYTES + 1)).removeprefix("\ufeff").strip()
+
+
+def _within(limit: int, file: IO[AnyStr], content: AnyStr) -> AnyStr:
+    if len(content) <= limit:
+        return content
+    from flota.specs.syntax.units import format_size
+
+    name = "standard input" if file.name == "<stdin>" else file.name
+    raise CommandFailed(f"{name} is too large: at most {format_size(limit)} are allowed")
 
 
 def open_file(path: str) -> BinaryIO:

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import BinaryIO
 
-import click
-
+from flota.cli.arguments.content import read_limited
 from flota.cli.failures import BadFlag
+from flota.cli.output.screen import echo
+from flota.client.formatting import ellipsis
 from flota.specs.errors import BadValue
 from flota.stacks.encodings import decoded
 
 _FORM = "KEY=VALUE or KEY is needed, without spaces in KEY"
+_MAX_QUOTED = 200
 
 
 def read_environment(
@@ -24,7 +26,7 @@ def read_environment(
     """
     lines: list[str] = []
     for file in files:
-        lines += _of_file(file.read(), file.name, mine)
+        lines += _of_file(read_limited(file), file.name, mine)
     for text in texts:
         key, equals, _ = text.partition("=")
         if not key:
@@ -51,14 +53,14 @@ def _of_file(content: bytes, name: str, mine: Mapping[str, str]) -> list[str]:
             raise BadFlag(f"invalid --env-file: {name}:{number}: {error}") from None
         key, _, value = line.partition("=")
         if len(value) > 1 and value[0] == value[-1] and value[0] in "\"'":
-            click.echo(f"Warning: {name}:{number}: the quotes belong to the value of {key}: leave them out", err=True)
+            echo(f"Warning: {name}:{number}: the quotes belong to the value of {key}: leave them out", err=True)
     return lines
 
 
 def _variable(text: str, mine: Mapping[str, str]) -> list[str]:
     key, equals, _ = text.partition("=")
     if not key or any(character.isspace() for character in key):
-        raise BadValue(text, _FORM)
+        raise BadValue(ellipsis(text, _MAX_QUOTED), _FORM)
     if equals:
         return [text]
     return [f"{key}={mine[key]}"] if key in mine else []

@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-import click
-
 from flota.cli.failures import BadFlag
+from flota.cli.output.screen import echo
 
 _BY_PREFIX = ("id", "name", "route", "run", "image", "url")
 
@@ -75,7 +74,7 @@ class Filters:
         for name, _, value in (wanted.partition("=") for wanted in self.get(key)):
             earlier = labels.get(name, "")
             if value and earlier not in ("", value):
-                click.echo(f"Warning: --filter {key}={name} has several values; only the last one applies", err=True)
+                echo(f"Warning: --filter {key}={name} has several values; only the last one applies", err=True)
             labels[name] = value or earlier
         return labels
 

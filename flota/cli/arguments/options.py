@@ -9,6 +9,7 @@ import click
 
 from flota.cli.completion import one_of
 from flota.cli.failures import BadFlag
+from flota.cli.output.screen import echo
 from flota.specs.settings.row import Setting
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -191,4 +192,7 @@ def force_option(function: F) -> F:
 
 def confirmed(warning: str, force: bool) -> bool:
     """Whether the user agrees; asks unless --force was given."""
-    return force or click.confirm(f"WARNING! {warning}\nAre you sure you want to continue?", err=True)
+    if force:
+        return True
+    echo(f"WARNING! {warning}", err=True)
+    return click.confirm("Are you sure you want to continue?", err=True)

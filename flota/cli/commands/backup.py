@@ -13,10 +13,12 @@ import click
 
 from flota.base.durable_files import sync_directory
 from flota.cli import completion
+from flota.cli.arguments.content import read_line
 from flota.cli.arguments.destinations import check_replaceable
 from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.cli.swarm.options import checked_address
 from flota.cli.volumes import backups
@@ -107,11 +109,11 @@ def replacing(file: Path) -> Iterator[BinaryIO]:
     finally:
         with contextlib.suppress(OSError):
             draft.unlink()
-    click.echo(f"Backup of swarm {made.header.cluster_id} written to {file} ({_words(made)}).")
+    echo(f"Backup of swarm {made.header.cluster_id} written to {file} ({_words(made)}).")
     if made.header.stale:
-        click.echo(f"flota: warning: the backup may lack the newest changes: {made.header.stale}", err=True)
+        echo(f"flota: warning: the backup may lack the newest changes: {made.header.stale}", err=True)
     if not made.encrypted:
-        click.echo(
+        echo(
             "flota: warning: the backup is not encrypted (autolock is off): it holds secrets and the swarm's root key",
             err=True,
         )
@@ -188,14 +190,19 @@ async def restore(
         tokens = {"Worker": answer.tokens.worker, "Manager": answer.tokens.manager}
         print_object({"NodeID": answer.node_id, "Address": answer.address, "JoinTokens": tokens}, form)
         return
-    click.echo(
+    echo(
         f"Swarm restored: current node ({answer.node_id}) is now its only manager, with {answer.services} "
-        f"service{'s' * (answer.services != 1)}.\n\n"
-        f"The {answer.other_nodes} nodes of the backup come back by themselves when this manager has an address that\n"
-        "they know. Otherwise run this on each of them; its containers keep running:\n\n"
-        f"    flota swarm join {answer.address}\n\n"
-        "Any other machine joins with:\n\n"
-        f"    flota swarm join --token {answer.tokens.worker} {answer.address}\n"
+        f"service{'s' * (answer.services != 1)}.",
+        "",
+        f"The {answer.other_nodes} nodes of the backup come back by themselves when this manager has an address that "
+        "they know. Otherwise run this on each of them; its containers keep running:",
+        "",
+        f"    flota swarm join {answer.address}",
+        "",
+        "Any other machine joins with:",
+        "",
+        f"    flota swarm join --token {answer.tokens.worker} {answer.address}",
+        "",
     )
 
 
@@ -245,9 +252,9 @@ def _words(made: Backup) -> str:
 def read_unlock_key(file: TextIO | None) -> str:
     """Read the unlock key from the file, or else from standard input or a prompt."""
     if file is not None:
-        return file.readline().strip()
+        return read_line(file)
     if not sys.stdin.isatty():
-        return sys.stdin.readline().removeprefix("\ufeff").strip()
+        return read_line(sys.stdin)
     return str(click.prompt("Please enter the unlock key the swarm had then", hide_input=True, err=True)).strip()
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TextIO, TypeVar
 
 import click
 
+from flota.cli.arguments.content import read_limited
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import confirmed, force_option, format_option, quiet_option, row_filter_option
 from flota.cli.commands.backup import replacing
@@ -17,6 +18,7 @@ from flota.cli.groups import Command
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 from flota.cli.volumes import backups
+from flota.client.lines import multiline
 
 if TYPE_CHECKING:
     from flota.v1.backups_pb2 import BackupRepository
@@ -52,9 +54,9 @@ def access_of(
     require_linux("reading a backup target")
     return BackupRepository(
         url=url,
-        password=password_file.read(_MAX_FILE),
-        credentials=credentials_file.read(_MAX_FILE) if credentials_file is not None else b"",
-        server_keys=server_keys.read(_MAX_FILE) if server_keys is not None else "",
+        password=read_limited(password_file, _MAX_FILE),
+        credentials=read_limited(credentials_file, _MAX_FILE) if credentials_file is not None else b"",
+        server_keys=read_limited(server_keys, _MAX_FILE) if server_keys is not None else "",
         read_only=True,
     )
 
@@ -155,4 +157,4 @@ def contents(url: str, form: str | None, filters: Filters, quiet: bool, **files:
         [Column(field, field.upper()) for field in _CONTENTS], filters.rows(found.rows()), form, quiet, key="Name"
     )
     if found.errors:
-        raise CommandFailed("\n".join(f"cannot read volume {name}: {why}" for name, why in found.errors.items()))
+        raise CommandFailed(multiline(f"cannot read volume {name}: {why}" for name, why in found.errors.items()))

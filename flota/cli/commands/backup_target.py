@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.content import read_limited
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Group
+from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 
@@ -114,13 +116,13 @@ async def _store(
         if text is not None:
             setattr(changed, field, text)
     if server_keys is not None:
-        changed.server_keys = server_keys.read(_MAX_KEYS)
+        changed.server_keys = read_limited(server_keys, _MAX_KEYS)
     changed.swarm_by_default &= swarm_backup is None
     if swarm_backup in ("", "none"):
         changed.ClearField("swarm")
     elif swarm_backup is not None:
         changed.swarm.CopyFrom(read_flag("swarm_backup", parse_backup, swarm_backup))
-    click.echo((await session.backups.SetBackupTarget(SetBackupTargetRequest(target=changed))).name)
+    echo((await session.backups.SetBackupTarget(SetBackupTargetRequest(target=changed))).name)
     if server_keys is not None or any(texts.values()):
         await _check(session, changed.name)
 
@@ -177,4 +179,4 @@ async def rm(session: Session, name: str) -> None:
     from flota.v1.backups_pb2 import RemoveBackupTargetRequest
 
     await session.backups.RemoveBackupTarget(RemoveBackupTargetRequest(name=name))
-    click.echo(name)
+    echo(name)

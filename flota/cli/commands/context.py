@@ -13,6 +13,7 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.failures import BadFlag, CommandFailed, fail_with
 from flota.cli.groups import Command, Group
+from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import warn
 from flota.client import contexts, credentials
@@ -126,8 +127,8 @@ def _add_by_sign_on(name: str, url: str, managers: list[str]) -> None:
         hosts = hosts or list(former.hosts)
 
     def show(link: str, check_code: str) -> None:
-        click.echo(f"Open this link in a browser on this computer:\n{link}", err=True)
-        click.echo(f"Allow the request only if the page shows the code {check_code}.", err=True)
+        echo("Open this link in a browser on this computer:", link, err=True)
+        echo(f"Allow the request only if the page shows the code {check_code}.", err=True)
         open_in_browser(link)
 
     user, given, learned = asyncio.run(sign_on(origin, show))
@@ -136,15 +137,15 @@ def _add_by_sign_on(name: str, url: str, managers: list[str]) -> None:
     asyncio.run(_check_user(Target(new.address, credentials=credentials.pack(new.address, given))))
     contexts.save(new, given.files)
     end = validity(given.certificate)[1]
-    click.echo(f"Logged in as {user.name} ({role_word(user.role)}) until {end:%Y-%m-%d %H:%M} UTC", err=True)
+    echo(f"Logged in as {user.name} ({role_word(user.role)}) until {end:%Y-%m-%d %H:%M} UTC", err=True)
 
 
 def _announce(name: str, use: bool) -> None:
-    click.echo(name)
+    echo(name)
     if use:
         _use(name)
     elif contexts.current() != name:
-        click.echo(f"To send commands there: flota context use {name}", err=True)
+        echo(f"To send commands there: flota context use {name}", err=True)
 
 
 async def _check_user(target: Target) -> None:
@@ -184,12 +185,12 @@ async def _swarm_of(new: Context) -> str:
 def use_command(name: str) -> None:
     """Send later commands to a context; `default` is this machine's daemon."""
     _use(name)
-    click.echo(name)
+    echo(name)
 
 
 def _use(name: str) -> None:
     contexts.use(name)
-    click.echo(f'Current context is now "{name}"', err=True)
+    echo(f'Current context is now "{name}"', err=True)
     for variable in ("FLOTA_HOST", "FLOTA_CONTEXT", "FLOTA_CREDENTIALS"):
         if os.environ.get(variable):
             warn(f"{variable} is set, and overrides the current context")
@@ -241,5 +242,5 @@ def rm(names: tuple[str, ...], force: bool) -> None:
         except ClientError as error:
             failures.append(str(error))
         else:
-            click.echo(name)
+            echo(name)
     fail_with(failures)

@@ -8,6 +8,7 @@ import click
 
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.cli.swarm.options import options_only_of
 
@@ -45,7 +46,7 @@ async def dashboard(session: Session, /, port: int, no_browser: bool, link: bool
     if link:
         from flota.v1.sessions_pb2 import CreateLinkRequest
 
-        click.echo((await session.sessions.CreateLink(CreateLinkRequest())).url)
+        echo((await session.sessions.CreateLink(CreateLinkRequest())).url)
     if not is_setting and not link:
         from flota.base.logging import configure
         from flota.dashboard.listening import serve
@@ -135,15 +136,15 @@ async def _report(session: Session, cluster: Cluster) -> None:
     host, port = spec.dashboard.route, spec.dashboard.port
     if not host or not port:
         still = f" Managers still serve it on port {port} (flota swarm update --dashboard 0)." if port else ""
-        click.echo(f"The dashboard has no route.{still}")
+        echo(f"The dashboard has no route.{still}")
         return
-    click.echo(f"The dashboard is at https://{host}; the reverse proxies reach it on port {port} of the managers.")
+    echo(f"The dashboard is at https://{host}; the reverse proxies reach it on port {port} of the managers.")
     if certificate_for(await session.control.ListRoutes(ListRoutesRequest()), host) is None:
         is_internal = any(f".{host}".endswith(f".{domain}") for domain in spec.internal_domains)
         if host in cluster.certificate_retries:
             session.warn(f"{host} has no certificate yet: {cluster.certificate_retries[host].reason}")
         elif is_internal or spec.acme.email or spec.acme.server:
-            click.echo("It answers once its certificate has been issued: flota route ls")
+            echo("It answers once its certificate has been issued: flota route ls")
         else:
             session.warn(
                 f"it does not answer until {host} has a certificate: flota swarm update --acme-email ADDRESS, "
@@ -152,9 +153,9 @@ async def _report(session: Session, cluster: Cluster) -> None:
     for warning in await _obstacles(session, cluster):
         session.warn(warning)
     if spec.dashboard.sign_on.issuer:
-        click.echo(f"The provider must allow the redirect URI https://{host}{CALLBACK}")
+        echo(f"The provider must allow the redirect URI https://{host}{CALLBACK}")
     else:
-        click.echo("To invite a user: flota user invite NAME --role viewer")
+        echo("To invite a user: flota user invite NAME --role viewer")
 
 
 async def _obstacles(session: Session, cluster: Cluster) -> list[str]:

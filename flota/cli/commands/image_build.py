@@ -10,6 +10,7 @@ import click
 from flota.cli.arguments.content import read_content
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 
 # BuildKit's limit.
@@ -133,4 +134,4 @@ async def build(
     dockerfile = Path(file) if file else None
     output = None if quiet else print_output
     image = await build_image(session, directory, dockerfile, options, on_output=output, keep_files=True)
-    click.echo(image.id)
+    echo(image.id)

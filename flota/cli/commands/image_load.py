@@ -16,6 +16,7 @@ from flota.cli.arguments.destinations import check_replaceable
 from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:
@@ -69,9 +70,9 @@ async def load(session: Session, path: str, quiet: bool, form: str | None) -> No
             print_object(_shape(image), form)
         elif image.references:
             for reference in image.references:
-                click.echo(f"Loaded image: {reference}")
+                echo(f"Loaded image: {reference}")
         else:
-            click.echo(f"Loaded image ID: {image.id}")
+            echo(f"Loaded image ID: {image.id}")
 
 
 @click.command(
@@ -125,7 +126,7 @@ async def import_(
 
         print_object(_shape(answer.image), form)
     else:
-        click.echo(answer.image.id)
+        echo(answer.image.id)
 
 
 @click.command(

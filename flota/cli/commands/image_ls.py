@@ -13,10 +13,13 @@ from flota.cli.arguments.options import filter_option, format_option, no_trunc_o
 from flota.cli.batch import for_each
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
+from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
+from flota.client.lines import multiline
 from flota.client.names import suggestion_from
 
 if TYPE_CHECKING:
@@ -93,7 +96,7 @@ async def ls(
     ]
     if quiet and not form:
         for shown in dict.fromkeys(row["ID"] for row in rows):
-            click.echo(shown)
+            echo(shown)
     else:
         columns = (*_COLUMNS[:2], _DIGEST, *_COLUMNS[2:]) if digests else _COLUMNS
         print_rows((Column("Node", "NODE"), *columns) if all_nodes else columns, rows, form, more_headers=_MORE)
@@ -109,7 +112,7 @@ def _rows(image: Image, wanted: Filters, no_trunc: bool) -> Iterator[dict[str, s
     """One row for each name that passes the filters."""
     from fnmatch import fnmatchcase
 
-    from flota.client.formatting import decimal_size, since
+    from flota.client.formatting import since
     from flota.specs.docker_api.values import iso_time
 
     patterns = wanted.get("reference")
@@ -123,7 +126,7 @@ def _rows(image: Image, wanted: Filters, no_trunc: bool) -> Iterator[dict[str, s
             "Tag": tag or _NONE,
             "ID": image.id if no_trunc else image.id.removeprefix("sha256:")[:12],
             "CreatedSince": since(image.created_at) if image.HasField("created_at") else "N/A",
-            "Size": decimal_size(image.size_bytes),
+            "Size": listed_size(image.size_bytes),
             "Digest": digest,
             "CreatedAt": iso_time(image.created_at) if image.HasField("created_at") else "",
             "Platform": f"{image.platform.os}/{image.platform.architecture}",
@@ -157,7 +160,7 @@ async def rm(session: Session, images: tuple[str, ...], force: bool) -> None:
                 near = await suggestion_from(session, reference, "image")
                 raise CommandFailed(f"no such image: {reference}{near}") from None
             raise
-        return "\n".join(
+        return multiline(
             [*(f"Untagged: {each}" for each in answer.untagged), *(f"Deleted: {each}" for each in answer.deleted)]
         )
 

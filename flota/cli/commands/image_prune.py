@@ -8,6 +8,8 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import confirmed, filter_option, force_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
+from flota.cli.output.sizes import listed_size
 from flota.cli.session import Session, talks
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
@@ -44,7 +46,6 @@ async def prune(
     """
     from flota.cli.arguments.times import moment
     from flota.cli.swarm.all_nodes import Answers, ask_all
-    from flota.client.formatting import decimal_size
     from flota.v1.disks_pb2 import NodeDiskRequest, PruneNodeImagesRequest
     from flota.v1.local_pb2 import PruneBuildCacheRequest, PruneImagesRequest, PruneImagesResponse
 
@@ -82,10 +83,10 @@ async def prune(
     for node, answer in answers.given:
         where = f"{node}: " if node else ""
         for name in answer.untagged:
-            click.echo(f"{where}untagged: {name}")
+            echo(f"{where}untagged: {name}")
         for image_id in answer.deleted:
-            click.echo(f"{where}deleted: {image_id}")
+            echo(f"{where}deleted: {image_id}")
         if answer.note:
-            click.echo(f"{where}{answer.note}", err=True)
-    click.echo(f"Total reclaimed space: {decimal_size(sum(answer.reclaimed_bytes for _, answer in answers.given))}")
+            echo(f"{where}{answer.note}", err=True)
+    echo(f"Total reclaimed space: {listed_size(sum(answer.reclaimed_bytes for _, answer in answers.given))}")
     answers.require_all()

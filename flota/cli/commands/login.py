@@ -6,8 +6,10 @@ import sys
 
 import click
 
+from flota.cli.arguments.content import read_limited
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 
 _HUB = "docker.io"
@@ -47,7 +49,7 @@ async def login(
         raise BadFlag("there is no terminal to ask on: use --username and --password-stdin")
     user = username or click.prompt("Username", err=True)
     if password_stdin:
-        secret = sys.stdin.read().removeprefix("\ufeff").rstrip("\r\n")
+        secret = read_limited(sys.stdin).removeprefix("\ufeff").rstrip("\r\n")
     else:
         secret = password if password is not None else click.prompt("Password", hide_input=True, err=True)
     if not secret:
@@ -56,12 +58,12 @@ async def login(
     if not session.remote:
         await session.agent.CheckRegistryAuth(CheckRegistryAuthRequest(registry=server, registry_auth=auth))
     if not registry_auth.store(server, user, secret):
-        click.echo(
+        echo(
             "Warning: the password is stored unencrypted in Docker's config.json; a credential helper would keep it "
             "(credsStore)",
             err=True,
         )
-    click.echo("Login stored, unchecked: only a node can try it" if session.remote else "Login Succeeded")
+    echo("Login stored, unchecked: only a node can try it" if session.remote else "Login Succeeded")
 
 
 @click.command(cls=Command, examples=["flota logout registry:5000"])
@@ -71,6 +73,6 @@ def logout(server: str) -> None:
     from flota.client import registry_auth
 
     if registry_auth.erase(server):
-        click.echo(f"Removing login credentials for {server}")
+        echo(f"Removing login credentials for {server}")
     else:
-        click.echo(f"Not logged in to {server}")
+        echo(f"Not logged in to {server}")

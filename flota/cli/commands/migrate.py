@@ -9,7 +9,9 @@ import click
 from flota.cli.arguments.options import data_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
+from flota.client.lines import multiline
 from flota.client.retry import retry_on_conflict
 from flota.client.session import failure_of
 
@@ -76,7 +78,7 @@ async def migrate(
     if form:
         print_data({"steps": list(map(_step_data, made.steps)), "notes": list(made.notes)}, form)
     else:
-        click.echo("\n".join(_lines(made)))
+        echo(multiline(_lines(made)))
     if not apply:
         return
     if made.blocked:
@@ -130,7 +132,7 @@ async def _make(session: Session, plan: Plan) -> None:
             await _create(session, step)
         except grpc.aio.AioRpcError as error:
             raise CommandFailed(f"{step.kind} {step.name}: {failure_of(error, session.host)}") from None
-        click.echo(f"Created {step.kind} {step.name}")
+        echo(f"Created {step.kind} {step.name}")
     await _name_closed_routes(session, plan)
 
 
@@ -145,7 +147,7 @@ async def _name_closed_routes(session: Session, plan: Plan) -> None:
     for service in (await listing_if_known(session, ())).answer.services:
         for warning in service.warnings:
             if warning not in routed.get(service.service_name, (warning,)):
-                click.echo(f"service {service.service_name}: {warning}", err=True)
+                echo(f"service {service.service_name}: {warning}", err=True)
 
 
 async def _create(session: Session, step: Step) -> None:

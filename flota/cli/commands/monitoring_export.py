@@ -10,6 +10,7 @@ import click
 
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client.errors import NodeOnly
 
@@ -49,7 +50,7 @@ async def export(session: Session, directory: Path, discovery: str, force: bool)
     with suppress(grpc.aio.AioRpcError, NodeOnly):
         addresses = (await session.local.Info(InfoRequest())).metrics_addresses
         if addresses and all(only_here(address) for address in addresses):
-            click.echo(f"Nodes do not answer Prometheus yet: start their daemons with {OPEN_METRICS}", err=True)
+            echo(f"Nodes do not answer Prometheus yet: start their daemons with {OPEN_METRICS}", err=True)
 
 
 def _write(directory: Path, files: dict[str, str], force: bool) -> None:
@@ -61,7 +62,7 @@ def _write(directory: Path, files: dict[str, str], force: bool) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     for name, text in files.items():
         (directory / name).write_text(text)
-        click.echo(directory / name)
+        echo(str(directory / name))
 
 
 async def _places(session: Session) -> list[Place]:

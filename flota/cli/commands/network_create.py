@@ -10,6 +10,7 @@ import click
 from flota.cli.arguments.options import label_option, refused_option, result_format_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ async def create(session: Session, /, name: str, form: str | None, **flags: Any)
 
         print_object({"Id": answer.network.id, "Warning": ""}, form)
     else:
-        click.echo(answer.network.id)
+        echo(answer.network.id)
 
 
 def _spec(name: str, flags: dict[str, Any]) -> NetworkSpec:

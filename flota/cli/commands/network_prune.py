@@ -8,6 +8,7 @@ from flota.base.wall_time import wall_time
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import confirmed, filter_option, force_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client.session import failure_of
 
@@ -52,13 +53,13 @@ async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None
                 continue
             if error.code() != grpc.StatusCode.PERMISSION_DENIED:
                 raise failure_of(error, session.host) from None
-            click.echo(f"Warning: network {network.spec.annotations.name} stays: {error.details()}", err=True)
+            echo(f"Warning: network {network.spec.annotations.name} stays: {error.details()}", err=True)
             refusal = error
             continue
         removed.append(network.spec.annotations.name)
     if refusal is not None and not removed:
         raise failure_of(refusal, session.host)
     if removed:
-        click.echo("Deleted Networks:")
+        echo("Deleted Networks:")
         for name in removed:
-            click.echo(name)
+            echo(name)

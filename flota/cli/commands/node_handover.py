@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 
 
@@ -36,4 +37,4 @@ async def handover(session: Session, limit: str, cancel: bool) -> None:
     if cancel:
         return
     here = f", {done.stopped_here} of them before others had taken over" if done.stopped_here else ""
-    click.echo(f"{done.containers} containers were stopped{here}.")
+    echo(f"{done.containers} containers were stopped{here}.")

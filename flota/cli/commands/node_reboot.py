@@ -10,8 +10,10 @@ from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client import lookup
+from flota.client.lines import multiline
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Node
@@ -79,7 +81,7 @@ async def reboot(
         request = RebootNodesRequest(node_ids=ids, timeout=duration_message(limit), skip_refused=needed)
         answer = await session.control.RebootNodes(request)
         if detach:
-            click.echo("\n".join(map(node_name, chosen)))
+            echo(multiline(map(node_name, chosen)))
         else:
             await follow_reboots(session, chosen, answer.requests, limit / NANO)
     if left_out:
@@ -88,7 +90,7 @@ async def reboot(
             "/run/reboot-required.pkgs there"
         )
     if not chosen and not form:
-        click.echo("No node reports that it requires a reboot.")
+        echo("No node reports that it requires a reboot.")
 
 
 async def _check_supported(session: Session) -> None:
@@ -120,8 +122,8 @@ async def _cancel(session: Session, nodes: list[Node]) -> None:
 
     answer = await session.control.CancelReboots(CancelRebootsRequest(node_ids=[node.id for node in nodes]))
     for name in answer.cancelled:
-        click.echo(f"{name}: cancelled")
+        echo(f"{name}: cancelled")
     if answer.continuing:
         raise CommandFailed(f"{answer.continuing} is already rebooting, which cannot be cancelled")
     if not answer.cancelled:
-        click.echo("No reboot is queued.")
+        echo("No reboot is queued.")

@@ -9,6 +9,7 @@ import click
 from flota.cli import completion
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client import lookup
 
@@ -48,7 +49,7 @@ async def replace(session: Session, old: str, new: str | None) -> None:
     # Remove the old node last, so that the command can be repeated after a failure.
     await change(session, node.id, inherit)
     await remove(session, former.id)
-    click.echo(f"Node {node.id} replaces {former.id}.")
+    echo(f"Node {node.id} replaces {former.id}.")
 
 
 async def _pair(session: Session, hostname: str) -> tuple[Node, Node]:

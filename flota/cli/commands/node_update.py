@@ -11,6 +11,7 @@ from flota.cli.arguments.options import data_format_option
 from flota.cli.batch import for_each
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client import lookup
 from flota.client.nodes import change
@@ -110,13 +111,13 @@ async def update(
         return
     if not wait:
         await change(session, node, apply)
-        click.echo(node)
+        echo(node)
         return
     from flota.cli.swarm.draining import services_on, wait_until_empty
 
     service_ids = await services_on(session, await lookup.node(session, node))
     await change(session, node, apply)
-    click.echo(node)
+    echo(node)
     await wait_until_empty(session, await lookup.node(session, node), service_ids, limit)
 
 

@@ -12,6 +12,7 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.completion import one_of
 from flota.cli.groups import Command, Group, Lazy
+from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 from flota.specs.notifications import CHOICES, DEPLOYED, HEARTBEAT, TOPICS, status_text, topics_text
@@ -60,7 +61,7 @@ async def add(session: Session, url: str, name: str, on: tuple[str, ...]) -> Non
 
     URL uses Apprise's syntax. It is stored as a secret and never shown.
     """
-    click.echo(await _create(session, name, url, [topic.strip() for given in on for topic in given.split(",")]))
+    echo(await _create(session, name, url, [topic.strip() for given in on for topic in given.split(",")]))
 
 
 @click.command(cls=Command, examples=["flota notify heartbeat - < ping-url.txt"])
@@ -73,7 +74,7 @@ async def heartbeat(session: Session, url: str, name: str) -> None:
     A monitoring service such as healthchecks.io alerts you when the requests stop. The URL is stored as a secret, and
     never shown. `notify ls`, `notify test` and `notify rm` treat a heartbeat like a notifier.
     """
-    click.echo(await _create(session, name, url, [HEARTBEAT]))
+    echo(await _create(session, name, url, [HEARTBEAT]))
 
 
 async def _create(session: Session, name: str, url: str, topics: list[str]) -> str:
@@ -144,7 +145,7 @@ async def test(session: Session, name: str) -> None:
     from flota.v1.notifications_pb2 import TestNotifierRequest
 
     await session.control.TestNotifier(TestNotifierRequest(name=name))
-    click.echo(name)
+    echo(name)
 
 
 @click.command(cls=Command, examples=["flota notify rm slack"])
@@ -156,4 +157,4 @@ async def rm(session: Session, names: tuple[str, ...]) -> None:
 
     for name in names:
         await session.control.RemoveNotifier(RemoveNotifierRequest(name=name))
-        click.echo(name)
+        echo(name)

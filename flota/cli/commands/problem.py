@@ -8,6 +8,7 @@ import click
 
 from flota.cli import completion
 from flota.cli.groups import Command, Group, Lazy
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:
@@ -67,4 +68,4 @@ async def unack(session: Session, code: str, name: str) -> None:
 
 async def _send(session: Session, request: AcknowledgeProblemsRequest) -> None:
     for changed in (await session.control.AcknowledgeProblems(request)).problems:
-        click.echo(changed.text)
+        echo(changed.text)

@@ -7,6 +7,7 @@ import click
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import data_format_option, format_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 
@@ -26,11 +27,11 @@ async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) 
     rows = sorted(filters.rows(routes.rows(listing)), key=lambda row: (row["Route"], row["Service"], row["Router"]))
     if quiet and form is None:
         for place in dict.fromkeys(row["Route"] for row in rows):
-            click.echo(place)
+            echo(place)
         return
     print_rows(_COLUMNS, rows, form, more_headers={"Router": "ROUTER", "Rule": "RULE"})
     for service, line in routes.problems(listing):
-        click.echo(f"{service}: {line}", err=True)
+        echo(f"{service}: {line}", err=True)
 
 
 @click.command(
@@ -63,4 +64,4 @@ async def explain(
         print_data({name: text for name, text in facts if name != "Guard"} | {"Guards": guards}, form)
         return
     for name, text in facts:
-        click.echo(f"{name + ':' if name else '':13}{text}")
+        echo(f"{name + ':' if name else '':13}{text}")

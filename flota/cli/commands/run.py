@@ -13,6 +13,7 @@ from flota.cli import completion
 from flota.cli.arguments.process import process_options, read_command, read_process
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client import lookup
 
@@ -92,7 +93,7 @@ async def run(
     if entrypoint is None:
         _warn_of_entrypoint(session, task)
     if detach:
-        click.echo(task.id)
+        echo(task.id)
     elif status := await one_off.follow(session, task):
         raise click.exceptions.Exit(status)
 

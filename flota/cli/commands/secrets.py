@@ -19,6 +19,7 @@ from flota.cli.arguments.options import (
     result_format_option,
 )
 from flota.cli.groups import Command, Group
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, reads, talks
 from flota.client import lookup
 
@@ -88,7 +89,7 @@ def _create(kind: Kind) -> click.Command:
         request.spec.annotations.labels.update(read_flag("label", key_value, text) for text in labels)
         request.spec.data = read_content(file, kind.word, kind.too_large)
         if warning := warning_of_mark(request.spec.data):
-            click.echo(f"Warning: {file}: {warning}", err=True)
+            echo(f"Warning: {file}: {warning}", err=True)
         if isinstance(request, CreateSecretRequest):
             id = (await session.control.CreateSecret(request)).secret.id
         else:
@@ -98,7 +99,7 @@ def _create(kind: Kind) -> click.Command:
 
             print_object({"ID": id}, form)
         else:
-            click.echo(id)
+            echo(id)
 
     return create
 

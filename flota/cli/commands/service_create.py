@@ -37,7 +37,7 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
     from flota.client.image_pins import pin
     from flota.v1.control_pb2 import CreateServiceRequest
 
-    warnings: list[str] = []
+    warnings = _misplaced_options(arguments, flags)
     flags["env"] = read_environment(flags["env_file"], flags["env"], os.environ)
     spec = spec_of_flags(image, arguments, flags, warnings.append)
     await fill_in(session, spec)
@@ -64,3 +64,12 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
     options = FollowOptions(flags["detach"], flags["quiet"], flags["form"], flags["stall_timeout"])
     options.tell(answer.service, answer.service.id, warnings)
     await options.wait(session, [answer.service])
+
+
+def _misplaced_options(arguments: tuple[str, ...], flags: dict[str, Any]) -> list[str]:
+    """Warn if the container's arguments begin with options that were probably meant for flota."""
+    if not arguments or not arguments[0].startswith("-"):
+        return []
+    given = {argument.partition("=")[0] for argument in arguments}
+    names = [name for name in ("name", "replicas", "publish", "constraint") if f"--{name}" in given and not flags[name]]
+    return [f"--{name} goes to the container; if it is meant for flota, put it before the image" for name in names[:1]]

@@ -7,6 +7,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 
 
@@ -47,4 +48,4 @@ async def explain(session: Session, service: str, history: bool, nodes: bool, fo
 
         print_data(explanation_data(answer, names, history, nodes, git, refusals), form)
     else:
-        click.echo(explanation(answer, names, history, nodes, git, refusals), nl=False)
+        echo(explanation(answer, names, history, nodes, git, refusals))

@@ -11,6 +11,7 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import data_format_option, format_option, quiet_option, row_filter_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client.services import revisions_of
 
@@ -97,7 +98,7 @@ async def diff(session: Session, service: str, old: int | None, new: int | None,
         print_data({"service": name, "old": old, "new": new, "changes": list(map(asdict, changes))}, form)
         return
     if not changes:
-        click.echo(f"revisions {old} and {new} are the same")
+        echo(f"revisions {old} and {new} are the same")
     for change in changes:
-        click.echo(f"{change.key}: {'(none)' if change.old is None else change.old} → "
+        echo(f"{change.key}: {'(none)' if change.old is None else change.old} → "
                    f"{'(none)' if change.new is None else change.new}")  # fmt: skip

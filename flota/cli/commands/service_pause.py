@@ -7,6 +7,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import detach_option, quiet_option, timeout_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.service.outcome import FollowOptions
 from flota.cli.session import Session, talks
 from flota.client import lookup
@@ -25,7 +26,7 @@ async def pause(session: Session, services: tuple[str, ...]) -> None:
 
     for service, name in zip(await lookup.every(session, lookup.service, services), services, strict=True):
         await session.control.PauseUpdate(PauseUpdateRequest(service_id=service.id))
-        click.echo(name)
+        echo(name)
 
 
 @click.command(cls=Command, examples=["flota service resume web"])
@@ -47,7 +48,7 @@ async def resume(
     resumed = []
     for service, name in zip(found, services, strict=True):
         resumed.append((await session.control.ResumeUpdate(ResumeUpdateRequest(service_id=service.id))).service)
-        click.echo(name)
+        echo(name)
     rollbacks = [each for each in resumed if updates.is_rolling_back(each)]
     await options.wait(session, [each for each in resumed if each not in rollbacks], history)
     await options.wait(session, rollbacks, history, rollback_wanted=True)

@@ -8,6 +8,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import detach_option, quiet_option, timeout_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.service.outcome import FollowOptions, change
 from flota.cli.session import Session, talks
 from flota.client import lookup
@@ -30,7 +31,7 @@ async def promote(
     found = await lookup.service(session, service)
     history = await options.history(session, found.id)
     answer = await session.control.PromoteUpdate(PromoteUpdateRequest(service_id=found.id, one_step=step))
-    click.echo(service)
+    echo(service)
     await options.wait(session, [answer.service], history)
 
 

@@ -10,6 +10,7 @@ from flota.cli.arguments.options import filter_option, format_option, no_resolve
 from flota.cli.arguments.task_filters import check_states, passes
 from flota.cli.failures import fail_with
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, reads
 from flota.client import lookup
 
@@ -64,20 +65,20 @@ async def ps(
         lost = {task.id for service in found for task in given_up(service, by_service[service.id])}
         print_tasks(tasks, names, form, quiet, no_trunc, no_resolve, why, lost)
         for host, problem in sorted({each for service in found for each in service.certificate_troubles.items()}):
-            click.echo(f"no certificate for {host}: {problem}", err=True)
+            echo(f"no certificate for {host}: {problem}", err=True)
         for warning in (line for service in found for line in only_copy_warnings(service)):
-            click.echo(warning, err=True)
+            echo(warning, err=True)
         if routed := {service.spec.annotations.name for service in found if service.spec.routes}:
             from flota.cli.output import routes
 
             for name, line in routes.problems(await routes.listing_if_known(session, nodes.nodes)):
                 if name in routed and line.startswith("route "):
-                    click.echo(f"{name}: {line}", err=True)
+                    echo(f"{name}: {line}", err=True)
         unreachable = {id: port for node in nodes.nodes for id, port in node.description.silent_ports.items()}
         closed = {id: port for node in nodes.nodes for id, port in node.description.closed_published_ports.items()}
         for task in tasks:
             if task.id in closed:
-                click.echo(f"{display_name(task)}: {closed_published_port(closed[task.id])}", err=True)
+                echo(f"{display_name(task)}: {closed_published_port(closed[task.id])}", err=True)
             if task.id in unreachable:
-                click.echo(f"{display_name(task)}: {nothing_listens(unreachable[task.id])}", err=True)
+                echo(f"{display_name(task)}: {nothing_listens(unreachable[task.id])}", err=True)
     fail_with(failures)

@@ -7,6 +7,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client import lookup
 
@@ -34,9 +35,9 @@ async def rebalance(session: Session, services: tuple[str, ...], dry_run: bool, 
     response = await session.control.RebalanceServices(request)
     moves = response.moves
     for line in response.advice:
-        click.echo(line, err=True)
+        echo(line, err=True)
     if not moves and not form:
-        click.echo("Nothing to move.")
+        echo("Nothing to move.")
         return
     names = hostnames((await session.control.ListNodes(ListNodesRequest())).nodes)
     rows = [
@@ -50,4 +51,4 @@ async def rebalance(session: Session, services: tuple[str, ...], dry_run: bool, 
     ]
     print_rows((Column("Task", "TASK"), Column("From", "FROM"), Column("To", "TO"), Column("Why", "WHY")), rows, form)
     if not dry_run and not form:
-        click.echo(f"{len(rows)} tasks are being moved; `flota service explain SERVICE` shows the progress.")
+        echo(f"{len(rows)} tasks are being moved; `flota service explain SERVICE` shows the progress.")

@@ -13,6 +13,7 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option, wait_limit_option
 from flota.cli.failures import FAILED, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client import lookup
 
@@ -45,10 +46,10 @@ async def run(session: Session, service: str, detach: bool, quiet: bool, limit: 
     started = (await session.control.RunService(RunServiceRequest(service_id=found.id))).service
     name = run_name(started.schedule_status.active)
     if detach:
-        click.echo(name)
+        echo(name)
         return
     if not quiet:
-        click.echo(f"Run {name} of {service} has started", err=True)
+        echo(f"Run {name} of {service} has started", err=True)
     async with wait_limit(limit, f"run {name} of {service}", f"flota service runs {service}"):
         result = await wait_for_run(session, started)
     if not quiet and (tasks := await tasks_of_run(session, found.id, result)):

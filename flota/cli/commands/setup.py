@@ -10,6 +10,7 @@ import click
 
 from flota.cli.failures import CommandFailed, require_linux
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 
 # The Debian package's prefix. With that package, dpkg manages the units and kernel parameters.
 _PACKAGED = Path("/usr/lib/flota")
@@ -41,7 +42,7 @@ def setup(remove: bool) -> None:
             path.unlink()
             if path.parent.name.endswith((".mount.d", ".slice.d")) and not any(path.parent.iterdir()):
                 path.parent.rmdir()
-            click.echo(f"removed {path}")
+            echo(f"removed {path}")
         _systemctl("daemon-reload")
         return
     try:
@@ -55,7 +56,7 @@ def setup(remove: bool) -> None:
         raise CommandFailed(f"Debian packages are missing: apt install {' '.join(missing)}")
     written = installation.place(program)
     for path in written:
-        click.echo(f"wrote {path}")
+        echo(f"wrote {path}")
     if any(path.suffix == ".conf" for path in written):
         # Ignore failures: a container may not set every parameter, and a real machine applies them at its next boot.
         installation.run(["sysctl", "--quiet", "--ignore", "--system"])
@@ -65,7 +66,7 @@ def setup(remove: bool) -> None:
     # Containers survive a daemon restart. Never restart flota-handover.service: stopping it moves all tasks away.
     _systemctl("restart", "flota.service")
     _systemctl("start", *units)
-    click.echo("The daemon runs. Begin a swarm with flota swarm init, or join one with flota swarm join.")
+    echo("The daemon runs. Begin a swarm with flota swarm init, or join one with flota swarm join.")
 
 
 def _systemctl(*words: str) -> None:

@@ -7,6 +7,7 @@ import click
 from flota.cli.arguments.options import data_format_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.stack.project import file_options, load_project
 
 
@@ -45,4 +46,4 @@ def config(
     print_compose(to_yaml(project.tree, escape=not skip_interpolation), form)
     for warning in warnings:
         if not compares_with_swarm(warning):
-            click.echo(f"Warning: {warning}", err=True)
+            echo(f"Warning: {warning}", err=True)

@@ -7,6 +7,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client.names import no_such_stack
 
@@ -34,4 +35,4 @@ async def export(session: Session, name: str, form: str | None) -> None:
     made = exporting.export(name, specs, {network.id: network for network in networks}, there.configs)
     print_compose(to_yaml(made.tree), form)
     for warning in made.warnings:
-        click.echo(f"Warning: {warning}", err=True)
+        echo(f"Warning: {warning}", err=True)

@@ -7,9 +7,11 @@ from typing import IO, TYPE_CHECKING, Any
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.content import read_limited
 from flota.cli.arguments.options import detach_option, wait_limit_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.service.options import Decorator
 from flota.cli.session import Session, talks
 
@@ -104,7 +106,7 @@ async def follow(
     fields["holds_failures"] = fields["holds_failures"] == "hold"
     if fields["holds_failures"]:
         await check_supported(session, "--on-failure hold")
-    spec = FollowSpec(known_hosts=known_hosts.read() if known_hosts else "", **fields)
+    spec = FollowSpec(known_hosts=read_limited(known_hosts) if known_hosts else "", **fields)
     if every is not None:
         spec.every.CopyFrom(duration_message(read_flag("every", parse_duration, every)))
     request = FollowStackRequest(name=name, spec=spec)
@@ -113,9 +115,9 @@ async def follow(
             raise CommandFailed(features.refusal(cluster, features.ENV_FILE_CHOICE, "--env-file-values"))
         request.env_file_values = EnvFileValues.Value(f"ENV_FILE_VALUES_{env_file_values.upper()}")
     answer = await session.control.FollowStack(request)
-    click.echo(f"Stack {name} follows branch {spec.branch} of {spec.url}")
+    echo(f"Stack {name} follows branch {spec.branch} of {spec.url}")
     if spec.webhook_secret and (host := host_of(cluster)):
-        click.echo(f"Its webhook is https://{host}/hooks/stacks/{name}")
+        echo(f"Its webhook is https://{host}/hooks/stacks/{name}")
     if not detach:
         await _wait(session, answer.stack, limit)
 
@@ -146,7 +148,7 @@ async def suspend(session: Session, name: str) -> None:
 
     answer = await session.control.SuspendStack(SuspendStackRequest(name=name, suspended=True))
     running = "; the deploy that has begun continues" if answer.stack.status.run.id else ""
-    click.echo(f"Stack {name} is suspended{running}")
+    echo(f"Stack {name} is suspended{running}")
 
 
 @click.command(cls=Command, examples=["flota stack resume shop"])
@@ -171,7 +173,7 @@ async def unfollow(session: Session, name: str) -> None:
     from flota.v1.following_pb2 import UnfollowStackRequest
 
     await session.control.UnfollowStack(UnfollowStackRequest(name=name))
-    click.echo(name)
+    echo(name)
 
 
 async def _wait(session: Session, stack: FollowedStack, limit: float | None) -> None:
@@ -179,4 +181,4 @@ async def _wait(session: Session, stack: FollowedStack, limit: float | None) -> 
     from flota.client.stacks.git_sync import until_polled
 
     async with wait_limit(limit, f"the sync of stack {stack.name}", "flota stack ls"):
-        await until_polled(session, stack, click.echo)
+        await until_polled(session, stack, echo)

@@ -11,6 +11,7 @@ import click
 from flota.cli.arguments.options import data_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.stack.project import file_options, project_of, read_sources
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ def lint(
         print_data([vars(each) for each in found], form)
     else:
         for each in found:
-            click.echo(str(each))
+            echo(str(each))
     if found:
         raise click.exceptions.Exit(FOUND)
 

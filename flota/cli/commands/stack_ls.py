@@ -10,6 +10,7 @@ from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, format_option, no_trunc_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, reads, talks
 from flota.client.names import suggestion_from
 
@@ -80,7 +81,7 @@ async def services(
         and wanted.equals("mode", mode_words(service).replace(" ", "-"))
     ]
     if not found:
-        click.echo(f"Nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}", err=True)
+        echo(f"Nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}", err=True)
         return
     request = ListServiceStatusesRequest(service_ids=[service.id for service in found])
     statuses = (await session.control.ListServiceStatuses(request)).statuses

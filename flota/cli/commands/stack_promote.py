@@ -7,6 +7,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import detach_option, quiet_option, wait_limit_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 
 _stack = click.argument("name", metavar="STACK", shell_complete=completion.stacks)
@@ -46,4 +47,4 @@ async def _decide(session: Session, name: str, detach: bool, quiet: bool, limit:
         what = f"the {'rollback' if aborts else 'release'} of stack {name}"
         async with wait_limit(limit, what, f"flota stack ps {name}", lambda: printer.accepted):
             await decide(session, name, printer, aborts=aborts, detach=detach)
-    click.echo(name)
+    echo(name)

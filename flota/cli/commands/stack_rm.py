@@ -8,6 +8,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import wait_limit_option
 from flota.cli.failures import fail_with
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client.names import suggestion_from
 
@@ -44,5 +45,5 @@ async def _remove(session: Session, name: str, detach: bool, limit: float | None
         except WaitTimedOut as error:
             return [str(error)]
         if left is None:
-            click.echo(f"Nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}", err=True)
+            echo(f"Nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}", err=True)
     return [f"failed to remove {failure}" for failure in left or ()]

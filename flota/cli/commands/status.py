@@ -9,6 +9,7 @@ import click
 
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:
@@ -53,11 +54,11 @@ async def _show(session: Session, form: str | None, everything: bool) -> None:
         lists = {"Attention": list(map(problem_data, problems)), "Advice": list(map(problem_data, advice))}
         print_object(shape | lists, form)
     else:
-        click.echo("\n".join([*_summary(shape, everything), *_problems(problems, advice, everything)]))
+        echo(*_summary(shape, everything), *_problems(problems, advice, everything))
 
 
 def _summary(shape: dict[str, Any], everything: bool) -> list[str]:
-    from flota.cli.output.tables import align
+    from flota.cli.output.tables import align, table_lines
 
     nodes, managers, services, tasks = (shape[key] for key in ("Nodes", "Managers", "Services", "Tasks"))
     leader = f", {managers['Leader']} leads" if managers["Leader"] else ", no leader"
@@ -70,17 +71,17 @@ def _summary(shape: dict[str, Any], everything: bool) -> list[str]:
         ["Services", f"{services['Total']}, with {tasks['Running']} of {tasks['Desired']} tasks running"],
         *([["Updating", ", ".join(services["Updating"])]] if services["Updating"] else []),
     ]
-    lines = align(summary).splitlines()
+    lines = align(summary)
     if stacks := shape["Stacks"]:
         shown = stacks if everything else stacks[:_MAX_STACKS]
         rows = [[one["Name"] or "(none)", str(one["Services"]), f"{one['Running']}/{one['Desired']}"] for one in shown]
-        lines += ["", *align([["STACK", "SERVICES", "TASKS"], *rows]).splitlines(), *_more(stacks, shown)]
+        lines += ["", *table_lines([["STACK", "SERVICES", "TASKS"], *rows]), *_more(stacks, shown)]
     if backups := shape["Backups"]:
         shown = backups if everything else backups[:_MAX_BACKUPS]
         rows = [[one["Volume"], one["Target"], one["State"], one["Verified"]] for one in shown]
         lines += [
             "",
-            *align([["BACKUP OF", "TARGET", "STATE", "VERIFIED"], *rows]).splitlines(),
+            *table_lines([["BACKUP OF", "TARGET", "STATE", "VERIFIED"], *rows]),
             *_more(backups, shown),
         ]
     return lines
@@ -89,25 +90,31 @@ def _summary(shape: dict[str, Any], everything: bool) -> list[str]:
 def _problems(problems: Sequence[Problem], advice: Sequence[Problem], everything: bool) -> list[str]:
     from flota.cli.output.colours import painted
 
-    lines = ["", *_listing(advice, None if everything else _MAX_ADVICE)] if advice else []
+    lines = ["", "Advice:", *_listing(advice, None if everything else _MAX_ADVICE)] if advice else []
     if not problems:
-        return [*lines, "", f"{painted('✓', 'green')} Nothing needs attention."]
-    return [*lines, "", "Needs attention:", *_listing(problems, None if everything else _MAX_PROBLEMS)]
+        return ["", painted("✓", "green", " Nothing needs attention."), *lines]
+    return ["", "Needs attention:", *_listing(problems, None if everything else _MAX_PROBLEMS), *lines]
 
 
 def _listing(problems: Sequence[Problem], limit: int | None) -> list[str]:
     from flota.cli.output.colours import painted
-    from flota.cli.output.problems import acknowledgement_line, consequence_lines, problem_line
+    from flota.cli.output.problems import consequence_lines, problem_lines
     from flota.specs.problems import by_cause, is_advice, is_alarm, severity_word
 
-    lines, groups = [], by_cause(problems)
+    lines, groups = [], sorted(by_cause(problems), key=_is_critical, reverse=True)
     for problem, *consequences in groups[:limit]:
         colour = "red" if is_alarm(problem) and severity_word(problem) == "critical" else "yellow"
-        lines.append(f"{'i' if is_advice(problem) else painted('!', colour)} {problem_line(problem)}")
-        if acknowledged := acknowledgement_line(problem):
-            lines.append(f"  {acknowledged}")
+        first, *rest = problem_lines(problem)
+        lines += [f"i {first}" if is_advice(problem) else painted("!", colour, f" {first}"), *rest]
         lines += consequence_lines(consequences, None if limit is None else _MAX_CONSEQUENCES)
     return [*lines, *_more(groups, groups[:limit])]
+
+
+def _is_critical(group: Sequence[Problem]) -> bool:
+    """Whether a cause or one of its consequences is critical, and not acknowledged."""
+    from flota.specs.problems import severity_word
+
+    return any(severity_word(problem) == "critical" and not problem.HasField("acknowledgement") for problem in group)
 
 
 def _more(things: Sequence[Any], shown: Sequence[Any]) -> list[str]:

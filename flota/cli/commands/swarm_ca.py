@@ -11,6 +11,7 @@ from flota.cli.arguments.content import read_content
 from flota.cli.arguments.options import data_format_option, quiet_option, refused_option, wait_limit_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client.retry import retry_on_conflict
 
@@ -135,7 +136,7 @@ async def _until_done(session: Session, quiet: bool) -> None:
     def say(words: str) -> None:
         nonlocal said
         if not quiet and words != said:
-            click.echo(words, err=True)
+            echo(words, err=True)
             said = words
 
     def is_rotated(view: View) -> bool:

@@ -11,6 +11,7 @@ from flota.cli.arguments.content import read_content
 from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.cli.swarm.options import address_options, checked_address, cluster_options, unlock_words
 from flota.specs.settings.swarm import SWARM_SETTINGS
@@ -78,14 +79,18 @@ async def init(session: Session, /, form: str | None, **flags: Any) -> None:
         shape = {"NodeID": answer.node_id, "Address": answer.address, "JoinTokens": tokens}
         print_object(shape | ({"UnlockKey": answer.unlock_key} if answer.unlock_key else {}), form)
         return
-    click.echo(
-        f"Swarm initialized: current node ({answer.node_id}) is now a manager.\n\n"
-        "To add a worker to this swarm, run the following command:\n\n"
-        f"    flota swarm join --token {answer.tokens.worker} {answer.address}\n\n"
-        "To add a manager to this swarm, run 'flota swarm join-token manager' and follow the instructions.\n"
+    echo(
+        f"Swarm initialized: current node ({answer.node_id}) is now a manager.",
+        "",
+        "To add a worker to this swarm, run the following command:",
+        "",
+        f"    flota swarm join --token {answer.tokens.worker} {answer.address}",
+        "",
+        "To add a manager to this swarm, run 'flota swarm join-token manager' and follow the instructions.",
+        "",
     )
     if answer.unlock_key:
-        click.echo(unlock_words(answer.unlock_key))
+        echo(unlock_words(answer.unlock_key))
 
 
 def _check(flags: dict[str, Any]) -> None:

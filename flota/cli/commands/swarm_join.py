@@ -7,6 +7,7 @@ import click
 from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.cli.swarm.options import address_options, checked_address
 
@@ -76,11 +77,11 @@ async def join(
 
         print_object({"NodeID": answer.node_id, "Role": role(answer.role)}, form)
     elif answer.was_member:
-        click.echo(f"This node is still {role(answer.role)} {answer.node_id} of its swarm, and has the new addresses.")
+        echo(f"This node is still {role(answer.role)} {answer.node_id} of its swarm, and has the new addresses.")
     else:
-        click.echo(f"This node joined a swarm as a {role(answer.role)}.")
+        echo(f"This node joined a swarm as a {role(answer.role)}.")
         if answer.replaced_node_id:
-            click.echo(f"It takes the place and labels of node {answer.replaced_node_id}, which this machine was.")
+            echo(f"It takes the place and labels of node {answer.replaced_node_id}, which this machine was.")
 
 
 async def _is_member(session: Session) -> bool:
@@ -119,4 +120,4 @@ async def leave(session: Session, force: bool) -> None:
 
     session.require_one_node()
     await session.local.Leave(LeaveRequest(force=force))
-    click.echo("Node left the swarm.")
+    echo("Node left the swarm.")

@@ -6,9 +6,11 @@ import sys
 
 import click
 
+from flota.cli.arguments.content import read_line
 from flota.cli.arguments.options import data_format_option, quiet_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.cli.swarm.options import unlock_words
 from flota.client.retry import retry_on_conflict
@@ -33,7 +35,7 @@ def _asked() -> str:
     if sys.stdin.isatty():
         key = str(click.prompt("Please enter unlock key", hide_input=True, err=True))
     else:
-        key = sys.stdin.readline().removeprefix("\ufeff")
+        key = read_line(sys.stdin)
     if not key.strip():
         raise CommandFailed("no unlock key was given")
     return key.strip()
@@ -58,11 +60,11 @@ async def unlock_key(session: Session, rotate: bool, quiet: bool, form: str | No
     if rotate:
         await retry_on_conflict(once)
         if not quiet and not form:
-            click.echo("Successfully rotated manager unlock key.\n")
+            echo("Successfully rotated manager unlock key.", "")
     key = (await session.control.GetUnlockKey(GetUnlockKeyRequest())).unlock_key
     if not key:
         raise CommandFailed("no unlock key is set: autolock is off (swarm update --autolock)")
     if form:
         print_data({"UnlockKey": key}, form)
     else:
-        click.echo(key if quiet else unlock_words(key))
+        echo(key if quiet else unlock_words(key))

@@ -7,6 +7,7 @@ import click
 from flota.cli.arguments.options import quiet_option, result_format_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client.retry import retry_on_conflict
 
@@ -49,13 +50,15 @@ async def join_token(session: Session, role: str, rotate: bool, quiet: bool, for
         print_object({"Role": role, "Token": token, "Addresses": list(answer.addresses)}, form)
         return
     if quiet:
-        click.echo(token)
+        echo(token)
         return
     if rotate:
-        click.echo(f"Successfully rotated {role} join token.\n")
+        echo(f"Successfully rotated {role} join token.", "")
     if not answer.addresses:
         raise CommandFailed("no manager of this swarm has advertised an address")
-    click.echo(
-        f"To add a {role} to this swarm, run the following command:\n\n"
-        f"    flota swarm join --token {token} {answer.addresses[0]}\n"
+    echo(
+        f"To add a {role} to this swarm, run the following command:",
+        "",
+        f"    flota swarm join --token {token} {answer.addresses[0]}",
+        "",
     )

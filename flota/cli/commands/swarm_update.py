@@ -8,6 +8,7 @@ import click
 
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.cli.swarm.options import cluster_options, options_only_of, unlock_words
 from flota.cli.swarm.subnets import report_renumbering, subnet_change, subnet_options
@@ -56,10 +57,10 @@ async def update(session: Session, /, **flags: Any) -> None:
         return (await session.control.UpdateCluster(request)).cluster, cluster.renumbering.number
 
     updated, before = await retry_on_conflict(once)
-    click.echo("Swarm updated.")
+    echo("Swarm updated.")
     if flags["autolock"]:
         key = (await session.control.GetUnlockKey(GetUnlockKeyRequest())).unlock_key
-        click.echo(unlock_words(key))
+        echo(unlock_words(key))
     if subnets is not None:
         await report_renumbering(session, updated, before)
 

@@ -10,6 +10,7 @@ import click
 
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client.errors import ClientError
 from flota.client.session import failure_of
@@ -83,7 +84,7 @@ async def version(session: Session, form: str | None) -> None:
                 lines.some("Python version", part.get("PythonVersion"), 1)
                 lines.some("Runtime", part.get("Runtime"), 1)
                 lines.some("OS/Arch", "/".join(filter(None, (part["Os"], part["Arch"]))), 1)
-        click.echo(str(lines), nl=False)
+        echo(str(lines))
     if failure is not None:
         raise failure
 
@@ -116,7 +117,7 @@ async def info(session: Session, form: str | None) -> None:
 
         print_object(shape, form)
     else:
-        click.echo(_lines(shape), nl=False)
+        echo(_lines(shape))
     if failure is not None:
         raise failure
 

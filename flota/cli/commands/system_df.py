@@ -8,6 +8,8 @@ import click
 
 from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command, Group
+from flota.cli.output.screen import echo
+from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks, warn
 
@@ -69,7 +71,7 @@ async def df(session: Session, verbose: bool, by: str | None, form: str | None) 
         print_rows(_COLUMNS, [_row(name, usage) for name, usage in answers.given], form)
     for word in breakdowns:
         if verbose:
-            click.echo()
+            echo("")
         print_rows(*disk_usage.table(word, answers.given), form)
     for name, usage in answers.given:
         if any(item.incomplete for item in usage.items):
@@ -80,7 +82,6 @@ async def df(session: Session, verbose: bool, by: str | None, form: str | None) 
 
 
 def _row(name: str, usage: GetDiskUsageResponse) -> dict[str, str]:
-    from flota.client.formatting import decimal_size
 
     sizes = {
         "Images": usage.images,
@@ -91,4 +92,4 @@ def _row(name: str, usage: GetDiskUsageResponse) -> dict[str, str]:
         "Free": usage.disk_total - usage.disk_used,
     }
     used = f"{usage.disk_used / max(1, usage.disk_total):.0%}"
-    return {"Node": name, **{key: decimal_size(size) for key, size in sizes.items()}, "Used": used}
+    return {"Node": name, **{key: listed_size(size) for key, size in sizes.items()}, "Used": used}

@@ -6,6 +6,7 @@ import click
 
 from flota.cli import completion
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.client.session import failure_of
 
@@ -28,7 +29,7 @@ async def kill(session: Session, tasks: tuple[str, ...], signal: str) -> None:
     for task in tasks:
         try:
             await session.tasks.SignalTask(SignalTaskRequest(task=task, signal=signal))
-            click.echo(task)
+            echo(task)
         except grpc.aio.AioRpcError as error:
             failures.append(str(failure_of(error, session.host)))
     fail_with(failures)

@@ -7,6 +7,8 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
+from flota.cli.output.tables import table_lines
 from flota.cli.session import Session, talks
 
 
@@ -21,7 +23,7 @@ from flota.cli.session import Session, talks
 @talks
 async def top(session: Session, task: str, arguments: tuple[str, ...], form: str | None) -> None:
     """Show the processes of a task, as ps on its node shows them (ps -ef unless other options are given)."""
-    from flota.cli.output.tables import Column, align, print_rows
+    from flota.cli.output.tables import Column, print_rows
     from flota.v1.tasks_pb2 import TopRequest
 
     answer = await session.tasks.Top(TopRequest(task=task, ps_arguments=arguments))
@@ -29,4 +31,4 @@ async def top(session: Session, task: str, arguments: tuple[str, ...], form: str
         rows = [dict(zip(answer.titles, process.values, strict=False)) for process in answer.processes]
         print_rows([Column(title, title) for title in answer.titles], rows, form)
         return
-    click.echo(align([list(answer.titles), *(list(process.values) for process in answer.processes)]), nl=False)
+    echo(*table_lines([list(answer.titles), *(list(process.values) for process in answer.processes)]), exact=True)

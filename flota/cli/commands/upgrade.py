@@ -13,7 +13,9 @@ import click
 from flota.cli.arguments.options import format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
+from flota.client.lines import multiline
 
 if TYPE_CHECKING:
     from flota.cli.upgrade.plan import Snapshot
@@ -148,7 +150,7 @@ async def upgrade(
         )
     left = [node for node in nodes if hindrances[node.id]]
     for node in left:
-        click.echo(f"flota: warning: {name_of(node)} is left out: {hindrances[node.id]}", err=True)
+        echo(f"flota: warning: {name_of(node)} is left out: {hindrances[node.id]}", err=True)
     if due:
         file = backup or _new_backup(target)
         receivers = [node for node in due if given or node.id in supplied]
@@ -164,16 +166,14 @@ async def upgrade(
             release = snapshot.releases.get(stop.node.id, NodeRelease())
             from_file = bool(sent) or any(kept.version == target for kept in release.packages)
             again = f"flota upgrade --to {target}" if sent or version else "flota upgrade"
-            click.echo(_rollback_instructions(name_of(stop.node), release, from_file, again, file), err=True)
+            echo(_rollback_instructions(name_of(stop.node), release, from_file, again, file), err=True)
             raise
         except asyncio.CancelledError:
-            click.echo(
-                "A node that has started upgrading continues by itself; run the same command to resume.", err=True
-            )
+            echo("A node that has started upgrading continues by itself; run the same command to resume.", err=True)
             raise
     if left:
         raise CommandFailed(f"{len(left)} of {len(nodes)} nodes could not be upgraded to flota {target}")
-    click.echo(f"All {len(nodes)} nodes run flota {target}.")
+    echo(f"All {len(nodes)} nodes run flota {target}.")
     await print_missing_protections(session)
 
 
@@ -210,9 +210,7 @@ def _refuse_other_builds(snapshot: Snapshot, packages: Sequence[Package]) -> Non
             kept = next((one for one in release.packages if one.version == given.version and not one.repacked), None)
             advice = f"a new build needs a version of its own (make deb VERSION={given.version}+1)"
             if kept is None and not release.unfinished:
-                click.echo(
-                    f"flota: warning: {name_of(node)} runs {given.version} and stays as it is: {advice}", err=True
-                )
+                echo(f"flota: warning: {name_of(node)} runs {given.version} and stays as it is: {advice}", err=True)
             elif kept is not None and kept.sha256 != given.sha256:
                 raise CommandFailed(f"{name_of(node)} runs flota {given.version} already, from another file: {advice}")
 
@@ -261,7 +259,7 @@ def _rollback_instructions(node: str, release: NodeRelease, from_file: bool, aga
     former = release.running
     kept = f"/var/lib/flota/upgrade/packages/flota_{former}_{release.architecture}.deb"
     package = kept if from_file else f"flota={former}"
-    return "\n".join(
+    return multiline(
         (
             "The remaining nodes are unchanged, and containers keep running.",
             f"  Look, on {node}:     journalctl -u flota -u flota-upgrade; cat /var/lib/flota/upgrade/log",

@@ -17,9 +17,12 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
+from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 from flota.client.addresses import TCP, address_of, machines_of
+from flota.client.files import read_file
+from flota.client.lines import multiline
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.serialization.pkcs12 import PKCS12PrivateKeyTypes
@@ -158,14 +161,14 @@ async def create(
         _print_credentials(session, managers, answer, key)
         return
     _write(place, {"ca.pem": answer.root, "cert.pem": answer.certificate, "key.pem": key})
-    click.echo(place)
+    echo(str(place))
     if browser:
         password = secrets.token_urlsafe(12)
         _write(place, {"browser.p12": _for_browser(name, answer.certificate, key, password)})
-        click.echo(f"The password of {place / 'browser.p12'} is {password}")
+        echo(f"The password of {place / 'browser.p12'} is {password}")
     if key:
         # On standard error: scripts read only the directory, from standard output.
-        click.echo(docker_context(name, place, (await session.info()).docker_address), err=True)
+        echo(docker_context(name, place, (await session.info()).docker_address), err=True)
 
 
 @click.command(cls=Command, examples=["flota user credentials deploy"])
@@ -192,9 +195,9 @@ def _print_credentials(session: Session, managers: Iterable[str], answer: Create
     from flota.client.credentials import Credentials, pack
 
     address = TCP + ",".join(managers_for_others(session, managers, answer.managers))
-    click.echo(pack(address, Credentials(answer.root, answer.certificate, key)))
+    echo(pack(address, Credentials(answer.root, answer.certificate, key)))
     end = load_pem_x509_certificate(answer.certificate).not_valid_after_utc
-    click.echo(f"Store it as the secret variable FLOTA_CREDENTIALS. It ends {end:%Y-%m-%d}.", err=True)
+    echo(f"Store it as the secret variable FLOTA_CREDENTIALS. It ends {end:%Y-%m-%d}.", err=True)
 
 
 async def _check_supported(session: Session) -> None:
@@ -221,9 +224,8 @@ def docker_context(name: str, place: Path, address: str) -> str:
     if not address:
         address, missing = "MANAGER:2376", " (on managers with flota daemon --docker-listen 0.0.0.0:2376)"
     files = ",".join(f"{word}={place.absolute() / f'{word}.pem'}" for word in ("ca", "cert", "key"))
-    return (
-        f"For docker{missing}:\n  docker context create {name} --docker {shlex.quote(f'host=tcp://{address},{files}')}"
-    )
+    endpoint = shlex.quote(f"host=tcp://{address},{files}")
+    return multiline([f"For docker{missing}:", f"  docker context create {name} --docker {endpoint}"])
 
 
 def _for_browser(name: str, certificate: bytes, key: bytes, password: str) -> bytes:
@@ -239,7 +241,7 @@ def _for_browser(name: str, certificate: bytes, key: bytes, password: str) -> by
 
 def _asked(path: Path) -> tuple[bytes, bytes]:
     """The user's certificate signing request; the private key stays with the user."""
-    return path.read_bytes(), b""
+    return read_file(path), b""
 
 
 def _write(place: Path, files: dict[str, bytes]) -> None:

@@ -10,6 +10,7 @@ from flota.cli import completion
 from flota.cli.commands.user import ROLES, duration_of, manager_option, managers_for_others
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:
@@ -64,9 +65,9 @@ async def invite(
     answer = await session.users.InviteUser(request)
     click.echo(Invitation(answer.root_digest, answer.secret, managers_for_others(session, managers, answer.managers)))
     end = f"{answer.user.invitation.expires_at.ToDatetime():%Y-%m-%d %H:%M} UTC"
-    click.echo(f"Send it to {name} alone. It works once, until {end}: flota context add NAME INVITATION", err=True)
+    echo(f"Send it to {name} alone. It works once, until {end}: flota context add NAME INVITATION", err=True)
     if url := invitation_url((await session.control.GetCluster(GetClusterRequest())).cluster, answer.secret):
-        click.echo(f"Or, for the dashboard in a browser: {url}", err=True)
+        echo(f"Or, for the dashboard in a browser: {url}", err=True)
 
 
 @click.command(
@@ -123,6 +124,6 @@ async def update(
     request.add_stacks.extend(stack_add)
     request.remove_stacks.extend(stack_rm)
     user = (await session.users.UpdateUser(request)).user
-    click.echo(name)
+    echo(name)
     if user.role == _role("operator") and not (user.stacks or all_stacks):
         session.warn(f"{name} may change all stacks; --stack limits that")

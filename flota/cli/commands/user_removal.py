@@ -7,7 +7,9 @@ import click
 from flota.cli import completion
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
+from flota.client.lines import multiline
 from flota.specs.delegations import described, removal_effects
 
 
@@ -32,9 +34,9 @@ async def rm(session: Session, names: tuple[str, ...], successor: str | None) ->
     async def remove(name: str) -> None:
         # The transfer is a separate call: an older leader would ignore a new field and remove the user anyway.
         for line in await _transfer(session, name, successor) if successor is not None else ():
-            click.echo(line, err=True)
+            echo(line, err=True)
         for line in removal_effects(name, await session.users.RemoveUser(RemoveUserRequest(name=name))):
-            click.echo(f"flota: warning: {line}", err=True)
+            echo(f"flota: warning: {line}", err=True)
 
     await remove_each(session, names, remove)
 
@@ -49,7 +51,7 @@ async def transfer(session: Session, name: str, successor: str) -> None:
     They then run with the rights of USER. Anyone who can push to a followed repository gets those rights, so choose a
     user who has no more rights than the stack needs.
     """
-    click.echo("\n".join(await _transfer(session, name, successor)) or f"{name} owns nothing that can be transferred")
+    echo(multiline(await _transfer(session, name, successor)) or f"{name} owns nothing that can be transferred")
 
 
 async def _transfer(session: Session, name: str, successor: str) -> list[str]:

@@ -23,6 +23,7 @@ from flota.cli.arguments.options import (
     wait_limit_option,
 )
 from flota.cli.groups import Command, Group
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.cli.volumes import backups
 from flota.client import lookup
@@ -179,7 +180,7 @@ async def restore(
             raise BadFlag("--undo cannot be combined with --from, --backup, --node or NEW_VOLUME")
         answer = await session.backups.UndoRestore(UndoRestoreRequest(name=volume))
         for restored in sorted(answer.kept):
-            click.echo(f"Volume {restored} on {answer.hostname} has the data that it had before the restore.")
+            echo(f"Volume {restored} on {answer.hostname} has the data that it had before the restore.")
         await _finish_in_place(session, answer, limit)
         return
     location = await _location(session, target, volume, node)
@@ -188,11 +189,11 @@ async def restore(
     )
     answer = await session.backups.RestoreVolume(request)
     for restored, snapshot in ((request.name, answer.snapshot), *sorted(answer.others.items())):
-        click.echo(f"Volume {restored} restored on {answer.hostname} from backup {backups.described(snapshot)}.")
+        echo(f"Volume {restored} restored on {answer.hostname} from backup {backups.described(snapshot)}.")
         if snapshot.test_state == snapshot.TEST_STATE_FAILED:
-            click.echo(f"flota: warning: backup {snapshot.id[:8]} has failed its restore test", err=True)
+            echo(f"flota: warning: backup {snapshot.id[:8]} has failed its restore test", err=True)
     if left := [other for other in answer.snapshot.other_volumes if other not in answer.others]:
-        click.echo(
+        echo(
             f"flota: warning: this backup was taken with {', '.join(left)}, and is consistent only with the backups "
             f"of set {answer.snapshot.set_id}, which `--set` restores and `volume backup ls --format json` shows",
             err=True,
@@ -205,8 +206,8 @@ async def _finish_in_place(session: Session, answer: RestoreVolumeResponse, limi
     from flota.cli.interrupts import wait_limit
 
     for restored, kept in sorted(answer.kept.items()):
-        click.echo(f"The former data of {restored} is in volume {kept}.")
-    click.echo(f"To undo this, run: flota volume backup restore --undo {min(answer.kept.values())}")
+        echo(f"The former data of {restored} is in volume {kept}.")
+    echo(f"To undo this, run: flota volume backup restore --undo {min(answer.kept.values())}")
     async with wait_limit(limit, "the restart or backup after the restore", "flota status"):
         if answer.service_ids:
             await _wait_for_restart(session, answer.service_ids)

@@ -7,6 +7,7 @@ import click
 from flota.cli.arguments.options import label_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.cli.volumes import actions as volumes
 from flota.cli.volumes.options import node_option
@@ -53,4 +54,4 @@ async def create(
         request.labels.update(map(key_value, labels))
     except BadValue as error:
         raise BadFlag(error.of("--label")) from None
-    click.echo(await volumes.create(session, node, request))
+    echo(await volumes.create(session, node, request))

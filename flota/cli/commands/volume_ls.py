@@ -13,6 +13,8 @@ from flota.cli.arguments.options import filter_option, format_option, inspect_fo
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
+from flota.cli.output.screen import echo
+from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 from flota.cli.volumes import actions as volumes
@@ -77,7 +79,7 @@ async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], 
     found.sort(key=lambda one: (natural(one.volume.name), natural(one.node)))
     if quiet and form is None:
         for name in dict.fromkeys(one.volume.name for one in found):
-            click.echo(name)
+            echo(name)
         return
     homes = await volume_homes.homes(session, limit=_LOCAL_TIMEOUT if here else None)
     rows = [{**_row(one), **homes.columns(one.volume.name, one.node)} for one in found]
@@ -104,7 +106,7 @@ def _passes(one: Placed, wanted: Filters) -> bool:
 
 
 def _row(one: Placed) -> Mapping[str, str]:
-    from flota.client.formatting import decimal_size, labels_text
+    from flota.client.formatting import labels_text
 
     volume = one.volume
     return {
@@ -114,7 +116,7 @@ def _row(one: Placed) -> Mapping[str, str]:
         "Labels": labels_text(volume.labels),
         "Mountpoint": volume.mountpoint if one.asked else "N/A",
         "Scope": "local",
-        "Size": decimal_size(volume.size_bytes) if one.asked and volume.size_bytes >= 0 else "N/A",
+        "Size": listed_size(volume.size_bytes) if one.asked and volume.size_bytes >= 0 else "N/A",
         "Links": str(len(volume.task_ids)) if one.asked else "N/A",
     }
 

@@ -9,6 +9,7 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option, wait_limit_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 
@@ -66,15 +67,15 @@ async def move(
     if node is None:
         status = await session.moves.CancelVolumeMove(CancelVolumeMoveRequest(name=name))
         again = " Managers will try again while its tasks cannot stay there." if status.move.cause else ""
-        click.echo(f"Volume {name} stays on {status.source_hostname}.{again}")
+        echo(f"Volume {name} stays on {status.source_hostname}.{again}")
         return
     rate = read_flag("bwlimit", parse_size, bwlimit) if bwlimit is not None else 0
     request = MoveVolumeRequest(name=name, node=node, bytes_per_second=rate, from_node=source)
     status = await session.moves.MoveVolume(request)
     if not status.HasField("move"):
-        click.echo(f"Volume {name} is on {status.target_hostname} already.")
+        echo(f"Volume {name} is on {status.target_hostname} already.")
     elif detach:
-        click.echo(name)
+        echo(name)
     elif (ended := await moving.follow(session, status, quiet, limit)) is not None and (
         why := moving.report(session, ended)
     ):

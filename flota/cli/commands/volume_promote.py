@@ -7,6 +7,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 from flota.cli.volumes.homes import age_of
 from flota.client import lookup
@@ -49,12 +50,12 @@ async def promote(session: Session, name: str, node: str, dry_run: bool, form: s
         result = {"Volumes": list(done.names), "Node": done.copy.hostname, "TakenAt": taken_at}
         print_data(result | {"Promoted": not dry_run, "WriterMayRun": done.writer_may_run}, form)
     else:
-        click.echo(
+        echo(
             f"{', '.join(done.names)} {'would go' if dry_run else 'goes'} on from the copy on {done.copy.hostname}, "
             + (age if done.copy.HasField("taken_at") else "whose age is unknown")
         )
     if done.writer_may_run:
-        click.echo(
+        echo(
             f"flota: warning: the task on {done.former_hostname} has no lease, and may run until that node returns",
             err=True,
         )

@@ -10,6 +10,8 @@ from flota.cli.arguments.options import confirmed, filter_option, force_option
 from flota.cli.batch import remove_each
 from flota.cli.failures import BadFlag, fail_with
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
+from flota.cli.output.sizes import listed_size
 from flota.cli.session import Session, talks
 from flota.cli.volumes import actions as volumes
 from flota.cli.volumes.options import node_option
@@ -57,7 +59,6 @@ async def prune(
     """
     import grpc
 
-    from flota.client.formatting import decimal_size
     from flota.v1.local_pb2 import PruneVolumesRequest
 
     if node and all_nodes:
@@ -82,7 +83,7 @@ async def prune(
             failures.append(str(failure_of(error, session.host)))
             continue
         for name in answer.names:
-            click.echo(name)
+            echo(name)
         reclaimed += answer.reclaimed_bytes
-    click.echo(f"Total reclaimed space: {decimal_size(reclaimed)}")
+    echo(f"Total reclaimed space: {listed_size(reclaimed)}")
     fail_with(failures)

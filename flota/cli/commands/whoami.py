@@ -8,6 +8,7 @@ import click
 
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, talks
 
 
@@ -31,7 +32,7 @@ async def whoami(session: Session, form: str | None) -> None:
     lines.some("Context", shape["Context"])
     lines.field("Host", shape["Host"])
     lines.field("Swarm", shape["ClusterID"])
-    click.echo(str(lines), nl=False)
+    echo(str(lines))
 
 
 async def caller_shape(session: Session) -> dict[str, Any]:

@@ -178,7 +178,7 @@ def names_right(reports: Iterable[NetworkReport], tasks: Iterable[Task], names: 
             if name.error:
                 yield failure(
                     f"names of {service}",
-                    f"its task {task.id[:12]} on {node} cannot ask its DNS server: {name.error}",
+                    f"its task on {node} cannot ask its DNS server: {name.error}",
                     "see the worker's log there",
                 )
             elif not expected(reached, task) <= set(name.addresses) <= wanted:

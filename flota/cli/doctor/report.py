@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from flota.cli.doctor.finding import Finding
+from flota.cli.output.screen import echo
 
 _SIGNS = {"ok": ("✓", "green"), "warning": ("!", "yellow"), "failure": ("✗", "red")}
 
@@ -23,7 +24,7 @@ def report(found: list[Finding], form: str | None) -> None:
         print_data(rows, form)
     else:
         for line in _lines(found):
-            click.echo(line)
+            echo(line)
     if any(each.verdict == "failure" for each in found):
         raise click.exceptions.Exit(1)
 
@@ -37,7 +38,7 @@ def _lines(found: list[Finding]) -> list[str]:
         sign, colour = _SIGNS[each.verdict] if each.tried else ("?", "yellow")
         if each.code and each.verdict == "ok":
             sign = "i"
-        lines.append(f"{painted(sign, colour)} {each.area:<{width}}  {each.what}")
+        lines.append(painted(sign, colour, f" {each.area:<{width}}  {each.what}"))
         if each.advice:
             lines.append(f"  {'':<{width}}  → {each.advice}")
     counts = [sum(1 for each in found if each.verdict == verdict) for verdict in ("failure", "warning")]

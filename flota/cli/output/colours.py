@@ -7,12 +7,14 @@ import sys
 
 import click
 
+from flota.cli.output.screen import Escaped, escaped
+
 
 def wanted() -> bool:
     """Whether to colour standard output."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
-def painted(text: str, colour: str, **more: bool) -> str:
-    """`text` in a colour, if colours are on."""
-    return click.style(text, fg=colour, **more) if wanted() else text
+def painted(text: str, colour: str, rest: str = "") -> str:
+    """A whole line for `echo`: `text` in a colour, if colours are on, and then `rest`."""
+    return Escaped(click.style(escaped(text), fg=colour) + escaped(rest)) if wanted() else text + rest

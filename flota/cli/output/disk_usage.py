@@ -3,8 +3,8 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 
+from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column
-from flota.client.formatting import decimal_size
 from flota.v1.local_pb2 import DiskItem, GetDiskUsageResponse
 
 _NONE = "<none>"
@@ -35,7 +35,7 @@ def _sums(field: str, items: Iterable[tuple[str, DiskItem]], names: Callable[[Di
         sizes = {key: sum(item.bytes for item in groups[name] if item.kind == kind) for key, kind in _KINDS.items()}
         if totals[name] or name != _NONE:
             sizes["Total"] = totals[name]
-            rows.append({field: name} | {key: decimal_size(size) for key, size in sizes.items()})
+            rows.append({field: name} | {key: listed_size(size) for key, size in sizes.items()})
     return _columns(field, *_KINDS, "Total"), rows
 
 
@@ -46,7 +46,7 @@ def _volumes(items: Iterable[tuple[str, DiskItem]]) -> Table:
             "Node": node,
             "Stack": item.stack,
             "Services": ",".join(item.services),
-            "Size": decimal_size(item.bytes),
+            "Size": listed_size(item.bytes),
         }
         for node, item in sorted(items, key=lambda pair: (-pair[1].bytes, pair[1].volume, pair[0]))
         if item.kind == DiskItem.KIND_VOLUME and (item.volume or item.container_id)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from flota.cli.output.problems import acknowledgement_line, problem_line
-from flota.cli.output.tables import align
+from flota.cli.output.problems import problem_lines
+from flota.cli.output.tables import align, table_lines
+from flota.cli.output.tasks import task_names, with_task_names
 from flota.client.formatting import since
+from flota.client.lines import multiline
 from flota.client.rollout import release_facts
 from flota.client.summaries import mode_words
 from flota.specs.docker_api.values import word
@@ -32,14 +34,15 @@ def explanation(
     refusals: ListRefusalsResponse | None = None,
 ) -> str:
     """Return the whole report. `names` maps node IDs to hostnames; `git` describes the stack's git branch."""
-    lines = [*_service(answer.service), *_decisions(answer.service.decisions)]
+    tasks = task_names(each.task for each in answer.tasks)
+    lines = [*_service(answer.service), *_decisions(answer.service.decisions, tasks)]
     lines += [*[f"git: {git}"] * bool(git), *(f"reported: {text}" for text in answer.alerts)]
-    lines += [f"{problem_line(one)}  {acknowledgement_line(one)}".rstrip() for one in answer.problems]
+    lines += [line for problem in answer.problems for line in problem_lines(problem)]
     if refusals is not None:
         lines += _policy(answer.service, refusals)
     shown = _shown(answer, history)
     for each in shown:
-        lines += ["", _task(each.task, names), *_decisions(each.task.decisions)]
+        lines += ["", _task(each.task, names), *_decisions(each.task.decisions, tasks)]
         if each.nodes:
             lines += _verdicts(each.nodes, each.nodes_left_out)
     left_out = len(answer.tasks) - len(shown)
@@ -48,7 +51,7 @@ def explanation(
     lines += _scores(answer.nodes, _MAX_NODES if nodes else _BEST_NODES)
     if nodes:
         lines += ["", "one more task:", *_verdicts(answer.nodes, answer.nodes_left_out)]
-    return "\n".join(lines) + "\n"
+    return multiline(lines)
 
 
 def explanation_data(
@@ -162,9 +165,9 @@ def _task(task: Task, names: Mapping[str, str]) -> str:
     return f"{_task_name(task, names)}  {task.id[:12]}  {state}{where}" + (f": {text}" if text else "")
 
 
-def _decisions(decisions: Iterable[Decision]) -> list[str]:
-    rows = [[f"  {since(each.at).lower()}", each.by, each.text] for each in decisions]
-    return align(rows).splitlines() if rows else []
+def _decisions(decisions: Iterable[Decision], tasks: Mapping[str, str]) -> list[str]:
+    rows = [[f"  {since(each.at).lower()}", each.by, with_task_names(each.text, tasks)] for each in decisions]
+    return align(rows)
 
 
 def _verdicts(verdicts: Sequence[NodeVerdict], left_out: int) -> list[str]:
@@ -173,7 +176,7 @@ def _verdicts(verdicts: Sequence[NodeVerdict], left_out: int) -> list[str]:
         says = "; ".join(f"{each.filter}: {each.reason}" for each in verdict.refusals) or "fits"
         counts = f"{verdict.tasks_of_service} of {verdict.tasks}"
         rows.append([f"  {verdict.hostname or verdict.node_id}", counts, says])
-    lines = align(rows).splitlines()
+    lines = table_lines(rows)
     more = len(verdicts) + left_out - _MAX_NODES
     if more > 0:
         lines.append(f"  … and {more} more nodes, which fit no better")
@@ -193,7 +196,7 @@ def _scores(verdicts: Iterable[NodeVerdict], limit: int) -> list[str]:
         singles = "/".join(map(str, score.singles)) or "-"
         terms = [penalty, zones, str(verdict.tasks_of_service), f"{score.failures:g}", singles, f"{score.load:.1%}"]
         rows.append([f"  {score.rank}", verdict.hostname or verdict.node_id, *terms])
-    return ["", "best nodes for another task:", *align(rows).splitlines()] if scored else []
+    return ["", "best nodes for another task:", *table_lines(rows)] if scored else []
 
 
 def _score_data(score: NodeVerdict.Score) -> dict[str, object]:

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from flota.cli.failures import BadFlag
+from flota.cli.output.screen import echo_rendered
 
 
 def print_objects(objects: Iterable[Any], form: str | None) -> None:
@@ -71,6 +72,6 @@ def _print_through(form: str, things: Iterable[Any]) -> None:
     try:
         template = Template(form)
         for thing in things:
-            click.echo(template.render(thing))
+            echo_rendered(template.render(thing), form)
     except TemplateError as error:
         raise BadFlag(f"invalid --format {form!r}: {error}") from None

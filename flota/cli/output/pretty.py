@@ -5,8 +5,12 @@ Names and order are Docker's, so that scripts which grep for `State:` work.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
+
+from flota.cli.output.screen import Escaped
+from flota.client.lines import multiline
 
 _WIDTH = 24
 
@@ -32,8 +36,13 @@ class Lines:
         self._lines.append(f"{' ' * depth}{name}:")
 
     def text(self, text: str) -> None:
-        """Add text verbatim."""
-        self._lines.append(text.rstrip("\n"))
+        """Add a line."""
+        self._lines.append(text)
+
+    def content(self, text: str) -> None:
+        """Add the lines of a file. A pipe gets them unchanged; on a terminal, they are indented and escaped."""
+        lines = text.rstrip("\n").split("\n")
+        self._lines += (f" {line}" for line in lines) if sys.stdout.isatty() else map(Escaped, lines)
 
     def mapping(self, name: str, values: Mapping[str, str], depth: int = 0, mark: str = "") -> None:
         """Add a heading and KEY=VALUE lines, unless `values` is empty."""
@@ -50,4 +59,4 @@ class Lines:
             self._lines += [f"{' ' * (depth + 1)}{value}" for value in found]
 
     def __str__(self) -> str:
-        return "".join(f"{line}\n" for line in self._lines)
+        return multiline(self._lines)

@@ -72,7 +72,7 @@ def pretty_node(node: Node) -> str:
         tls = description.tls_info
         lines.title("TLS Info")
         lines.title("TrustRoot", 1)
-        lines.text(tls.trust_root.decode(errors="replace"))
+        lines.content(tls.trust_root.decode(errors="replace"))
         lines.field("Issuer Subject", base64.b64encode(tls.issuer_subject).decode(), 1)
         lines.field("Issuer Public Key", base64.b64encode(tls.issuer_public_key).decode(), 1)
     return str(lines)

@@ -6,23 +6,35 @@ from collections.abc import Sequence
 from typing import Any
 
 from flota.base.wall_time import age_of
+from flota.cli.output.screen import is_for_people
 from flota.client.formatting import duration_in_words, seconds_of
+from flota.client.lines import multiline, prefixed
 from flota.specs.problems import is_advice, severity_word, state_word
 from flota.v1.problems_pb2 import Problem
 
 
 def problem_line(problem: Problem) -> str:
     """Format a problem as one line: severity, code, age, text and fix."""
+    return f"{_description(problem)}  → {problem.fix}"
+
+
+def problem_lines(problem: Problem, indent: str = "  ") -> list[str]:
+    """Format a problem with its acknowledgement. In a terminal, the fix has a line of its own."""
+    lines = [_description(problem), f"{indent}→ {problem.fix}"] if is_for_people() else [problem_line(problem)]
+    return [*lines, indent + acknowledged] if (acknowledged := acknowledgement_line(problem)) else lines
+
+
+def _description(problem: Problem) -> str:
     notes = [f"{severity_word(problem)} {problem.code}"]
     if problem.HasField("since") and not is_advice(problem):
         notes.append(duration_in_words(max(0.0, age_of(seconds_of(problem.since)))).lower())
     notes += ["pending"] * problem.pending
-    return f"{', '.join(notes)}: {problem.text}  → {problem.fix}"
+    return f"{', '.join(notes)}: {problem.text}"
 
 
 def consequence_lines(consequences: Sequence[Problem], limit: int | None) -> list[str]:
     """Return indented lines for the problems that follow from one root cause. At most `limit` are listed."""
-    lines = [f"  ↳ {problem_line(one)} {acknowledgement_line(one)}".rstrip() for one in consequences[:limit]]
+    lines: list[str] = [prefixed("  ↳ ", multiline(problem_lines(one, "    "))) for one in consequences[:limit]]
     hidden = len(consequences) - len(lines)
     return [*lines, f"  ↳ and {hidden} more (flota status --all)"] if hidden else lines
 

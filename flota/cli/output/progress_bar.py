@@ -3,9 +3,7 @@
 import shutil
 import sys
 
-import click
-
-from flota.cli.output.screen import order
+from flota.cli.output.screen import echo, order
 
 _BAR = 40
 
@@ -21,13 +19,13 @@ class ProgressBar:
         """Show a message, or the bytes transferred so far and their total."""
         if not (self._terminal and total):
             self.clear()
-            click.echo(line)
+            echo(line)
             return
-        from flota.client.formatting import decimal_size
+        from flota.specs.syntax.units import format_size
 
         done = min(_BAR, _BAR * current // total)
         bar = "=" * done if done == _BAR else "=" * done + ">"
-        text = f"[{bar:<{_BAR}}] {decimal_size(current)}/{decimal_size(total)}"
+        text = f"[{bar:<{_BAR}}] {format_size(current)}/{format_size(total)}"
         order(f"\r{text[: shutil.get_terminal_size().columns - 1]}\x1b[K")
         sys.stdout.flush()
         self._bar = True

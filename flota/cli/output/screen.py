@@ -1,34 +1,100 @@
-"""Filters terminal output: only text, colours, and flota's own control sequences pass.
+"""The output layer: every line for people is escaped, reworded and wrapped here.
 
-Names, errors and labels come from other users and nodes, which may be malicious. Escape sequences in them could erase
-lines, set the window title or inject input, so they are replaced by visible signs. Piped output, files and the output
-of containers are not changed.
+Names, errors and labels come from other users and nodes. Their control characters could forge or erase lines, so `echo`
+prints them as `\\n` and `\\x1b`. Data for programs does not pass through `echo`, and is escaped only on a terminal.
+The output of containers is never changed.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, TextIO, cast
 
-_COLOUR = re.compile("(\x1b\\[[0-9;]{0,12}m)")
+import click
+
+from flota.client.lines import lines_of
+from flota.specs.wording import readable
+
+# Control characters except tab, line separators, and bidirectional formatting characters.
+_CONTROL = "[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]"
+# The parameters of --format, --quiet and --no-trunc.
+_EXACT_OUTPUT = ("form", "quiet", "no_trunc")
 
 
-def shown(text: str) -> str:
-    """Return the text with control sequences neutralized. Colours are kept."""
-    if text.isascii() and text.replace("\n", "").isprintable():
+class Escaped(str):
+    """A line that is ready to print: any colours in it are flota's own."""
+
+
+def escaped(text: str) -> str:
+    """Return the text as one line, with its control characters spelled out."""
+    if isinstance(text, Escaped) or text.isprintable():
         return text
-    from flota.v1.plain_text import plain
+    return re.sub(_CONTROL, lambda match: ascii(match[0])[1:-1], text)
 
-    return "".join(part if number % 2 else plain(part) for number, part in enumerate(_COLOUR.split(text)))
+
+def is_for_people() -> bool:
+    """Whether standard output is a terminal, and no option asks for exact values."""
+    context = click.get_current_context(silent=True)
+    return sys.stdout.isatty() and not (context is not None and any(map(context.params.get, _EXACT_OUTPUT)))
+
+
+def width_of(stream: TextIO) -> int:
+    """The columns of a terminal. 0 for a pipe, a file, or a terminal that has no size."""
+    if not stream.isatty():
+        return 0
+    try:
+        return int(os.environ.get("COLUMNS") or os.get_terminal_size(stream.fileno()).columns)
+    except (OSError, ValueError):
+        return 0
+
+
+def screen_lines(text: str, width: int, *, reword: bool = True) -> Iterator[str]:
+    """Yield the lines that show `text` in `width` columns (0 = any)."""
+    for line in map(escaped, lines_of(text)):
+        line = readable(line) if reword else line
+        if width and (len(line) > width or not line.isascii()):
+            from flota.cli.output.wrapping import wrapped
+
+            yield from wrapped(line, width)
+        else:
+            yield line
+
+
+def echo(*lines: str, err: bool = False, exact: bool = False) -> None:
+    """Print each argument as a line. `exact` lines may be read by programs, and are reworded only for people."""
+    stream = sys.stderr if err else sys.stdout
+    width, reword = width_of(stream), not exact or is_for_people()
+    text = "".join(f"{row}\n" for line in lines for row in screen_lines(line, width, reword=reword))
+    if isinstance(stream, _Guarded):
+        click.echo(text, stream.file, nl=False)
+    else:
+        click.echo(text, nl=False, err=err)
+
+
+def echo_rendered(text: str, template: str) -> None:
+    """Print the result of a --format template. A terminal gets only those colours that the template has."""
+    if not sys.stdout.isatty():
+        click.echo(text)
+        return
+    from flota.cli.output.wrapping import COLOUR
+
+    for number, part in enumerate(re.split(f"({COLOUR})", text)):
+        order(part if number % 2 and part[1:] in template else _escaped_lines(part))
+    click.echo()
 
 
 def order(text: str) -> None:
     """Send one of flota's own control sequences."""
     stream = sys.stdout
     (stream.file if isinstance(stream, _Guarded) else stream).write(text)
+
+
+def _escaped_lines(text: str) -> str:
+    return "\n".join(map(escaped, text.split("\n")))
 
 
 class _Guarded:
@@ -38,7 +104,7 @@ class _Guarded:
         self.file = file
 
     def write(self, text: str) -> int:
-        self.file.write(shown(text))
+        self.file.write(_escaped_lines(text))
         return len(text)
 
     def __getattr__(self, name: str) -> Any:

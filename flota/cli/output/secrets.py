@@ -61,5 +61,5 @@ def pretty_file(thing: Secret | Config, uses: Iterable[str] = ()) -> str:
     lines.some("Used by", ", ".join(uses))
     if isinstance(thing, Config):
         lines.title("Data")
-        lines.text(thing.spec.data.decode(errors="replace"))
+        lines.content(thing.spec.data.decode(errors="replace"))
     return str(lines)

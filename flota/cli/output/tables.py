@@ -1,15 +1,19 @@
 """Prints rows as Docker's tables, through a Go template, as JSON lines, as YAML, or only their ids.
 
 Each view defines its columns: (field, header). The widths are those of Go's tabwriter as Docker uses it: at least 10,
-three spaces between columns.
+three spaces between columns. A table that is wider than the terminal is laid out by narrow_tables.py.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import click
+
+from flota.cli.output.screen import echo, echo_rendered, escaped, is_for_people, width_of
+from flota.specs.wording import readable
 
 _MINIMUM = 10
 _PADDING = 3
@@ -41,12 +45,12 @@ def print_rows(
     if quiet and form is None:
         for row in listed:
             if row[key] != "":
-                click.echo(row[key])
+                click.echo(escaped(str(row[key])) if sys.stdout.isatty() else row[key])
         return
     if form in (None, "table", ""):
         lines = [[column.header for column in columns]]
         lines += [[_cell(row[column.field]) for column in columns] for row in listed]
-        click.echo(align(lines), nl=False)
+        echo(*table_lines(lines), exact=True)
         return
     _print_formatted(columns, listed, str(form), more_headers or {}, labels or [{} for _ in listed])
 
@@ -84,10 +88,9 @@ def _print_formatted(
     except TemplateError as error:
         raise BadFlag(f"invalid --format {form!r}: {error}") from None
     if table:
-        click.echo(align([line.split("\t") for line in lines]), nl=False)
-    else:
-        for line in lines:
-            click.echo(line)
+        lines = align([line.split("\t") for line in lines])
+    for line in lines:
+        echo_rendered(line, form)
 
 
 def _label_header(key: str) -> str:
@@ -99,7 +102,20 @@ def _cell(value: object) -> str:
     return value if isinstance(value, str) else str(value)
 
 
-def align(lines: Sequence[Sequence[str]]) -> str:
+def table_lines(table: Sequence[Sequence[str]]) -> list[str]:
+    """Lay out a header and its rows for standard output."""
+    if is_for_people():
+        table = [[readable(cell).replace("\t", " ") for cell in row] for row in table]
+    table = [list(map(escaped, row)) for row in table]
+    lines, width = align(table), width_of(sys.stdout)
+    if not width or max(map(len, lines)) <= width:
+        return lines
+    from flota.cli.output.narrow_tables import fitted
+
+    return list(fitted(table[0], table[1:], width))
+
+
+def align(lines: Sequence[Sequence[str]]) -> list[str]:
     """Align rows of cells in columns, without trailing padding."""
     widths: list[int] = []
     for cells in lines:
@@ -109,7 +125,7 @@ def align(lines: Sequence[Sequence[str]]) -> str:
                 widths[index] = max(widths[index], width)
             else:
                 widths.append(width)
-    return "".join(
-        "".join([*(cell.ljust(widths[index]) for index, cell in enumerate(cells[:-1])), cells[-1]]).rstrip() + "\n"
+    return [
+        "".join([*(cell.ljust(widths[index]) for index, cell in enumerate(cells[:-1])), cells[-1]]).rstrip()
         for cells in lines
-    )
+    ]

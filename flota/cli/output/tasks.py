@@ -11,6 +11,7 @@ import re
 from collections.abc import Container, Iterable, Mapping
 
 from flota.base.wall_time import seconds_until
+from flota.cli.output.screen import is_for_people
 from flota.cli.output.tables import Column, print_rows
 from flota.client.formatting import capital, ellipsis, natural, short_id, short_image, since
 from flota.client.summaries import address_text, display_name, protocol_word
@@ -53,6 +54,16 @@ def hostnames(nodes: Iterable[Node]) -> dict[str, str]:
     return {node.id: node_name(node) for node in nodes}
 
 
+def task_names(tasks: Iterable[Task]) -> dict[str, str]:
+    """The names of tasks by their short ids, such as web.1.9w2k4t7p1c0x."""
+    return {short_id(task.id): f"{display_name(task)}.{short_id(task.id)}" for task in tasks}
+
+
+def with_task_names(decision: str, names: Mapping[str, str]) -> str:
+    """Replace the short ids in the text of a decision by their `task_names`."""
+    return re.sub(r"\w+", lambda word: names.get(word[0], word[0]), decision) if names else decision
+
+
 def print_tasks(
     tasks: Iterable[Task],
     nodes: Mapping[str, str],
@@ -75,6 +86,7 @@ def print_tasks(
     rows: list[dict[str, str]] = []
     table = form in (None, "") or str(form).startswith("table")
     above = ""
+    names = task_names(ordered) if why and is_for_people() else {}
     for task in ordered:
         name = display_name(task, no_resolve)
         row = _row(task, no_trunc, task.id in given_up)
@@ -85,6 +97,7 @@ def print_tasks(
                 row["CurrentState"] = _restarting(task)
         row["Name"] = f"{_EARLIER}{name}" if table and name == above else name
         row["Node"] = task.node_id if no_resolve else nodes.get(task.node_id, task.node_id)
+        row["Why"] = with_task_names(row["Why"], names)
         rows.append(row)
         above = name
     columns = (*COLUMNS, _WHY) if why else COLUMNS
@@ -99,7 +112,8 @@ def _short_error(error: str) -> str:
 
 def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
     status = task.status
-    error = status.error if no_trunc else _short_error(status.error)
+    # In a terminal, a long error wraps.
+    error = status.error if no_trunc or is_for_people() else _short_error(status.error)
     moment = status.timestamp if status.HasField("timestamp") else task.meta.created_at
     note = " (not ready)" if classify(task) is Phase.UNHEALTHY else " (given up)" if given_up else ""
     return {

@@ -13,12 +13,12 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-import click
 import grpc.aio
 
 from flota.base.background import TaskGroup
 from flota.base.package_files import file_name
 from flota.cli.failures import CommandFailed, fail_with
+from flota.cli.output.screen import echo
 from flota.cli.provisioning import addresses, checks, network_test, ssh_destinations
 from flota.cli.provisioning.facts import Facts, gather_facts
 from flota.cli.provisioning.packages import Packages
@@ -31,6 +31,7 @@ from flota.client.nodes import change
 from flota.client.reconnect import until_answered
 from flota.client.session import Session, connect, failure_of
 from flota.specs.networks.subnets import warnings_for_node
+from flota.specs.syntax.units import format_size
 from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, ListNetworksRequest, ListNodesRequest
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.specs_pb2 import NodeSpec
@@ -72,7 +73,7 @@ class _Candidate:
         return network_test.Outsider(self.facts, self.machine.destination, self.is_manager)
 
     def say(self, text: str) -> None:
-        click.echo(f"{self.machine.destination}: {text}")
+        echo(f"{self.machine.destination}: {text}")
 
 
 async def add(session: Session | None, wanted: Wanted) -> None:
@@ -239,7 +240,7 @@ async def _install(candidate: _Candidate) -> None:
         return
     machine, package = candidate.machine, candidate.file.package
     path = f"{_KEPT}/{file_name(package)}"
-    candidate.say(f"copying flota {package.version} ({package.size / 1e6:.0f} MB)")
+    candidate.say(f"copying flota {package.version} ({format_size(package.size)})")
     receive = f'umask 066 && mkdir -p /var/lib/flota && umask 077 && mkdir -p {_KEPT} && cat >"$0.part"'
     await machine.run("sh", "-c", receive, path, given=candidate.file.path.read_bytes(), limit=_UPLOAD_TIMEOUT)
     candidate.say("installing")

@@ -11,6 +11,7 @@ from flota.cli.packaging.libraries import PROCESSORS, PYTHONS
 from flota.cli.provisioning.addresses import shared_versions
 from flota.cli.provisioning.facts import Facts, host_and_port
 from flota.specs.limits import CGROUP_REMEDY
+from flota.specs.syntax.units import format_size
 from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
@@ -70,7 +71,7 @@ def installation_obstacles(facts: Facts) -> Iterator[str]:
     if facts.architecture not in PROCESSORS:
         yield f"its architecture is {facts.architecture}: {' or '.join(PROCESSORS)} is needed"
     if facts.free_bytes is not None and facts.free_bytes < _MIN_FREE_BYTES:
-        yield f"its disk has {facts.free_bytes >> 20} MiB free: {_MIN_FREE_BYTES >> 20} MiB are needed"
+        yield f"its disk has {format_size(facts.free_bytes)} free: {format_size(_MIN_FREE_BYTES)} are needed"
 
 
 def joining_obstacles(facts: Facts, is_manager: bool, managers: Sequence[str]) -> Iterator[str]:

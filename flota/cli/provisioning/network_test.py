@@ -11,12 +11,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-import click
-
 from flota.cli.doctor.finding import Finding, failure
 from flota.cli.doctor.network import Names, unchecked_nodes
 from flota.cli.doctor.network_checks import between_nodes
 from flota.cli.doctor.node_tunnels import cut_off
+from flota.cli.output.screen import echo
 from flota.cli.provisioning import firewall_rules
 from flota.cli.provisioning.addresses import own_addresses
 from flota.cli.provisioning.checks import MANAGER_PORT
@@ -25,6 +24,7 @@ from flota.cli.provisioning.firewall_rules import Host, Opening
 from flota.cli.provisioning.ssh import Machine, MachineFailed, connected
 from flota.cli.provisioning.ssh_destinations import DESTINATION_LABEL
 from flota.client.errors import InvalidInput
+from flota.client.lines import multiline
 from flota.client.reconnect import until_answered
 from flota.client.session import Session
 from flota.specs.node_names import node_name
@@ -93,7 +93,7 @@ async def check_network(session: Session, added: Collection[str]) -> tuple[list[
     cluster, nodes = await _swarm(session)
     if len(nodes) < 2 or not added:
         return [], set()
-    click.echo("testing the network between the nodes")
+    echo("testing the network between the nodes")
     names = Names({node.id: node_name(node) for node in nodes}, {}, {})
     for attempt in range(_ATTEMPTS):
         await asyncio.sleep(_PAUSE if attempt else 0)
@@ -120,7 +120,7 @@ async def check_network(session: Session, added: Collection[str]) -> tuple[list[
         if any(one.verdict == "failure" for one in between_nodes(reports, names, encrypts=True, is_cut=False)):
             session.warn("the network between other nodes has faults: flota network doctor")
         elif not open_ones:
-            click.echo(f"the network between all {len(nodes)} nodes works")
+            echo(f"the network between all {len(nodes)} nodes works")
     return failures, set()
 
 
@@ -245,7 +245,7 @@ async def rules_for(closed: Collection[Opening], machines: Sequence[Machine]) ->
     lines = [
         line for host in hosts for line in firewall_rules.instructions(host, closed, firewalls.get(host.destination))
     ]
-    return "\n".join(["a firewall keeps nodes apart. Add these rules as root, and run this command again.", *lines])
+    return multiline(["a firewall keeps nodes apart. Add these rules as root, and run this command again.", *lines])
 
 
 async def _firewalls(machines: Sequence[Machine]) -> dict[str, list[str]]:

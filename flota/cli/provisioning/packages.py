@@ -12,6 +12,7 @@ from flota.cli.packaging.versions import is_newer, own_version
 from flota.cli.provisioning import checks
 from flota.cli.provisioning.facts import Facts
 from flota.cli.upgrade.packages import NoSwarmPackage, PackageFile, own_package, swarm_package
+from flota.client.lines import multiline
 from flota.client.session import Session
 from flota.v1.objects_pb2 import Node
 
@@ -36,7 +37,7 @@ class Packages:
         may_stay = bool(facts.state) and not self._files
         try:
             if obstacles := list(checks.installation_obstacles(facts)):
-                raise CommandFailed("\n".join(obstacles))
+                raise CommandFailed(multiline(obstacles))
             file = await self._choose(facts)
         except CommandFailed:
             if may_stay:

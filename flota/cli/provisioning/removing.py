@@ -8,9 +8,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack, suppress
 
-import click
-
 from flota.cli.failures import CommandFailed
+from flota.cli.output.screen import echo
 from flota.cli.provisioning import ssh_destinations, uninstall_impact
 from flota.cli.provisioning.facts import Facts, gather_facts
 from flota.cli.provisioning.rights import require_admin
@@ -61,11 +60,11 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
                 homes = await until_answered(session, lambda: uninstall_impact.after_drain(session, node))
                 _refuse(name, homes, undo if facts.node_id else _UNCHANGED)
             if facts.node_id:
-                click.echo(f"{name}: leaving the swarm")
+                echo(f"{name}: leaving the swarm")
                 # Never force a manager to leave: without a demotion it would still count towards the quorum.
                 forced = ["--force"] if force and not is_manager(node) else []
                 await machines[0].run("flota", "swarm", "leave", *forced, limit=_LEAVE_TIMEOUT)
-            click.echo(f"{name}: removing flota")
+            echo(f"{name}: removing flota")
             volumes = (await machines[0].script("uninstall.sh", limit=_PURGE_TIMEOUT)).split()
         except MachineFailed as error:
             raise CommandFailed(f"cannot uninstall {name}: {destination}: {error}") from None
@@ -136,7 +135,7 @@ async def _drain(session: Session, node: Node) -> None:
     def drain(spec: NodeSpec) -> None:
         spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
 
-    click.echo(f"{name_of(node)}: draining")
+    echo(f"{name_of(node)}: draining")
     # List the services first: `services_on` skips tasks that the drain has already told to stop.
     service_ids = await until_answered(session, lambda: services_on(session, node))
     await until_answered(session, lambda: change(session, node.id, drain))

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import click
 
 from flota.cli.failures import BadFlag
+from flota.cli.output.screen import echo
 from flota.cli.recovery.backup_selection import choose_sources, full_name, is_needed
 from flota.cli.recovery.catalog import Catalog
 from flota.client.session import Session
@@ -21,13 +22,13 @@ async def settle(session: Session, recovery: Recovery, catalog: Catalog, may_ask
     planned = {f"{one.volume.name}.copy" for one in recovery.volumes}
     for node in () if recovery.started else catalog.nodes:
         for name in sorted({one.name for one in node.description.volumes if one.is_copy} - planned):
-            click.echo(f"Warning: {node_name(node)} has {name}, of a volume that the swarm's backup lacks", err=True)
+            echo(f"Warning: {node_name(node)} has {name}, of a volume that the swarm's backup lacks", err=True)
     recovery = await session.recoveries.PlanRecovery(PlanRecoveryRequest(choices=changes(recovery, catalog, {})))
     for index in range(len(recovery.volumes) if may_ask else 0):
         while choices := ask(recovery.volumes[index], recovery, catalog):
             recovery = await session.recoveries.PlanRecovery(PlanRecoveryRequest(choices=choices))
     for warning in displaced(recovery, catalog):
-        click.echo(f"Warning: {warning}", err=True)
+        echo(f"Warning: {warning}", err=True)
     return recovery
 
 
@@ -52,10 +53,10 @@ def ask(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> dict[int, L
     if volume.source or not is_needed(volume):
         return {}
     name = full_name(volume, recovery)
-    click.echo(f"Volume {name}: {volume.problem}. Press Enter to decide later.", err=True)
+    echo(f"Volume {name}: {volume.problem}. Press Enter to decide later.", err=True)
     while word := click.prompt(f"--volume {name}", default="", show_default=False, prompt_suffix="=", err=True):
         try:
             return changes(recovery, catalog, {name: [word.rpartition("=")[2].strip()]})
         except BadFlag as error:
-            click.echo(str(error), err=True)
+            echo(str(error), err=True)
     return {}

@@ -3,9 +3,8 @@
 import asyncio
 import time
 
-import click
-
 from flota.cli.output.problems import problem_line
+from flota.cli.output.screen import echo
 from flota.client.compat.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.problems import list_problems
 from flota.client.session import Session
@@ -68,7 +67,7 @@ class Outcome:
                 break
             await asyncio.sleep(_POLL_INTERVAL)
         for problem in (one for one in critical if one not in blocking):
-            click.echo(f"Warning: {problem.text}", err=True)
+            echo(f"Warning: {problem.text}", err=True)
         return list(map(problem_line, blocking))
 
     def _is_relevant(self, problem: Problem) -> bool:

@@ -7,13 +7,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TextIO
 
-import click
-
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import choose, in_order
 from flota.base.wall_time import age_of
 from flota.cli.commands.backup import read_unlock_key
 from flota.cli.failures import CommandFailed
+from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.recovery.backup_selection import full_name, unrestored_storage
 from flota.cli.recovery.catalog import Catalog
@@ -217,8 +216,9 @@ def print_plan(plan: Plan, mapping: Mapping[str, str], form: str | None = None) 
     """Print the plan. `mapping` maps the IDs of lost nodes to the hostnames of their replacements."""
     recovery, state = plan.recovery, plan.state
     kind = "drill" if recovery.drill else "recovery"
-    click.echo(
-        f"Plan for the {kind} of swarm {state.cluster.id} from {_dated(plan.backup, recovery.state_target)}:\n",
+    echo(
+        f"Plan for the {kind} of swarm {state.cluster.id} from {_dated(plan.backup, recovery.state_target)}:",
+        "",
         err=bool(form),
     )
     rows = [
@@ -241,6 +241,6 @@ def print_plan(plan: Plan, mapping: Mapping[str, str], form: str | None = None) 
     print_rows(
         [Column(one, one.upper()) for one in fields], (dict(zip(fields, row, strict=True)) for row in rows), form
     )
-    click.echo(err=bool(form))
+    echo("", err=bool(form))
     for warning in plan.warnings:
-        click.echo(f"Warning: {warning}", err=True)
+        echo(f"Warning: {warning}", err=True)

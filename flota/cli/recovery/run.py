@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TextIO
 
-import click
 from google.protobuf.empty_pb2 import Empty
 
 from flota.base.wall_time import age_of, wall_time
 from flota.cli.arguments.options import confirmed
 from flota.cli.commands.backup import restore_requests
 from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.output.screen import echo
 from flota.cli.recovery import decisions, steps
 from flota.cli.recovery.backup_selection import full_name, untested
 from flota.cli.recovery.catalog import Catalog
@@ -72,7 +72,7 @@ async def recover(session: Session, request: Request) -> None:
     catalog = catalog_of(targets, cluster_id)
     recovery = await steps.replace_nodes(session, request.stall_timeout)
     for rule in recovery.ignored:
-        click.echo(f"The drill ignores {rule}.")
+        echo(f"The drill ignores {rule}.")
     recovery = await decisions.settle(session, recovery, catalog, may_ask=sys.stdin.isatty() and not request.force)
     access = (await session.recoveries.GetRecoveryTargets(Empty())).targets
     missing_images = await steps.load_images(session, access[recovery.state_target or recovery.target], recovery)
@@ -81,7 +81,7 @@ async def recover(session: Session, request: Request) -> None:
     if not (recovery.drill or recovery.started):
         await _warn_of_new_backups(access[recovery.target], targets[recovery.target], cluster_id)
     await session.recoveries.StartRecoveredServices(StartRecoveredServicesRequest(missing_images=missing_images))
-    click.echo("Waiting for the services.")
+    echo("Waiting for the services.")
     await _conclude(session, recovery, failures, request.stall_timeout, began)
 
 
@@ -113,7 +113,7 @@ async def _begin(session: Session, request: Request, own: NodeDescription) -> di
     options.MergeFrom(request.options)
     await session.local.Restore(restore_requests(options, io.BytesIO(plan.file)))
     await session.recoveries.PlanRecovery(PlanRecoveryRequest(access=access))
-    click.echo(f"The swarm's state is restored, and {own.hostname} is its manager.")
+    echo(f"The swarm's state is restored, and {own.hostname} is its manager.")
     return plan.targets
 
 
@@ -132,7 +132,7 @@ async def _resume(session: Session, request: Request, info: InfoResponse) -> dic
         raise CommandFailed(f"this drill cannot be continued, because {why}: {_START_OVER}")
     choices = decisions.changes(recovery, catalog, request.volumes) if request.volumes else {}
     await session.recoveries.PlanRecovery(PlanRecoveryRequest(access=request.access, awaited=awaited, choices=choices))
-    click.echo(f"Continuing the {'drill' if recovery.drill else 'recovery'} from backup {recovery.backup_id[:8]}.")
+    echo(f"Continuing the {'drill' if recovery.drill else 'recovery'} from backup {recovery.backup_id[:8]}.")
     return targets
 
 
@@ -178,7 +178,7 @@ async def _warn_of_new_backups(access: BackupRepository, before: Contents, clust
     known |= {one.id for name in before.errors for one in now.volumes.get(name, ())}
     if nodes := sorted({one.node for one in now.snapshots() if one.cluster_id == cluster_id and one.id not in known}):
         text = f"the old swarm is still running: {', '.join(nodes)} wrote to the target during this recovery"
-        click.echo(f"Warning: {text}. {STOP_OLD_SWARM}", err=True)
+        echo(f"Warning: {text}. {STOP_OLD_SWARM}", err=True)
 
 
 async def _conclude(
@@ -188,16 +188,16 @@ async def _conclude(
     await outcome.wait(session)
     for name, why in sorted(outcome.skipped.items()):
         if why:
-            click.echo(f"Service {name} is not tested: {why}.")
+            echo(f"Service {name} is not tested: {why}.")
     for name, why in sorted(outcome.ended_jobs.items()):
-        click.echo(f"Warning: job {name} is not run again: {why}", err=True)
+        echo(f"Warning: job {name} is not run again: {why}", err=True)
     for volume in untested(recovery) if recovery.drill else ():
-        click.echo(f"Volume {full_name(volume, recovery)} is not tested: it was not restored from a backup.")
+        echo(f"Volume {full_name(volume, recovery)} is not tested: it was not restored from a backup.")
     running = f"{len(outcome.running)} service{'s run' if len(outcome.running) != 1 else ' runs'}"
     failures = failures + [f"service {name}: {why}" for name, why in sorted(outcome.failed.items())]
     if failures := failures or await outcome.open_problems(session):
-        click.echo(f"{running}.")
+        echo(f"{running}.")
         steps.fail(failures)
     await session.recoveries.FinishRecovery(Empty())
     verdict = "The drill has passed" if recovery.drill else "The swarm is recovered"
-    click.echo(f"{verdict} after {time.monotonic() - began:.0f} s: {running}.")
+    echo(f"{verdict} after {time.monotonic() - began:.0f} s: {running}.")

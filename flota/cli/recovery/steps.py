@@ -5,15 +5,16 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from typing import NoReturn
 
-import click
 import grpc
 
 from flota.base.restic.access import ResticError
 from flota.base.restic.streams import fetch_stream
 from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.output.screen import echo
 from flota.cli.recovery.backup_selection import full_name, is_needed, unrestored_storage
 from flota.cli.recovery.target_contents import repository
 from flota.client.formatting import since
+from flota.client.lines import multiline
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
 from flota.v1.backups_pb2 import BackupRepository, PlanRecoveryRequest, RecoverVolumeRequest
@@ -27,8 +28,10 @@ from flota.v1.types_pb2 import NodeState
 
 def fail(failures: Sequence[str]) -> NoReturn:
     """End the command, and leave the recovery unfinished."""
-    lines = "".join(f"\n  {failure}" for failure in failures)
-    raise CommandFailed(f"the recovery is incomplete:{lines}\nRemove the causes, and continue with `flota recover`.")
+    lines = [f"  {failure}" for failure in failures]
+    raise CommandFailed(
+        multiline(["the recovery is incomplete:", *lines, "Remove the causes, and continue with `flota recover`."])
+    )
 
 
 def node_mapping(recovery: Recovery, asked: Sequence[str], hostnames: Sequence[str]) -> dict[str, str]:
@@ -66,8 +69,8 @@ async def replace_nodes(session: Session, limit: float | None) -> Recovery:
     if missing := sorted(awaited - ready.keys() - {own}):
         token = (await session.control.GetJoinTokens(GetJoinTokensRequest())).tokens.worker
         address = (await session.info()).managers[0].address
-        click.echo(f"Waiting for {', '.join(missing)}. On each of them, run:\n")
-        click.echo(f"    flota swarm join --token {token} {address}\n")
+        echo(f"Waiting for {', '.join(missing)}. On each of them, run:", "")
+        echo(f"    flota swarm join --token {token} {address}", "")
 
     def have_joined(view: View) -> bool:
         ready.clear()
@@ -85,7 +88,7 @@ async def replace_nodes(session: Session, limit: float | None) -> Recovery:
     replaced = await session.recoveries.PlanRecovery(request)
     for lost in recovery.nodes:
         if lost.id in mapping and not lost.replacement_id:
-            click.echo(f"Node {mapping[lost.id]} replaces the lost node {lost.hostname}.")
+            echo(f"Node {mapping[lost.id]} replaces the lost node {lost.hostname}.")
     return replaced
 
 
@@ -108,7 +111,7 @@ async def load_images(session: Session, access: BackupRepository, recovery: Reco
             image_id = image_id or await _load(session, access, snapshot_id)
             for tag in tags:
                 await session.agent.TagImage(TagImageRequest(source=image_id, target=tag))
-            click.echo(f"Image {ImageReference.parse(tags[0]).familiar if tags else image_id[:19]} restored.")
+            echo(f"Image {ImageReference.parse(tags[0]).familiar if tags else image_id[:19]} restored.")
         except ResticError as error:
             failures |= dict.fromkeys(references, str(error))
         except grpc.aio.AioRpcError as error:
@@ -147,7 +150,7 @@ async def restore_volumes(session: Session, recovery: Recovery) -> list[str]:
         if volume.done:
             continue
         if not is_needed(volume):
-            click.echo(f"Warning: volume {name}, which no service mounts, is not restored: {volume.problem}", err=True)
+            echo(f"Warning: volume {name}, which no service mounts, is not restored: {volume.problem}", err=True)
             continue
         try:
             answer = await session.recoveries.RecoverVolume(RecoverVolumeRequest(index=index))
@@ -157,15 +160,15 @@ async def restore_volumes(session: Session, recovery: Recovery) -> list[str]:
         node = names.get(answer.volumes[index].node_id, "a new node")
         reason = ", which is newer than any backup" if volume.automatic else ""
         if volume.source == LostVolume.SOURCE_BACKUP:
-            click.echo(f"Volume {name} restored on {node} from backup {volume.snapshot_id[:8]}.")
+            echo(f"Volume {name} restored on {node} from backup {volume.snapshot_id[:8]}.")
         elif volume.source == LostVolume.SOURCE_COPY:
             synced_at = answer.volumes[index].synced_at
             age = f", synced {since(synced_at).lower()}" if synced_at.seconds else ""
-            click.echo(f"Volume {name} restored from its copy on {node}{age}{reason}.")
+            echo(f"Volume {name} restored from its copy on {node}{age}{reason}.")
         elif storage := unrestored_storage(volume):
-            click.echo(f"Volume {name} {storage}.")
+            echo(f"Volume {name} {storage}.")
         elif volume.source == LostVolume.SOURCE_EXISTING:
-            click.echo(f"Volume {name} kept as it is on {node}{reason}.")
+            echo(f"Volume {name} kept as it is on {node}{reason}.")
         elif volume.source == LostVolume.SOURCE_EMPTY:
-            click.echo(f"Volume {name} starts empty.")
+            echo(f"Volume {name} starts empty.")
     return failures

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from flota.base.restic.access import ResticError
 from flota.base.restic.listing import volume_names
 from flota.base.restic.repository import Repository
+from flota.cli.output.sizes import listed_size
 from flota.cli.recovery.catalog import Catalog
-from flota.client.formatting import decimal_size
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
 from flota.v1.image_references import ImageReference
 
@@ -52,7 +52,7 @@ class Contents:
                 "Name": name,
                 "Backups": str(len(snapshots)),
                 "Newest": f"{snapshots[-1].time.ToDatetime():%Y-%m-%dT%H:%M:%SZ}",
-                "Size": decimal_size(snapshots[-1].size_bytes) if kind != "image" else "",
+                "Size": listed_size(snapshots[-1].size_bytes) if kind != "image" else "",
                 "Swarm": swarm,
             }
 

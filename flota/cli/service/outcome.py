@@ -8,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-import click
-
 from flota.cli.failures import CommandFailed
+from flota.cli.output.screen import echo
 from flota.cli.session import Session, warn
 from flota.client.services import send_update, set_spec
 from flota.client.session import failure_of
@@ -48,11 +47,11 @@ class FollowOptions(NamedTuple):
             }
             print_object(told, self.form)
         else:
-            click.echo(shown)
+            echo(shown)
             if service.schedule_status.HasField("next_at") and not (self.quiet or service.spec.stopped):
                 from flota.specs.schedules import scheduled_time_text
 
-                click.echo(f"Next run: {scheduled_time_text(service.schedule_status.next_at)}", err=True)
+                echo(f"Next run: {scheduled_time_text(service.schedule_status.next_at)}", err=True)
 
     async def wait(
         self,
@@ -70,7 +69,7 @@ class FollowOptions(NamedTuple):
 
         paused = list(filter(updates.is_paused, services))
         for name in (service.spec.annotations.name for service in paused):
-            click.echo(f"Warning: the update of {name} stays paused; to go on: flota service resume {name}", err=True)
+            echo(f"Warning: the update of {name} stays paused; to go on: flota service resume {name}", err=True)
         services = [each for each in services if not updates.is_paused(each)]
         # Changing a scheduled job starts no tasks, so there is nothing to wait for.
         scheduled = [each for each in services if each.HasField("schedule_status") and not each.spec.stopped]

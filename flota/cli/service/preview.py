@@ -2,10 +2,8 @@
 
 from collections.abc import Iterable
 
-import click
-
-from flota.cli.output.colours import wanted
 from flota.cli.output.objects import print_object
+from flota.cli.output.screen import echo
 from flota.cli.session import Session
 from flota.cli.stack.planning import step_data, step_lines
 from flota.client.services import check_update
@@ -33,6 +31,6 @@ async def preview(
     if form:
         print_object(step_data(step), form)
     elif step.action == "same":
-        click.echo(f"No changes: service {step.name} has these settings already.")
+        echo(f"No changes: service {step.name} has these settings already.")
     else:
-        click.echo("\n".join(step_lines(step)), color=wanted())
+        echo(*step_lines(step))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
 from typing import IO, Any
 
+from flota.cli.arguments.content import read_limited
 from flota.cli.failures import BadFlag
+from flota.client.files import read_file
 from flota.specs.errors import BadValue
 from flota.specs.settings.row import Setting
 from flota.specs.settings.values import assign, syntax_of
@@ -17,14 +18,14 @@ from flota.v1.specs_pb2 import RequiredSignature
 def _content(path: str) -> str:
     """The file's text; empty for an empty path, which clears the setting."""
     try:
-        return decoded(Path(path).read_bytes()) if path else ""
+        return decoded(read_file(path)) if path else ""
     except (OSError, UnicodeDecodeError) as error:
         raise BadValue(path, f"the file cannot be read: {getattr(error, 'strerror', None) or error}") from None
 
 
 def _opened_content(file: IO[str]) -> str:
     try:
-        return file.read()
+        return read_limited(file)
     except UnicodeDecodeError:
         raise BadValue(file.name, "a text file is needed") from None
 
@@ -34,7 +35,7 @@ def _required_signature(text: str) -> RequiredSignature:
     if not (registry and equals and file):
         raise BadValue(text, "HOST[/PATH]=KEYFILE is needed")
     try:
-        return RequiredSignature(registry=registry, public_key=Path(file).read_bytes())
+        return RequiredSignature(registry=registry, public_key=read_file(file))
     except OSError as error:
         raise BadValue(text, f"{file}: {error.strerror}") from None
 

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli.output.colours import wanted
+from flota.cli.output.colours import painted
 from flota.cli.output.objects import print_data
+from flota.cli.output.screen import echo
 from flota.cli.session import warn
+from flota.client.formatting import ellipsis
 from flota.specs.findings import Finding, Severity, at_least
 
 if TYPE_CHECKING:
@@ -38,9 +40,7 @@ def show_plan(made: Plan, warnings: Collection[str], form: str | None, shown: Co
     if form is not None:
         print_data(as_data(made), form)
     else:
-        colour = wanted()
-        for line in lines(made):
-            click.echo(line, color=colour)
+        echo(*lines(made))
     if made.changes:
         raise click.exceptions.Exit(CHANGES)
 
@@ -62,9 +62,9 @@ def step_lines(step: Step) -> Iterable[str]:
     head = f"{_SIGNS[step.action]} {step.kind} {step.name}"
     notes = [_of_tasks(step)] if step.restarts or step.tasks else []
     notes += [step.note] if step.note else []
-    yield click.style(head, fg=colour) + (f"  ({'; '.join(notes)})" if notes else "")
+    yield painted(head, colour, f"  ({'; '.join(notes)})" if notes else "")
     if step.action != "create" or step.kind == "service":
-        yield from (f"    {_change(each)}" for each in step.changes)
+        yield from map(_change, step.changes)
 
 
 def _summary(plan: Plan) -> str:
@@ -95,11 +95,11 @@ def _tasks(count: int) -> str:
 
 def _change(change: Change) -> str:
     if change.old is None:
-        return click.style(f"+ {change.key}: {_short(change.new or '')}", fg="green")
+        return painted(f"    + {change.key}: {_short(change.new or '')}", "green")
     if change.new is None:
-        return click.style(f"- {change.key}: {_short(change.old)}", fg="red")
+        return painted(f"    - {change.key}: {_short(change.old)}", "red")
     old, new = map(_short, _near_difference(change.old, change.new))
-    return f"{click.style(f'~ {change.key}:', fg='yellow')} {old} → {new}"
+    return painted(f"    ~ {change.key}:", "yellow", f" {old} → {new}")
 
 
 def _near_difference(old: str, new: str) -> tuple[str, str]:
@@ -112,8 +112,7 @@ def _near_difference(old: str, new: str) -> tuple[str, str]:
 
 
 def _short(text: str) -> str:
-    line = text.replace("\n", "\\n")
-    return line if len(line) <= _LONGEST else f"{line[: _LONGEST - 1]}…"
+    return ellipsis(text, _LONGEST)
 
 
 def as_data(plan: Plan) -> dict[str, object]:

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from flota.cli.arguments.content import read_limited
 from flota.cli.failures import BadFlag, CommandFailed
-from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES
+from flota.cli.output.screen import echo
+from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES, SUFFIXES
 
 if TYPE_CHECKING:
     from flota.stacks.compose.loading import Project, Source
@@ -121,6 +123,9 @@ def load_stack(
     from flota.stacks.translation.names import check_stack_name
     from flota.stacks.translation.stack import translate
 
+    if name and name.endswith(SUFFIXES):
+        command = click.get_current_context().command_path
+        raise BadFlag(f"invalid stack name {name!r}: a file needs -c. Use: {command} -c {name} STACK")
     try:
         if name is not None:
             check_stack_name(name)
@@ -154,12 +159,10 @@ def _usual() -> list[str]:
     if found is None:
         raise BadFlag(f"name a Compose file (-c FILE): there is no {DEFAULT_FILES[0]} in this folder")
     if os.environ.get("COMPOSE_FILE"):
-        click.echo(f"Warning: COMPOSE_FILE is ignored: {found} is read; name others with -c", err=True)
+        echo(f"Warning: COMPOSE_FILE is ignored: {found} is read; name others with -c", err=True)
     for other in OVERRIDE_FILES:
         if os.path.isfile(other):
-            click.echo(
-                f"Warning: {other} is ignored, since it is usually for development: -c {found} -c {other}", err=True
-            )
+            echo(f"Warning: {other} is ignored, since it is usually for development: -c {found} -c {other}", err=True)
     return [found]
 
 
@@ -169,6 +172,6 @@ def _standard_input() -> str:
     if sys.stdin.isatty():
         raise BadFlag("standard input is a terminal: name a file, or pipe one in")
     try:
-        return decoded(sys.stdin.buffer.read())
+        return decoded(read_limited(sys.stdin.buffer))
     except UnicodeDecodeError:
         raise CommandFailed("standard input is not text in UTF-8") from None

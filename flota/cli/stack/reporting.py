@@ -6,9 +6,8 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import click
-
 from flota.cli.interrupts import continue_in_background
+from flota.cli.output.screen import echo
 from flota.cli.progress import new_display
 from flota.cli.session import warn
 from flota.client.compat.deploy_lock import LockLost
@@ -25,7 +24,7 @@ class Printer(Reporter):
         self._quiet = quiet
 
     def say(self, text: str) -> None:
-        click.echo(text)
+        echo(text)
 
     def warn(self, text: str) -> None:
         warn(text)
@@ -42,11 +41,11 @@ def printing(stack: str, quiet: bool = False) -> Iterator[Printer]:
         yield printer
     except LockLost:
         if printer.pending:
-            click.echo(f"Given up: {not_deployed(printer.pending)}.", err=True)
+            echo(f"Given up: {not_deployed(printer.pending)}.", err=True)
         raise
     except asyncio.CancelledError:
         if printer.pending:
-            click.echo(f"Interrupted: {not_deployed(printer.pending)}.", err=True)
+            echo(f"Interrupted: {not_deployed(printer.pending)}.", err=True)
         if printer.accepted or printer.converging:
             continue_in_background(f"flota stack ps {stack}", succeed=printer.converging)
         if not printer.converging:

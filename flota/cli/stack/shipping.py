@@ -9,11 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import click
 import grpc
 
 from flota.base import blocking_programs
 from flota.cli.failures import CommandFailed
+from flota.cli.output.screen import echo
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.shipping import ship, use_shipped
 from flota.specs.services.task_images import images_of
@@ -89,7 +89,7 @@ async def ship_files(session: Session, stack: Stack, *, preview: bool) -> None:
         if one.image in running and (preview or await _is_held(session, running[one.image])):
             images[one.image] = running[one.image]
         elif not preview:
-            click.echo(f"Shipping {one.shown}")
+            echo(f"Shipping {one.shown}")
             images[one.image] = await ship(session, stack.name, one)
     use_shipped(stack, images)
 

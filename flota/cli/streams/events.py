@@ -14,6 +14,7 @@ import click
 
 from flota.base.wall_time import wall_time_ns
 from flota.cli.failures import BadFlag
+from flota.cli.output.screen import echo, echo_rendered
 from flota.client import reconnect
 from flota.v1.control_pb2 import EventsRequest
 from flota.v1.store_pb2 import SwarmEvent
@@ -57,11 +58,11 @@ class EventPrinter:
             from flota.templates import Row, TemplateError
 
             try:
-                click.echo(self._template.render(Row(shape(event))))
+                echo_rendered(self._template.render(Row(shape(event))), str(self._form))
             except TemplateError as error:
                 raise BadFlag(f"invalid --format {self._form!r}: {error}") from None
         else:
-            click.echo(line(event))
+            echo(line(event), exact=True)
 
     def takes(self, event: SwarmEvent) -> bool:
         """Whether the event passes the filters. As in Docker, all keys must match, and any value of one key may."""

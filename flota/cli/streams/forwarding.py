@@ -11,11 +11,11 @@ from contextlib import ExitStack, aclosing, suppress
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 
-import click
 import grpc
 
 from flota.base.background import TaskGroup, cancel
 from flota.cli.failures import CommandFailed
+from flota.cli.output.screen import echo
 from flota.client.session import Session
 from flota.rpc.tcp_relay import TcpRelay, reset
 from flota.v1.tasks_pb2 import ForwardRequest, ForwardResponse, ForwardStart
@@ -37,7 +37,7 @@ async def serve(
         await _begin(check, ForwardStart(task=task, port=ports[0][1], check_only=True))
         check.cancel()
         lines = [f"Forwarding {_shown(*one.getsockname()[:2])} to port {port} of {task}." for one, port in listeners]
-        click.echo("\n".join(lines) + " Press Ctrl-C to end.")
+        echo(*lines[:-1], f"{lines[-1]} Press Ctrl-C to end.")
         for address in addresses:
             if not address.is_loopback:
                 session.warn(f"other machines can connect to {task} through {address}, without authentication")

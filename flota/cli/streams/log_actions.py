@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-import click
-
 from flota.cli.failures import BadFlag
 from flota.cli.output.colours import wanted
+from flota.cli.output.screen import echo
 from flota.client.errors import ClientError, Missing, Refused
 
 if TYPE_CHECKING:
@@ -87,11 +86,11 @@ async def purge_logs(session: Session, flags: LogFlags, name: str, names: LogSel
     await _require(session, features.LOG_ARCHIVE)
     done = await session.disks.PurgeLogs(PurgeLogsRequest(selector=names))
     if done.deleted:
-        click.echo(f"Deleted the archived logs of {_tasks(done.deleted)}, {format_size(done.bytes)}.")
+        echo(f"Deleted the archived logs of {_tasks(done.deleted)}, {format_size(done.bytes)}.")
     if done.not_archived:
-        click.echo(f"Warning: the logs of {_tasks(done.not_archived)} stay: only removed tasks are purged", err=True)
+        echo(f"Warning: the logs of {_tasks(done.not_archived)} stay: only removed tasks are purged", err=True)
     if done.of_other_stacks:
-        click.echo(f"Warning: the logs of {_tasks(done.of_other_stacks)} stay: they are not of your stacks", err=True)
+        echo(f"Warning: the logs of {_tasks(done.of_other_stacks)} stay: they are not of your stacks", err=True)
     if done.failed_nodes:
         reasons = "; ".join(f"{node} ({reason})" for node, reason in sorted(done.failed_nodes.items()))
         raise ClientError(f"archived logs of {name} may remain on {reasons}: purge again later")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.cli.output.screen import echo, escaped
 from flota.client.formatting import short_id
 from flota.client.logs import LineSink
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream
@@ -64,7 +65,7 @@ class Writer(LineSink):
         if text not in self._warned:
             self._warned.add(text)
             sys.stdout.flush()
-            print(f"Warning: {text}", file=sys.stderr, flush=True)
+            echo(f"Warning: {text}", err=True)
 
     def flush(self) -> None:
         """Flush the output."""
@@ -114,10 +115,10 @@ class Writer(LineSink):
         if known is None:
             needs_task = not self.style.flags.access and (self.style.flags.details or not context.service_name)
             task = await self._task(context.task_id) if needs_task else None
-            text = await self._name(context, task)
+            text = escaped(await self._name(context, task))
             if self.style.colour:
                 text = f"\x1b[{next(self._colours)}m{text}\x1b[0m"
-            details = f"{details_of(task)} " if self.style.flags.details and task is not None else ""
+            details = f"{escaped(details_of(task))} " if self.style.flags.details and task is not None else ""
             known = self._authors[context.task_id] = text.encode(), details.encode()
         return known
 

@@ -10,9 +10,10 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from flota.cli.output.screen import order
+from flota.cli.output.screen import echo, order
+from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
-from flota.client.formatting import decimal_size, natural, short_id
+from flota.client.formatting import natural, short_id
 from flota.client.summaries import cpu_percent
 from flota.specs.syntax.units import format_size
 from flota.v1.tasks_pb2 import StatsRequest, StatsResponse, TaskStats
@@ -51,7 +52,7 @@ class Board:
         for warning in answer.warnings:
             if warning not in self._warned:
                 self._warned.add(warning)
-                print(f"Warning: {warning}", file=sys.stderr, flush=True)
+                echo(f"Warning: {warning}", err=True)
         self._before |= self._nodes.get(answer.node_id, {})
         self._nodes[answer.node_id] = {one.task_id: one for one in answer.tasks}
 
@@ -82,8 +83,8 @@ class Board:
             "CPUPerc": f"{cpu_percent(self._before.get(stats.task_id), stats):.2f}%",
             "MemUsage": f"{format_size(memory.used)} / {format_size(memory.limit)}",
             "MemPerc": f"{share:.2f}%",
-            "NetIO": f"{decimal_size(received)} / {decimal_size(sent)}",
-            "BlockIO": f"{decimal_size(read)} / {decimal_size(written)}",
+            "NetIO": f"{listed_size(received)} / {listed_size(sent)}",
+            "BlockIO": f"{listed_size(read)} / {listed_size(written)}",
             "PIDs": stats.pids,
         }
 

@@ -11,10 +11,10 @@ from collections import defaultdict
 from collections.abc import Awaitable, Collection
 from typing import TYPE_CHECKING
 
-import click
 import grpc
 
 from flota.cli.failures import CommandFailed
+from flota.cli.output.screen import echo
 from flota.cli.service.shortfalls import shortfalls
 from flota.client.compat.calls import unless_unimplemented
 from flota.client.summaries import display_name
@@ -61,7 +61,7 @@ async def wait_until_empty(session: Session, node: Node, service_ids: Collection
     if count := len(tasks.drain.skipped):
         session.warn(f"node {node_name(node)} is unreachable: {_counted(count)} may still run there until it returns")
     else:
-        click.echo(f"Node {node_name(node)} runs no tasks.")
+        echo(f"Node {node_name(node)} runs no tasks.")
     for killed in tasks.killed.values():
         for warning in about_killed(killed, {node.id: node}):
             session.warn(warning)
@@ -120,14 +120,14 @@ class _Tasks:
         self.drain = drain_of(node, view.tasks.values()) if node is not None else Drain()
         left = self.drain.left
         if left and (view.is_first or len(left) != before):
-            click.echo(f"{_counted(len(left))} left on {node_name(self._node)}")
+            echo(f"{_counted(len(left))} left on {node_name(self._node)}")
         lines = [f"{display_name(task)}: {why}" for task, why in left]
         self._since = {line: self._since.get(line, now) for line in lines}
         lasting = [line for line in lines if now >= self._since[line] + _EXPLAIN_AFTER][:_MAX_EXPLAINED]
         for line in lasting:
             if line not in self._shown:
                 self._shown.add(line)
-                click.echo(line)
+                echo(line)
         return not left or bool(self.drain.crash_loops)
 
 
@@ -147,7 +147,7 @@ async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emp
             lines, is_busy = await _volumes(session, node)
             for name, line in lines.items():
                 if shown.get(name) != line:
-                    click.echo(line)
+                    echo(line)
             shown.clear()
             shown.update(lines)
             if is_unreachable or (was_empty and not is_busy):

@@ -6,10 +6,9 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-import click
-
 from flota.cli.failures import CommandFailed
 from flota.cli.output.objects import print_data
+from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
 from flota.client.errors import status_of
 from flota.client.findings import report
@@ -44,7 +43,7 @@ async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool, f
     else:
         for number, (node, plan) in enumerate(plans):
             if number:
-                click.echo()
+                echo("")
             _print_plan(node, plan, drain)
     hindered = [
         node_name(node)
@@ -70,7 +69,7 @@ def _plan_data(node: Node, plan: MaintenancePlan) -> dict[str, object]:
 
 
 def _print_plan(node: Node, plan: MaintenancePlan, drain: bool) -> None:
-    click.echo(f"{'Drain' if drain else 'Reboot'} of {node_name(node)}:")
+    echo(f"{'Drain' if drain else 'Reboot'} of {node_name(node)}:")
     rows = [
         {
             "Task": one.name,
@@ -82,13 +81,13 @@ def _print_plan(node: Node, plan: MaintenancePlan, drain: bool) -> None:
     if rows:
         print_rows(_COLUMNS, rows)
     else:
-        click.echo("It runs no tasks.")
+        echo("It runs no tasks.")
     if plan.quorum:
-        click.echo(f"{'If it is switched off' if drain else 'While it reboots'}, {plan.quorum}.")
+        echo(f"{'If it is switched off' if drain else 'While it reboots'}, {plan.quorum}.")
     if plan.refusal:
-        click.echo(f"It cannot be rebooted: {plan.refusal}.")
+        echo(f"It cannot be rebooted: {plan.refusal}.")
     for wait in () if plan.refusal else plan.waits:
-        click.echo(f"The reboot would wait: {wait}.")
+        echo(f"The reboot would wait: {wait}.")
 
 
 async def follow_reboots(session: Session, nodes: Sequence[Node], requests: Mapping[str, int], limit: float) -> None:
@@ -112,7 +111,7 @@ async def follow_reboots(session: Session, nodes: Sequence[Node], requests: Mapp
             line = "removed from the swarm" if node is None else _progress(node.reboot)
             if shown.get(node_id) != line:
                 shown[node_id] = line
-                click.echo(f"{name}: {line}")
+                echo(f"{name}: {line}")
             if node is None or not is_pending(node):
                 del left[node_id]
                 if node is None or node.reboot.phase != NodeReboot.PHASE_DONE:

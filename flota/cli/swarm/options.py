@@ -10,6 +10,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import all_of, refused_option, setting_option
 from flota.cli.failures import BadFlag
+from flota.client.lines import multiline
 from flota.specs.settings.swarm import SWARM_SETTINGS
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -57,12 +58,17 @@ def options_only_of(command: str) -> Callable[[F], F]:
 
 def unlock_words(key: str) -> str:
     """The message that shows the user a new unlock key."""
-    return (
-        "To unlock a swarm manager after it restarts, run the `flota swarm unlock`\n"
-        "command and provide the following key:\n\n"
-        f"    {key}\n\n"
-        "Please remember to store this key in a password manager, since without it you\n"
-        "will not be able to restart the manager.\n"
+    return multiline(
+        [
+            "To unlock a swarm manager after it restarts, run the `flota swarm unlock`",
+            "command and provide the following key:",
+            "",
+            f"    {key}",
+            "",
+            "Please remember to store this key in a password manager, since without it you",
+            "will not be able to restart the manager.",
+            "",
+        ]
     )
 
 

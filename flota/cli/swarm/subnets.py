@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from flota.cli.failures import CommandFailed
+from flota.cli.output.screen import echo
+from flota.client.lines import multiline
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -69,18 +71,18 @@ async def report_renumbering(session: Session, cluster: Cluster, before: int) ->
     from flota.v1.control_pb2 import ListTasksRequest
 
     if cluster.renumbering.number == before:
-        click.echo("No network has to move.")
+        echo("No network has to move.")
         return
     moved = await _moved(session, cluster)
     for network in moved:
-        click.echo(f"Network {network.spec.annotations.name} moved to {network.ipam[0].subnet}.")
+        echo(f"Network {network.spec.annotations.name} moved to {network.ipam[0].subnet}.")
     tasks = (await session.control.ListTasks(ListTasksRequest())).tasks
     if steps := sorted({replacement(task) for network in moved for task, _ in retired_addresses(network, tasks)}):
-        click.echo(
+        echo(
             "Running tasks keep their former addresses, so machines with exactly those addresses stay out of reach "
             "until the tasks are replaced. To replace them now:"
         )
-        click.echo("\n".join(f"    {step}" for step in steps))
+        echo(multiline(f"    {step}" for step in steps))
 
 
 async def _moved(session: Session, cluster: Cluster) -> list[Network]:

@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import click
 import grpc.aio
 
 from flota.base.package_files import CHUNK_SIZE, BadPackage, describe, pack_installed, running_version
 from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.output.screen import echo
 from flota.cli.packaging.versions import debian_version, own_version
 from flota.cli.upgrade.plan import in_order, is_manager, name_of
 from flota.client.errors import ClientError
@@ -52,7 +52,7 @@ class NoSwarmPackage(CommandFailed):
 
 async def own_package(architecture: str, folder: Path) -> PackageFile:
     """Build the package of this command's release in `folder`. Raises CommandFailed."""
-    click.echo(f"making the package of flota {own_version()} for {architecture}")
+    echo(f"making the package of flota {own_version()} for {architecture}")
     try:
         return await asyncio.to_thread(_own_package, architecture, folder)
     except BadPackage as error:
@@ -112,7 +112,7 @@ async def distribute(
             raise CommandFailed(f"{name_of(node)} did not get the package, no node was upgraded: {why}") from None
         if kept != file.package:
             raise CommandFailed(f"{name_of(node)} got another package than {file.path}; no node was upgraded")
-        click.echo(f"{name_of(node)}: has the package")
+        echo(f"{name_of(node)}: has the package")
 
     for architecture, file in files.items():
         # Upload to the leader first, because the copies to the other nodes pass through it.

@@ -1,8 +1,8 @@
 """The last step of `flota upgrade`: lists the protections that the upgraded swarm has not enabled yet."""
 
-import click
 import grpc
 
+from flota.cli.output.screen import echo
 from flota.cli.session import Session
 from flota.client.errors import ClientError
 from flota.client.problems import list_problems
@@ -16,8 +16,8 @@ async def print_missing_protections(session: Session) -> None:
     except (grpc.aio.AioRpcError, ClientError):
         problems = [no_leader()]
     if any(one.code == NO_LEADER_CODE for one in problems):
-        click.echo("flota: warning: cannot check which protections are still off; run flota status", err=True)
+        echo("flota: warning: cannot check which protections are still off; run flota status", err=True)
     elif missing := [one for one in problems if one.code.startswith(PROTECTION)]:
-        click.echo("These protections are not switched on yet:")
+        echo("These protections are not switched on yet:")
         for one in missing:
-            click.echo(f"  {one.text}\n    → {one.fix}")
+            echo(f"  {one.text}", f"    → {one.fix}")

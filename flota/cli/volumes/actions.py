@@ -8,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-import click
-
 from flota.cli.failures import CommandFailed
+from flota.cli.output.screen import echo
 from flota.client import lookup
 from flota.client.formatting import suggestion
 
@@ -92,7 +91,7 @@ async def _ask(session: Session, node_id: str, known: list[Placed], sizes: bool,
     try:
         answer = await session.volumes.ListVolumes(ListNodeVolumesRequest(node_id=node_id, request=request))
     except grpc.aio.AioRpcError as error:
-        click.echo(f"flota: warning: {failure_of(error, session.host)}", err=True)
+        echo(f"flota: warning: {failure_of(error, session.host)}", err=True)
         return known
     return [Placed(volume, known[0].node, node_id, asked=True) for volume in answer.volumes]
 

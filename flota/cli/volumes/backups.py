@@ -9,7 +9,10 @@ import click
 
 from flota.cli import completion
 from flota.cli.failures import CommandFailed
+from flota.cli.output.screen import echo
+from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
+from flota.client.lines import multiline
 
 if TYPE_CHECKING:
     from flota.cli.arguments.filters import Filters
@@ -39,12 +42,11 @@ _STATUS = ("Volume", "Target", "Node", "Schedule", "Last", "Next", "State", "Ver
 
 
 def _row(snapshot: BackupSnapshot) -> dict[str, str]:
-    from flota.client.formatting import decimal_size
 
     return {
         "ID": snapshot.id[:_SHORT_ID],
         "Created": f"{snapshot.time.ToDatetime():%Y-%m-%dT%H:%M:%SZ}",
-        "Size": decimal_size(snapshot.size_bytes),
+        "Size": listed_size(snapshot.size_bytes),
         "Node": snapshot.node,
         "Kind": "scheduled" if snapshot.scheduled else "manual",
         "Origin": snapshot.origin.partition(".")[0],
@@ -78,12 +80,12 @@ def print_test(answer: VerifyResponse, source: str, form: str | None) -> None:
         result = {"Node": answer.test.node, "Service": answer.service, "Volumes": list(answer.volumes)}
         print_data(result | {"Source": source, "Duration": time_taken(answer.test)}, form)
     else:
-        click.echo(
+        echo(
             f"Restore test passed on {answer.test.node}: service {answer.service} was ready after "
             f"{time_taken(answer.test)} with {', '.join(answer.volumes)} from {source}."
         )
     if answer.test.warning:
-        click.echo(f"flota: warning: {answer.test.warning}", err=True)
+        echo(f"flota: warning: {answer.test.warning}", err=True)
 
 
 async def create(session: Session, request: BackUpRequest, form: str | None) -> None:
@@ -95,13 +97,13 @@ async def create(session: Session, request: BackUpRequest, form: str | None) -> 
         print_object(_row(made.snapshot) | {"Target": made.target}, form)
     else:
         what = f"volume {volume}" if volume else "the swarm"
-        click.echo(f"Backup {described(made.snapshot)} of {what} written to {made.target}.")
+        echo(f"Backup {described(made.snapshot)} of {what} written to {made.target}.")
         for name, other in sorted(made.others.items()):
-            click.echo(f"Backup {described(other.snapshot)} of volume {name} written to {made.target}.")
+            echo(f"Backup {described(other.snapshot)} of volume {name} written to {made.target}.")
     outcomes = [("", made), *((f"volume {name}: ", other) for name, other in sorted(made.others.items()))]
     for prefix, one in outcomes:
         if one.warning:
-            click.echo(f"flota: warning: {prefix}{one.warning}", err=True)
+            echo(f"flota: warning: {prefix}{one.warning}", err=True)
     if errors := [prefix + one.error for prefix, one in outcomes if one.error]:
         raise CommandFailed("; ".join(errors))
 
@@ -122,7 +124,7 @@ async def wait_for_backups(session: Session, volumes: Collection[str]) -> None:
         await asyncio.sleep(_POLL_INTERVAL)
     for one in unsaved:
         why = f"failed, and will be retried: {one.error}" if one.failures else "continues in the background"
-        click.echo(f"flota: warning: the backup of the restored volume {one.volume} to {one.target} {why}", err=True)
+        echo(f"flota: warning: the backup of the restored volume {one.volume} to {one.target} {why}", err=True)
 
 
 async def remove(session: Session, location: BackupLocation, ids: Sequence[str]) -> None:
@@ -130,7 +132,7 @@ async def remove(session: Session, location: BackupLocation, ids: Sequence[str])
     from flota.v1.backups_pb2 import RemoveBackupsRequest
 
     await session.backups.RemoveBackups(RemoveBackupsRequest(location=location, ids=ids))
-    click.echo("\n".join(ids))
+    echo(multiline(ids))
 
 
 def print_snapshots(snapshots: Iterable[BackupSnapshot], form: str | None, quiet: bool, filters: Filters) -> None:

@@ -24,6 +24,7 @@ from flota.client.compat.removed_tasks import wait_until_gone
 from flota.client.compat.rollouts import stored_or_evaluated
 from flota.client.compat.routes import fit_to_managers
 from flota.client.errors import ClientError, NotConverged, Refused
+from flota.client.lines import lines_of, multiline
 from flota.client.retry import retry_on_conflict
 from flota.client.stacks.inventory import inventory, tasks_of
 from flota.client.stacks.reporting import Options, Reporter, wait_for
@@ -246,8 +247,8 @@ class _Executor:
             await self._wait(planned.dependency_event(change, {name: each.id for name, each in self._deployed.items()}))
         except NotConverged as failure:
             left = planned.not_deployed(self._reporter.pending)
-            reason, newline, details = str(failure).partition("\n")
-            raise ClientError(f"{reason}; {left}, as {change.name} depends on it{newline}{details}") from None
+            reason, *details = lines_of(str(failure))
+            raise ClientError(multiline([f"{reason}; {left}, as {change.name} depends on it", *details])) from None
 
     async def _wait_for_convergence(self) -> None:
         nodes = {node.id: node for node in (await self._session.control.ListNodes(api.ListNodesRequest())).nodes}

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import Missing, NotConverged, Unavailable
 from flota.client.formatting import since
+from flota.client.lines import multiline
 from flota.client.reconnect import until_answered
 from flota.specs.findings import Finding
 from flota.specs.git_sync import preparation_of, short, state_of, stored_state_of
@@ -105,12 +106,12 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
             warn_of(status)
         if state == "held" and status.answered >= asked.status.asked:
             command = command_to_end_hold(asked.name, status.run.refuses_promotion)
-            raise NotConverged(f"stack {asked.name} is held: {problem}\nRun: {command}")
+            raise NotConverged(multiline([f"stack {asked.name} is held: {problem}", f"Run: {command}"]))
         if status.suspended and not status.run.id:
             return say(f"Stack {asked.name} is suspended: `flota stack resume {asked.name}` deploys its newest commit")
         if status.answered >= max(status.asked, asked.status.asked) and not status.run.id:
             if state in ("error", "failed"):
-                raise NotConverged("\n".join([f"stack {asked.name}: {problem}", *_indented(status)]))
+                raise NotConverged(multiline([f"stack {asked.name}: {problem}", *_indented(status)]))
             warn_of(status)
             exception = f", but {problem}" if problem else ""
             return say(f"Stack {asked.name} runs commit {short(status.commit)}{exception}")

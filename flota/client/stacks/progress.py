@@ -120,6 +120,9 @@ class RunWatcher:
                 if event.text in self._warned:
                     continue
                 self._warned.add(event.text)
+            elif run.release.reason and not self._wants_rollback:
+                # The error that ends the run has the reason.
+                event.text = event.text.removesuffix(f": {run.release.reason}")
             if (display := self._reporter.report(event)) is not None:
                 self._showing = asyncio.create_task(self._show(run, event, display))
         if not run.waiting:

@@ -8,6 +8,7 @@ whether its object belongs to one of the user's stacks (manager/access/, manager
 from collections.abc import Mapping
 
 from flota.rpc.auth.callers import Caller, UserRemoved
+from flota.rpc.call_names import action_of
 from flota.rpc.contract import Method
 from flota.rpc.errors import PermissionDenied
 from flota.v1.auth_pb2 import Caller as Kind
@@ -136,9 +137,8 @@ def _check_rights(table: "Mapping[str, UserRole.ValueType]", path: str, caller: 
         raise UserRemoved(caller)
     needed = table.get(path)
     if needed is None:
-        raise PermissionDenied(f"{path} is for this cluster's own machines: run it on one of them")
+        raise PermissionDenied(f"{action_of(path)} is for this cluster's own machines: run it on one of them")
     if caller.user_role < needed:
         raise PermissionDenied(
-            f"user {caller.user} is {role_word(caller.user_role)}: {path.rpartition('/')[2]} needs the role "
-            f"{role_word(needed)}"
+            f"user {caller.user} is {role_word(caller.user_role)}: {action_of(path)} needs the role {role_word(needed)}"
         )

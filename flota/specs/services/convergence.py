@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -19,7 +20,14 @@ from flota.specs.rollout.slots import (
     survey_in_steps,
 )
 from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled, reason
-from flota.specs.services.task_warnings import about_closed_ports, about_image_volumes, about_killed, was_killed
+from flota.specs.services.task_warnings import (
+    about_closed_ports,
+    about_image_volumes,
+    about_killed,
+    about_placement,
+    was_killed,
+)
+from flota.specs.wording import readable
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import is_terminal, is_wanted
@@ -55,6 +63,11 @@ class TaskLine:
     tenths: int
     node: str
     note: str
+
+    @property
+    def cause(self) -> str:
+        """The note without its count of failures."""
+        return readable(re.sub(r"^\d+ failed: ", "", self.note))
 
 
 @dataclass(frozen=True)
@@ -200,6 +213,12 @@ class Convergence:
             texts += about_image_volumes(self.service, self._survey.slots)
             texts += about_closed_ports(self.service, self._survey.slots, self.nodes)
         return [f"service {self.service.spec.annotations.name}: {text}" for text in texts]
+
+    def placement_advice(self) -> list[str]:
+        """Return a hint if a task finds no node: what it asks for, and the command that explains each node."""
+        unplaced = (slot.task for slot in self._survey.slots if slot.cause == RolloutCause.ROLLOUT_CAUSE_NO_NODE)
+        task = next(unplaced, None)
+        return [] if task is None else [about_placement(self.service, task)]
 
     def advice(self) -> list[str]:
         """Return hints, each ending with a command, on how to proceed after a failure."""

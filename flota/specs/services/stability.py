@@ -116,7 +116,8 @@ class Stability:
                 f"service {self._name(id)}: {self._services[id].standing(self.progress[id])}" for id in left
             )
             since = format_duration(round(self._stall_timeout * NANO))
-            raise Stuck(f"nothing has moved for {since}, so the wait is over: {reasons}")
+            advice = [line for id in left for line in self._services[id].placement_advice()]
+            raise Stuck(f"nothing has moved for {since}, so the wait is over: {reasons}", advice=advice)
         return not left and not any(map(self._seconds_left, self._awaited))
 
     def to_confirm(self) -> list[str]:
@@ -154,3 +155,6 @@ class Stability:
         if is_waiting and rollout.message and not progress.converged and not progress.failure:
             progress = replace(progress, message=rollout.message)
         observer.show(self._name(id), progress, self._seconds_left(id) if progress.converged else None)
+        if is_waiting:
+            for line in self._services[id].placement_advice():
+                observer.note(line)

@@ -8,6 +8,7 @@ from flota.specs.rollout import status
 from flota.specs.rollout.slots import Nodes, Slot, name_of
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
+from flota.specs.syntax.units import NANO, format_size
 from flota.v1 import features
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.route_order import backend_port
@@ -76,3 +77,17 @@ def _named(tasks: Sequence[Task], nodes: Nodes) -> str:
     first = min(tasks, key=lambda task: (task.slot, task.node_id))
     name = name_of(first, nodes.get(first.node_id))
     return name if len(tasks) == 1 else f"{name} and {len(tasks) - 1} more"
+
+
+def about_placement(service: Service, task: Task) -> str:
+    """Name the constraints and reservations for which the scheduler's error only counts the nodes."""
+    name, reserved = service.spec.annotations.name, task.spec.resources.reservations
+    needs = list(task.spec.placement.constraints) if "scheduling constraints" in task.status.error else []
+    if "insufficient resources" in task.status.error:
+        if reserved.nano_cpus:
+            needs.append(f"{reserved.nano_cpus / NANO:g} unreserved CPUs")
+        if reserved.memory_bytes:
+            needs.append(f"{format_size(reserved.memory_bytes)} of unreserved memory")
+        needs += [f"a free {resource.kind}" for resource in reserved.generic]
+    wanted = f"Service {name} needs a node with {' and '.join(needs)}. " if needs else ""
+    return f"{wanted}To see why no node fits: flota service explain {name}"

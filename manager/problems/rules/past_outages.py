@@ -65,6 +65,6 @@ def expired_leases(view: View, service: Service) -> Findings:
         if is_recent and task.holds_lease and task.status.error.startswith((LEASE_KILL_ERROR, LEASE_LOSS_ERROR)):
             node = view.store.nodes.get(task.node_id)
             where = node_name(node) if node is not None else "its node"
-            text = f"task {task.id[:12]} of service {name} was killed: {where} could not renew its lease"
+            text = f"a task of service {name} was killed: {where} could not renew its lease"
             cause = DOWN.id_of(node) if node is not None else ""
             yield LEASE_EXPIRED.problem(service, text, f"flota service ps --no-trunc {name}", part=task.id, cause=cause)

@@ -31,7 +31,7 @@ def test_every_manager_enforces_and_audits_a_users_role(make_lab: Callable[..., 
             manager, "service", "create", "--name=bound", "--mount=type=bind,src=/,dst=/host", "busybox", "true"
         )
         assert "user ann is operator: a bind mount needs the role admin" in bound
-        assert "RemoveNode needs the role admin" in ask(manager, "node", "rm", "--force", "m1")
+        assert "removing a node needs the role admin" in ask(manager, "node", "rm", "--force", "m1")
 
     def recorded() -> set[str]:
         lines = m1.flota("audit", "--user", "ann", "--format", "{{.Call}} {{.Subject}}: {{.Result}}").splitlines()

@@ -90,9 +90,9 @@ TABLE = f"""
     admin    | flota.front-door=dns | secret rm dns2
     admin    | flota.shared-with | secret create --label flota.shared-with=* mine $FILE
     admin    | driver options | volume create --node m1 --opt type=tmpfs --opt device=tmpfs scratch
-    admin    | PruneImages needs the role admin | image prune --force --all-nodes
+    admin    | pruning images needs the role admin | image prune --force --all-nodes
     admin    | exec --privileged needs the role admin | exec --privileged bank_web.1 true
-    admin    | UpdateNode needs the role admin | node update --label-add a=b m1
+    admin    | updating a node needs the role admin | node update --label-add a=b m1
 """  # noqa: E501
 DASHBOARD = 8443
 

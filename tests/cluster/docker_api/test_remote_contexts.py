@@ -121,8 +121,8 @@ def test_a_users_context_enforces_the_users_role(make_lab: Callable[..., Lab], t
         return "\n".join(machines.run("m1", f"env -u DOCKER_HOST docker --context {user} {line}"))
 
     assert ask("val", "node ls --format '{{.Hostname}} {{.Status}}'") == "m1 Ready"
-    assert "user val is viewer: CreateContainer needs the role admin" in ask("val", "run busybox true")
-    assert "user val is viewer: CreateService needs the role operator" in ask("val", "service create busybox")
+    assert "user val is viewer: creating a container needs the role admin" in ask("val", "run busybox true")
+    assert "user val is viewer: creating a service needs the role operator" in ask("val", "service create busybox")
     m1.flota(
         "service", "create", "-d", "--name=agent", "--replicas=0", "--mount=type=bind,src=/srv,dst=/srv", "busybox"
     )
@@ -136,8 +136,10 @@ def test_a_users_context_enforces_the_users_role(make_lab: Callable[..., Lab], t
     assert ask("otto", "service rm agent") == "agent"
     assert ask("ann", "run --rm busybox echo heard") == "heard"
     ask("ann", "run -d --name long busybox sleep 1000")
-    assert "user val is viewer: ExecIn needs the role admin" in ask("val", "exec long id")
-    assert "user val is viewer: ReadArchive needs the role admin" in ask("val", "cp long:/etc/passwd -")
+    assert "user val is viewer: running a command in a container needs the role admin" in ask("val", "exec long id")
+    assert "user val is viewer: copying files from a container needs the role admin" in ask(
+        "val", "cp long:/etc/passwd -"
+    )
     with machines.begin(
         "m1", "env -u DOCKER_HOST docker --context ann exec long sh -c 'echo in; sleep 99; :'"
     ) as shell:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.specs.syntax.units import format_size
 from flota.worker.images.errors import BadImage, PullRefused, RegistryUnavailable
 from flota.worker.images.progress import Progress
 from flota.worker.images.registry import fetching
@@ -72,7 +73,7 @@ async def test_a_broken_download_resumes_within_the_same_pull(
     assert (await store.pull(f"{between.address}/resumed:1", report=words.append)).id == IMAGE.id
     assert layers(between) == [("", 200), (f"bytes={FAR}-", 206), (f"bytes={FAR + 500_000}-", 206)]
     assert bytes_sent(between) == len(LAYER)
-    assert any(word.line.startswith(f"{DIGEST[7:19]}: Retrying at 1.0 MB") for word in words)
+    assert any(word.line.startswith(f"{DIGEST[7:19]}: Retrying at 976.6KiB") for word in words)
     assert list((tmp_path / "images/partial").iterdir()) == []
 
 
@@ -90,7 +91,7 @@ async def test_the_next_pull_resumes_even_after_a_restart(between: Proxy, tmp_pa
         assert (await store.pull(name, report=words.append)).id == IMAGE.id
     assert layers(between)[-1] == (f"bytes={FAR}-", 206)
     assert bytes_sent(between) == len(LAYER)
-    assert f"{DIGEST[7:19]}: Resuming at 1.0 MB of 3.0 MB" in [word.line for word in words]
+    assert f"{DIGEST[7:19]}: Resuming at 976.6KiB of {format_size(len(LAYER))}" in [word.line for word in words]
     assert not partial(tmp_path).exists()
 
 

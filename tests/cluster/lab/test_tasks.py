@@ -149,7 +149,8 @@ def test_any_manager_manages_the_volumes_of_any_node(swarm: Swarm, lab: Lab) -> 
     assert {"only-there", "unused", "kept"} & there("w1") == {"kept"}
     assert done("rm", "--node", "w1", "kept") == "kept\n"
     missing = run("m2", "volume", "rm", "--node", "w1", "kept")
-    assert (missing.returncode, missing.stderr) == (1, "flota: Error response from daemon: no such volume: kept\n")
+    assert missing.returncode == 1
+    assert missing.stderr.startswith("flota: Error response from daemon: no such volume: kept")
 
 
 def test_logs_of_all_nodes_are_merged_by_timestamp(swarm: Swarm, lab: Lab) -> None:

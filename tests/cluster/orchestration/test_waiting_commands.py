@@ -136,7 +136,7 @@ def test_a_slot_without_a_node_is_named_and_blocks_no_update(user):
 
 
 def test_a_version_that_crashes_fails_the_command_and_takes_one_replica(user):
-    assert "non-zero exit (3)" in user.create("broken", "-e V=crash --update-monitor 60s", status=1)
+    assert "exit code 3" in user.create("broken", "-e V=crash --update-monitor 60s", status=1)
     user.flota("service rm broken")
     user.create("web", "--replicas 3 -e V=1")
     for client in (user.flota, user.docker):

@@ -46,7 +46,7 @@ def test_hooks_run_in_their_order_and_a_failed_step_keeps_the_old_version(swarm:
 
     failed = deploy("exit 3")
     assert failed.returncode
-    assert "step 1 of pre_start failed: non-zero exit (3)" in failed.stdout + failed.stderr
+    assert "step 1 of pre_start failed: exit code 3" in failed.stdout + failed.stderr
     assert {one.id for one in swarm.tasks("hooks_web")} == {one.id for one in tasks}
 
     m1.flota("stack", "rm", "hooks")

@@ -290,7 +290,7 @@ async def test_a_task_that_has_ended_is_refused_with_its_state(one: tuple[Cluste
     await cluster.until(task, FAILED)
     code, details = await Person(cluster).refused(ExecStart(task=task.id, command=["true"]))
     assert code == grpc.StatusCode.FAILED_PRECONDITION
-    assert "is not running: it is failed, task: non-zero exit (137): SIGKILL" in details
+    assert "is not running: it is failed, exit code 137 (SIGKILL)" in details
     code, details = await Person(cluster).refused(ExecStart(task="web", command=["true"]), here=True)
     assert (code, details) == (grpc.StatusCode.FAILED_PRECONDITION, "task web is not running: it is failed")
 

@@ -293,7 +293,7 @@ async def test_a_node_that_cannot_run_a_reader_is_refused(world, disks, db, home
     else:
         await world.change_node(target.id, lambda node: setattr(node.description.resources, "memory_bytes", 1 << 20))
     await world.deploy(reader)
-    with pytest.raises(Refused, match=r"reader\.1: (it does not fulfil|1024 MiB are asked for)"):
+    with pytest.raises(Refused, match=r"reader\.1: (it does not fulfil|1GiB are asked for)"):
         await disks.move("data", target)
 
 

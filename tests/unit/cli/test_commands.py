@@ -63,7 +63,7 @@ def test_too_few_or_too_many_arguments_are_one_line_and_status_125(path: tuple[s
         done = flota(*path, *("x" for _ in arguments), "one-too-many")
     assert (done.status, done.out) == (125, "")
     assert done.err.startswith(f"flota {' '.join(path)}: ")
-    assert done.err.endswith(f"See 'flota {' '.join(path)} --help'.\n")
+    assert done.err.endswith((f"For example: {ALL[path].examples[0]}\n", f"See 'flota {' '.join(path)} --help'.\n"))
     assert done.err.count("\n") == 1
 
 

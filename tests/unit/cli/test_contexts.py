@@ -434,14 +434,14 @@ def test_status_lists_problems(swarm: Daemon, flota: Flota) -> None:
     swarm.run(swarm.cluster.add_task("web", 1, "m1", TaskState.TASK_STATE_FAILED, error="exit code 3"))
     done = flota("status")
     assert "Services   1, with 0 of 1 tasks running" in done.lines
-    assert done.lines[-1].endswith("service web has 0 of 1 replicas: exit code 3  → flota service ps web")
+    assert "service web has 0 of 1 replicas: exit code 3  → flota service ps web\n" in done.out
 
 
 def test_status_advises_against_two_managers(swarm: Daemon, flota: Flota) -> None:
     swarm.run(swarm.cluster.add_node("m2", NodeRole.NODE_ROLE_MANAGER))
     lines = flota("status").lines
-    assert lines[-3].startswith("i advice manager-count: the swarm has two managers")
-    assert lines[-1].endswith("Nothing needs attention.")
+    assert lines[-1].startswith("i advice manager-count: the swarm has two managers")
+    assert lines[-4].endswith("Nothing needs attention.")
 
 
 def test_a_mistyped_name_gets_a_suggestion(swarm: Daemon, flota: Flota) -> None:
@@ -461,7 +461,7 @@ def test_a_mistyped_name_gets_a_suggestion(swarm: Daemon, flota: Flota) -> None:
         "network inspect ingres": "ingress",
     }.items():
         assert flota(*command.split()).err.endswith(f"; did you mean '{near}'?\n"), command
-    assert flota("service", "ps", "zzz").err == "flota: no such service: zzz\n"
+    assert flota("service", "ps", "zzz").err == "flota: no such service: zzz. To list them: flota service ls\n"
 
 
 def test_logs_takes_a_service_a_stack_or_a_task(swarm: Daemon, flota: Flota) -> None:

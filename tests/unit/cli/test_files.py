@@ -41,7 +41,11 @@ def test_create_ls_and_rm(swarm: Daemon, flota: Flota, file: str, kind: str) -> 
     assert flota(kind, "ls", "-q", "--filter", "name=other").out == ""
     assert flota(kind, "ls", "--format", '{{.Name}} {{.Label "team"}} {{.Labels}}').lines == ["settings shop team=shop"]
     done = flota(kind, "rm", "nope", "settings")
-    assert (done.status, done.out, done.err) == (1, "settings\n", f"flota: no such {kind}: nope\n")
+    assert (done.status, done.out, done.err) == (
+        1,
+        "settings\n",
+        f"flota: no such {kind}: nope. To list them: flota {kind} ls\n",
+    )
 
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
@@ -49,7 +53,10 @@ def test_a_duplicate_name_is_refused(swarm: Daemon, flota: Flota, file: str, kin
     made = flota(kind, "create", "settings", file).out.strip()
     done = flota(kind, "create", "settings", file)
     assert (done.status, done.out) == (1, "")
-    assert done.err == f"flota: Error response from daemon: {kind} name 'settings' is taken by {kind} {made}\n"
+    assert (
+        done.err == f"flota: Error response from daemon: {kind} name 'settings' is taken by {kind} {made}. "
+        f"Choose another name, or remove it first: flota {kind} rm settings\n"
+    )
 
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
@@ -79,7 +86,11 @@ def test_missing_oversized_and_empty_files_are_refused(
     swarm: Daemon, flota: Flota, tmp_path: Path, kind: str, limit: str
 ) -> None:
     done = flota(kind, "create", "x", str(tmp_path / "nope"))
-    assert (done.status, done.err) == (1, f"flota: cannot read {tmp_path / 'nope'}: No such file or directory\n")
+    assert (done.status, done.err) == (
+        1,
+        f"flota: cannot read {tmp_path / 'nope'}: No such file or directory. "
+        "Name a file, or pipe the value in and name -\n",
+    )
     done = flota(kind, "create", "x", "/dev/zero")
     assert done.status == 1
     assert done.err == f"flota: /dev/zero is too large for a {kind}: less than {limit} bytes are allowed\n"
@@ -106,7 +117,11 @@ def test_a_configs_data_is_shown_and_a_secrets_is_not(swarm: Daemon, flota: Flot
     assert pretty[-2:] == ["Data:", "level=debug"]
     assert "level" not in flota("secret", "inspect", "--pretty", "settings").out
     done = flota("secret", "inspect", "nope")
-    assert (done.status, done.out, done.err) == (1, "[]\n", "flota: no such secret: nope\n")
+    assert (done.status, done.out, done.err) == (
+        1,
+        "[]\n",
+        "flota: no such secret: nope. To list them: flota secret ls\n",
+    )
 
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
@@ -115,4 +130,7 @@ def test_a_secret_or_config_in_use_cannot_be_removed(swarm: Daemon, flota: Flota
     assert flota("service", "create", "-d", "--name", "web", f"--{kind}", "settings", "busybox").status == 0
     done = flota(kind, "rm", "settings")
     assert (done.status, done.out) == (1, "")
-    assert done.err == f"flota: Error response from daemon: {kind} settings is in use by service web\n"
+    assert (
+        done.err == f"flota: Error response from daemon: {kind} settings is in use by service web. "
+        f"To detach it: flota service update --{kind}-rm settings web\n"
+    )

@@ -115,7 +115,7 @@ def test_import_sends_options_then_data(daemon: Daemon, flota: Flota, tmp_path: 
 
 def test_rm_prints_untagged_and_deleted_images(daemon: Daemon, images: list[Image], flota: Flota) -> None:
     done = flota("image", "rm", "shop/web:1.1", "nope:1")
-    assert (done.status, done.err) == (1, "flota: no such image: nope:1\n")
+    assert (done.status, done.err) == (1, "flota: no such image: nope:1. To list them: flota image ls\n")
     assert done.out == f"Untagged: shop/web:1.1\nDeleted: {images[0].id}\n"
 
 
@@ -130,7 +130,7 @@ def test_push_tag_and_inspect(daemon: Daemon, images: list[Image], flota: Flota)
     shown = json.loads(flota("image", "inspect", "shop/web:1.1").out)[0]
     assert (shown["Id"], shown["Config"]) == (images[0].id, {"Cmd": ["sh"]})
     done = flota("image", "inspect", "nope")
-    assert (done.status, done.err) == (1, "flota: no such image: nope\n")
+    assert (done.status, done.err) == (1, "flota: no such image: nope. To list them: flota image ls\n")
 
 
 def test_save_leaves_a_whole_file_or_none(daemon: Daemon, flota: Flota, tmp_path: Path) -> None:
@@ -168,5 +168,5 @@ def test_a_pull_shows_a_progress_bar_on_a_terminal(
     progress.show("Downloading", 10_000_000, 10_000_000)
     progress.show("Digest: sha256:1")
     shown = capsys.readouterr().out
-    half, whole = f"[{'=' * 20}>{' ' * 19}] 5MB/10MB", f"[{'=' * 40}] 10MB/10MB"
+    half, whole = f"[{'=' * 20}>{' ' * 19}] 4.768MiB/9.537MiB", f"[{'=' * 40}] 9.537MiB/9.537MiB"
     assert shown == f"Pulling from shop/web\n\r{half}\x1b[K\r{whole}\x1b[K\r\x1b[KDigest: sha256:1\n"

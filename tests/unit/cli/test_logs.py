@@ -85,7 +85,7 @@ def test_flags_and_the_target_are_passed_in_the_request(swarm: Daemon, tasks: li
     flota("service", "logs", "--tail", "7", "--until", "1m", "web")
     assert swarm.logs.requests[-1].options.tail_in_range
     done = flota("service", "logs", "nope")
-    assert (done.status, done.err) == (1, "flota: no such task or service: nope\n")
+    assert (done.status, done.err) == (1, "flota: no such task or service: nope. To list them: flota service ls\n")
 
 
 def test_parts_of_a_line_stay_together(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
@@ -304,7 +304,9 @@ def test_lines_of_a_removed_service_are_prefixed_with_its_name(swarm: Daemon, ta
     line.messages[0].context.service_name, line.messages[0].context.slot = "gone", 2
     swarm.logs.answers = [[line]]
     assert flota("logs", "gone").out == f"gone.2.{'t' * 12}@m1    | cause\n"
-    assert flota("logs", "never").err == "flota: no such service, stack or task: never\n"
+    assert (
+        flota("logs", "never").err == "flota: no such service, stack or task: never. To list them: flota service ls\n"
+    )
 
 
 def test_grep_is_refused_below_feature_level_5(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:

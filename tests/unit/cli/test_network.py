@@ -47,7 +47,7 @@ def test_ls_and_rm(swarm: Daemon, flota: Flota) -> None:
     done = flota("network", "rm", "backend", "backend", "flota")
     assert (done.status, done.out) == (1, "backend\n")
     assert done.err == (
-        "flota: no such network: backend\n"
+        "flota: no such network: backend. To list them: flota network ls\n"
         "flota: Error response from daemon: network flota is the default network: it cannot be removed\n"
     )
 
@@ -65,7 +65,10 @@ def test_the_ingress_network_is_removed_after_confirmation_and_can_be_recreated(
     assert done.err.endswith("flota: network ingress stays\n")
     flota("service", "create", "-d", "--name", "web", "-p", "80", "busybox")
     done = flota("network", "rm", "--force", "ingress")
-    assert done.err == "flota: Error response from daemon: network ingress is in use by service web\n"
+    assert (
+        done.err == "flota: Error response from daemon: network ingress is in use by service web. "
+        "Remove the published ports first\n"
+    )
     flota("service", "rm", "web")
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
     assert flota("network", "rm", "ingress").out == "ingress\n"
@@ -119,7 +122,10 @@ def test_a_network_in_use_cannot_be_removed(swarm: Daemon, flota: Flota) -> None
     flota("service", "create", "-d", "--name", "web", "--network", "backend", "busybox")
     done = flota("network", "rm", "backend")
     assert (done.status, done.out) == (1, "")
-    assert done.err == "flota: Error response from daemon: network backend is in use by service web\n"
+    assert (
+        done.err == "flota: Error response from daemon: network backend is in use by service web. "
+        "To detach it: flota service update --network-rm backend web\n"
+    )
 
 
 def test_prune_keeps_networks_in_use(swarm: Daemon, flota: Flota) -> None:

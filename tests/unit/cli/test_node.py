@@ -41,8 +41,9 @@ def test_promote_and_demote_print_their_result(swarm: Daemon, flota: Flota) -> N
     done = flota("node", "demote", "nope", "m1")
     assert (done.status, done.out) == (1, "")
     assert done.err == (
-        "flota: no such node: nope\n"
-        "flota: Error response from daemon: node m1: attempting to demote the last manager of the swarm\n"
+        "flota: no such node: nope. To list them: flota node ls\n"
+        "flota: Error response from daemon: node m1: attempting to demote the last manager of the swarm. "
+        "Make another manager first: flota node promote NODE\n"
     )
 
 
@@ -82,7 +83,8 @@ def test_node_rm_requires_a_down_node_or_force(swarm: Daemon, flota: Flota) -> N
     done = flota("node", "rm", "w1", "w2")
     assert (done.status, done.out) == (1, "w2\n")
     assert done.err == (
-        "flota: Error response from daemon: node w1 is ready, not down: stop flota on it first, or use force\n"
+        "flota: Error response from daemon: node w1 is ready, not down: stop flota on it first, or use force. "
+        "That is: flota node rm --force w1\n"
     )
     assert flota("node", "rm", "--force", "w1").out == "w1\n"
     assert [node.description.hostname for node in swarm.cluster.store.nodes] == ["m1"]
@@ -97,7 +99,7 @@ def test_node_ps_defaults_to_the_local_node(swarm: Daemon, flota: Flota) -> None
     assert flota("node", "ps", *form).lines == ["web.1@m1"]
     assert flota("node", "ps", *form, "w1", "self").lines == ["web.1@m1", "web.2@w1"]
     assert flota("node", "ps", *form, "--filter", "name=web.2", "self", "w1").lines == ["web.2@w1"]
-    assert flota("node", "ps", "nope").err == "flota: no such node: nope\n"
+    assert flota("node", "ps", "nope").err == "flota: no such node: nope. To list them: flota node ls\n"
 
 
 def test_node_inspect_prints_dockers_json_and_pretty_output(swarm: Daemon, flota: Flota) -> None:
@@ -110,6 +112,6 @@ def test_node_inspect_prints_dockers_json_and_pretty_output(swarm: Daemon, flota
     assert " Leader:                Yes" in pretty
     done = flota("node", "inspect", "m1", "nope")
     assert [each["ID"] for each in json.loads(done.out)] == [swarm.cluster.own_id]
-    assert (done.status, done.err) == (1, "flota: no such node: nope\n")
+    assert (done.status, done.err) == (1, "flota: no such node: nope. To list them: flota node ls\n")
     done = flota("node", "inspect", "--pretty", "--format", "json", "m1")
     assert (done.status, done.err) == (125, "flota: --pretty and --format cannot be combined: choose one\n")

@@ -108,6 +108,6 @@ def earlier_manager(monkeypatch):
 
 def test_the_list_of_a_manager_of_release_0_2_is_marked_as_incomplete(earlier_manager, swarm, flota):
     shown = flota("status")
-    assert shown.lines[-1] == "! critical node: node w1 is lost  → flota node ls"
+    assert "! critical node: node w1 is lost  → flota node ls" in shown.lines
     assert "does not report all problems" in shown.out
     assert check(flota)[0] == 2

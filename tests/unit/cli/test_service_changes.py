@@ -157,7 +157,7 @@ def test_a_wait_without_progress_times_out(working: Daemon, flota: Flota, comman
     nowhere = ["--constraint", "node.id==nope", "--update-monitor", "0s", "--rollback-monitor", "0s"]
     done = create(flota, "--name", "web", "--timeout", "200ms", *nowhere, "busybox")
     assert done.status == 1
-    assert done.err.splitlines()[-1].startswith(
+    assert done.err.splitlines()[-2].startswith(
         "flota: nothing has moved for 200ms, so the wait is over: service web: "
     )
     assert "scheduling constraints not satisfied" in done.err
@@ -175,7 +175,8 @@ def test_a_service_that_crashes_does_not_converge(working: Daemon, flota: Flota)
     done = create(flota, "--name", "bad", "--update-monitor", "60s", "crash")
     assert done.status == 1
     assert re.fullmatch(
-        r"flota: service bad does not converge: task bad\.1 failed \d+ times \(last on (m1|w1)\): ended\n", done.err
+        r"flota: service bad does not converge: task bad\.1 failed \d+ times \(last on (m1|w1)\): ended\. Correct.*\n",
+        done.err,
     )
 
 
@@ -193,7 +194,7 @@ def test_scale_validates_all_services_before_changing_any(working: Daemon, flota
     assert (done.status, done.lines[0]) == (0, "web scaled to 3")
     for wrong, said in (
         ("agent=2", "flota: agent: scale can only be used with replicated or replicated-job mode, not global\n"),
-        ("nope=2", "flota: no such service: nope\n"),
+        ("nope=2", "flota: no such service: nope. To list them: flota service ls\n"),
     ):
         done = flota("service", "scale", "web=5", wrong)
         assert (done.status, done.out, done.err) == (1, "", said)
@@ -371,13 +372,17 @@ def test_update_of_networks_secrets_and_ports_by_name(working: Daemon, flota: Fl
     assert (done.status, done.out) == (125, "")
     assert done.err.startswith("flota: --network-rm ")
     done = flota("service", "create", "-d", "--name", "x", "--secret", "nope", "busybox")
-    assert (done.status, done.err) == (1, "flota: no such secret: nope\n")
+    assert (done.status, done.err) == (1, "flota: no such secret: nope. To create it: flota secret create nope FILE\n")
 
 
 def test_rm_prints_the_removed_services(working: Daemon, flota: Flota) -> None:
     create(flota, "--name", "web", "-q", "busybox")
     done = flota("service", "rm", "web", "nope")
-    assert (done.status, done.out, done.err) == (1, "web\n", "flota: no such service: nope\n")
+    assert (done.status, done.out, done.err) == (
+        1,
+        "web\n",
+        "flota: no such service: nope. To list them: flota service ls\n",
+    )
     assert flota("service", "ls", "-q").out == ""
 
 
@@ -457,8 +462,5 @@ def test_ctrl_c_stops_waiting_while_the_operation_continues(working: Daemon) -> 
         assert process.poll() is None
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=120)
-    service = working.cluster.service("web")
-    assert out.endswith(
-        f"Operation continuing in background.\nUse `flota service ps {service.id}` to check progress.\n"
-    )
+    assert out.endswith("Operation continuing in background.\nUse `flota service ps web` to check progress.\n")
     assert (process.returncode, err) == (0, "")

@@ -114,7 +114,10 @@ def test_service_ps_lists_existing_services_and_reports_missing_ones(swarm: Daem
     swarm.run(swarm.cluster.add_task("agent", 0, "m1"))
     done = flota("service", "ps", "--format", "{{.Name}} {{.Node}}", "agent", "nope", "web", "nor-this")
     assert done.lines == [f"agent.{swarm.cluster.own_id} m1", "web.1 m1"]
-    assert done.err == "flota: no such service: nope\nflota: no such service: nor-this\n"
+    assert (
+        done.err == "flota: no such service: nope. To list them: flota service ls\n"
+        "flota: no such service: nor-this. To list them: flota service ls\n"
+    )
     assert done.status == 1
     service, node = swarm.cluster.service("web").id, swarm.cluster.own_id
     assert flota("service", "ps", "--no-resolve", "--format", "{{.Name}} {{.Node}}", "web").lines == [

@@ -108,7 +108,9 @@ def test_an_unschedulable_service_fails_the_deploy_after_the_timeout(
     file = write(tmp_path, "services: {web: {image: x, deploy: {placement: {constraints: [node.id==nope]}}}}")
     done = deploy(flota, file, "--timeout", "1s")
     assert done.status == 1
-    assert done.err.splitlines()[-1].startswith(
+    hint = "Service shop_web needs a node with node.id==nope. To see why no node fits: flota service explain shop_web"
+    assert done.err.splitlines()[-1] == hint
+    assert done.err.splitlines()[-2].startswith(
         "flota: nothing has moved for 1s, so the wait is over: service shop_web: 0 of 1 tasks are there, "
         "shop_web.1 is pending: no suitable node ("
     )
@@ -337,7 +339,7 @@ def test_commands_report_a_missing_stack(working: Daemon, flota: Flota) -> None:
     done = flota("stack", "services", "nope")
     assert (done.status, done.out, done.err) == (0, "", "Nothing found in stack: nope\n")
     done = flota("stack", "ps", "nope")
-    assert (done.status, done.err) == (1, "flota: nothing found in stack: nope\n")
+    assert (done.status, done.err) == (1, "flota: nothing found in stack: nope. To list them: flota stack ls\n")
     done = flota("stack", "rm", "nope")
     assert (done.status, done.err) == (0, "Nothing found in stack: nope\n")
 
@@ -506,7 +508,7 @@ def test_redeploying_an_exported_stack_changes_nothing(
     assert (done.status, done.err) == (0, "")
     assert done.lines == ["Service shop_db is unchanged", "Service shop_web is unchanged", UNCHANGED]
     assert names_of(working, "secrets") == {"shop_password"}
-    assert flota("stack", "export", "nope").err == "flota: nothing found in stack: nope\n"
+    assert flota("stack", "export", "nope").err == "flota: nothing found in stack: nope. To list them: flota stack ls\n"
 
 
 def test_lint(flota: Flota, tmp_path: Path) -> None:

@@ -151,7 +151,9 @@ def test_history_lists_revisions_and_rollback_restores_them(
 
 
 def test_missing_revisions_and_secrets_are_reported(swarm: Daemon, flota: Flota, shop: Path) -> None:
-    assert flota("stack", "history", "shop").err == "flota: nothing found in stack: shop\n"
+    assert (
+        flota("stack", "history", "shop").err == "flota: nothing found in stack: shop. To list them: flota stack ls\n"
+    )
     assert flota("stack", "rollback", "shop").err.startswith("flota: stack shop has no history")
     deploy(flota, shop, "-d")
     assert flota("stack", "rollback", "shop").err == "flota: stack shop has no revision before 1\n"

@@ -356,7 +356,7 @@ def test_a_removed_stack_leaves_no_records(
 def test_logs_select_all_services_and_follow_later_ones(
     swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert flota("stack", "logs", "shop").err == "flota: nothing found in stack: shop\n"
+    assert flota("stack", "logs", "shop").err == "flota: nothing found in stack: shop. To list them: flota stack ls\n"
     deploy("services: {a: {image: x}, b: {image: x}}")
     assert flota("service", "create", "-d", "--name", "other", "x").status == 0
     assert flota("stack", "logs", "--tail", "3", "shop").status == 0

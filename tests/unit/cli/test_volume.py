@@ -88,7 +88,7 @@ def test_inspect_prints_dockers_json_format(volumes: Daemon, flota: Flota) -> No
     shown = json.loads(flota("volume", "inspect", "data").out)[0]
     assert (shown["Name"], shown["Mountpoint"], shown["Tasks"], shown["Scope"]) == ("data", "/v/data", ["t1"], "local")
     done = flota("volume", "inspect", "none")
-    assert (done.status, done.err) == (1, "flota: no such volume: none\n")
+    assert (done.status, done.err) == (1, "flota: no such volume: none. To list them: flota volume ls\n")
 
 
 def test_create_sends_options_and_labels(volumes: Daemon, flota: Flota) -> None:
@@ -122,7 +122,7 @@ def test_rm_of_a_remote_volume_lists_the_nodes_that_have_it(volumes: Daemon, flo
     done = flota("volume", "rm", "data", "none")
     assert done.err == (
         "flota: no such volume on this node: data (it is on m1, w1: say which with --node)\n"
-        "flota: no such volume: none\n"
+        "flota: no such volume: none. To list them: flota volume ls\n"
     )
     assert flota("volume", "rm", "--force", "none").status == 0
 
@@ -139,7 +139,7 @@ def test_requests_for_other_nodes_go_through_the_managers(volumes: Daemon, flota
         (other, "PruneVolumesRequest"),
     ]
     done = flota("volume", "rm", "--node", "nope", "data")
-    assert (done.status, done.err) == (1, "flota: no such node: nope\n")
+    assert (done.status, done.err) == (1, "flota: no such node: nope. To list them: flota node ls\n")
 
 
 def test_a_volume_that_exists_only_on_another_node_is_removed_from_that_node(volumes: Daemon, flota: Flota) -> None:

@@ -107,8 +107,8 @@ async def test_roles_are_enforced_for_calls_to_the_local_worker(machine: Machine
         assert caught.value.code() == grpc.StatusCode.PERMISSION_DENIED
     await admin.containers.StartContainer(StartContainerRequest(id="web"))
     assert [await machine.told.get() for _ in range(3)] == [
-        "val StartContainer web: user val is viewer: StartContainer needs the role admin",
-        "val ExecIn : user val is viewer: ExecIn needs the role admin",
+        "val StartContainer web: user val is viewer: starting a container needs the role admin",
+        "val ExecIn : user val is viewer: running a command in a container needs the role admin",
         "ann StartContainer web: ",
     ]
 

@@ -95,7 +95,7 @@ async def through_a_front_door(flota, folder: Path, port: int, direct: aiohttp.C
             page = await (await door.get("/nodes", headers=cookie)).text()
             csrf = page.partition('name="csrf" value="')[2].partition('"')[0]
             said = await (await door.post("/nodes", data={"csrf": csrf}, headers=cookie)).text()
-            assert "User viewer is viewer: GetJoinTokens needs the role admin" in said
+            assert "User viewer is viewer: reading the join tokens needs the role admin" in said
             assert (await direct.get(f"https://localhost:{port}/", ssl=stranger, headers=cookie)).status == 401
     finally:
         relay.close()
@@ -145,8 +145,8 @@ async def test_a_manager_serves_the_dashboard_and_enforces_roles(
                 async with client.post(url + "nodes", ssl=mine, data={"csrf": csrf, "back": "/nodes"}) as answer:
                     return await answer.text()
 
-            assert "User viewer is viewer: GetJoinTokens needs the role admin" in await ask("viewer")
-            assert "User operator is operator: GetJoinTokens needs the role admin" in await ask("operator")
+            assert "User viewer is viewer: reading the join tokens needs the role admin" in await ask("viewer")
+            assert "User operator is operator: reading the join tokens needs the role admin" in await ask("operator")
             assert "SWMTKN" in await ask("admin")
             stranger = ssl.create_default_context(cafile=tmp_path / "tls/cert.pem")
             async with client.get(url, ssl=stranger) as answer:

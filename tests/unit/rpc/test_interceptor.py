@@ -461,7 +461,7 @@ async def test_a_user_has_the_permissions_currently_stored_in_the_cluster(
         await watch.read()
         code, said = await status_of(control.RemoveNode(control_pb2.RemoveNodeRequest()))
         assert code == grpc.StatusCode.PERMISSION_DENIED
-        assert said == "user ann is viewer: RemoveNode needs the role admin"
+        assert said == "user ann is viewer: removing a node needs the role admin"
         heartbeat = dispatcher_pb2_grpc.DispatcherStub(channel).Heartbeat(dispatcher_pb2.HeartbeatRequest())
         assert (await status_of(heartbeat))[0] == grpc.StatusCode.PERMISSION_DENIED
         for known in ({}, {"role": UserRole.USER_ROLE_ADMIN, "serial": "another"}):

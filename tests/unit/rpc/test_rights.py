@@ -51,7 +51,7 @@ def test_a_role_includes_the_permissions_of_lower_roles() -> None:
             if role >= needed:
                 check_call(methods()[path], user(role))
             else:
-                with pytest.raises(PermissionDenied, match=f"^user ann is .*{path.rpartition('/')[2]} needs the role"):
+                with pytest.raises(PermissionDenied, match=r"^user ann is \w+: [a-z]+ing [a-z' ]+ needs the role"):
                     check_call(methods()[path], user(role))
     for path in (
         "/flota.v1.Control/CreateBackup",

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 
 from flota.base.backoff import Backoff
+from flota.specs.syntax.units import format_size
 from flota.worker.images.errors import BadImage, RateLimited, RegistryUnreachable
 from flota.worker.images.registry.failures import TemporaryFailure
 from flota.worker.images.registry.partial_blobs import Part
@@ -56,7 +57,7 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
         # Without a size, an earlier pull's file may or may not be complete.
         await part.empty()
     elif mixed:
-        note(part.size, f"Resuming at {part.size / 1e6:.1f} MB of {size / 1e6:.1f} MB")
+        note(part.size, f"Resuming at {format_size(part.size)} of {format_size(size)}")
     restarted = False
     failed = 0
     while True:
@@ -83,7 +84,7 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
                 raise
             wait = min(wait, MAX_PAUSE)
             wait = max(wait, retry_delay(failed - 1))
-            note(part.size, f"Retrying at {part.size / 1e6:.1f} MB in {wait:.1f} s")
+            note(part.size, f"Retrying at {format_size(part.size)} in {wait:.1f} s")
             await asyncio.sleep(wait)
 
 

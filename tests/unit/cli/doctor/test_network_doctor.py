@@ -114,7 +114,7 @@ def test_dns_answers_are_compared_with_the_running_tasks() -> None:
     )
     assert told("10.0.1.3", "10.0.1.2")[0] == "failure", "by IPv6 it leads to nobody"
     assert told()[1].startswith("tasks.web resolves to no address on w1")
-    assert told(error="timed out") == ("failure", "its task own on w1 cannot ask its DNS server: timed out")
+    assert told(error="timed out") == ("failure", "its task on w1 cannot ask its DNS server: timed out")
     # A task that has stopped in the meantime produces no finding.
     gone = NetworkReport(node_id="b", names=[CheckedName(task_id="gone", addresses=["10.0.1.9"])])
     assert list(network.names_right([gone], tasks, NAMES)) == []

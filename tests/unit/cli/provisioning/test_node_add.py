@@ -78,7 +78,7 @@ def test_one_failed_preflight_check_leaves_all_machines_unchanged(machine, flota
         machine("c", architecture="arm64"): "it needs flota's package for arm64",
         machine("d", time=str(int(time.time()) + 3600)): "its clock is 3",
         machine("e", listens="tcp 0949"): "TCP port 2377, which a manager needs, is taken",
-        machine("f", free="1024"): "its disk has 1 MiB free",
+        machine("f", free="1024"): "its disk has 1MiB free",
         machine("g", hostname="good"): "its hostname good is also that of root@good",
         machine("h", **member("elsewhere")): "it is a node of another swarm",
         machine("i", **member("locked", "locked")): "it is in a swarm, in the state locked",

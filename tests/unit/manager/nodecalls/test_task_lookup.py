@@ -78,7 +78,7 @@ async def test_a_reference_resolves_to_a_running_task(store: Store, wanted: str,
     ("wanted", "error", "words"),
     [
         ("", InvalidArgument, "no task is named: give"),
-        ("aaa1", FailedPrecondition, "task web.1.aaa1 is not running: it is failed, task: non-zero exit (1)"),
+        ("aaa1", FailedPrecondition, "task web.1.aaa1 is not running: it is failed, exit code 1"),
         ("web.3", FailedPrecondition, "task web.3 has no running task: it is ready"),
         ("web.9", NotFound, "service web has no task 9"),
         ("web.1.bbb", NotFound, "service web has no task 1.bbb"),

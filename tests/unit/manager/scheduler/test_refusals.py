@@ -58,7 +58,7 @@ def test_a_node_that_takes_no_tasks(fields, tasks, reason, is_waived_for_a_volum
         ({"gib": 5}, {"cpu": CPU}, ""),
         ({"cpus": 5}, {"memory": GIB}, ""),
         ({"gib": 5}, {"cpu": 5 * CPU, "generic": (("gpu", 1),)}, "5 CPUs are asked for, 4 are free"),
-        ({"cpus": 5}, {"memory": 5 * GIB}, "5120 MiB are asked for, 4096 are free"),
+        ({"cpus": 5}, {"memory": 5 * GIB}, "5GiB are asked for, 4GiB are free"),
         ({}, {"cpu": CPU, "memory": GIB, "generic": (("gpu", 2),)}, "asked for are 2 gpu"),
         ({}, {"generic": (("tpu", ALL_OF_NODE),)}, "asked for are all tpu of one node, none of them in use"),
         (HOST_PORT, {"ports": ((0, 80), (0, 81))}, "in use: 80"),

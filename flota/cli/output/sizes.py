@@ -1,0 +1,13 @@
+"""Sizes in output that programs may read. Messages use `format_size` directly."""
+
+from flota.cli.output.screen import is_for_people
+from flota.client.formatting import decimal_size
+
+
+def listed_size(size: int) -> str:
+    """Format a size for people as everywhere else (4.063MiB), and for programs as Docker does (4.26MB)."""
+    if not is_for_people():
+        return decimal_size(size)
+    from flota.specs.syntax.units import format_size
+
+    return format_size(size)
