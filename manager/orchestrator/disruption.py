@@ -158,8 +158,10 @@ class Budget:
         """Return the Unix time until which other slots wait for this task."""
         world, node = self._world, self._world.node(task.node_id)
         match classify(task, node):
-            case Phase.READY:
+            case Phase.READY if is_at_work(task, node):
                 return ran_since(task) + self._plan.delay
+            case Phase.READY:
+                is_coming = True
             case Phase.PENDING | Phase.STANDBY | Phase.STARTING | Phase.ON_TRIAL:
                 if task.moves:
                     # A move has no deadline. Going on would trade more ready tasks for tasks that do not start.

@@ -122,4 +122,7 @@ def _ephemeral_ports(tasks: Sequence[Task]) -> set[int]:
 def _retargeted(ports: set[int], old_targets: set[int], new_targets: set[int]) -> set[int]:
     """Replace the served target ports that the new version has dropped by the target ports that it has added."""
     dropped = (old_targets - new_targets) & ports
-    return (ports - dropped) | (new_targets - old_targets) if dropped else ports
+    added = new_targets - old_targets
+    if tcp_ports(ports):
+        added = set(tcp_ports(added))
+    return (ports - dropped) | added if dropped else ports

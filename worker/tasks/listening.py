@@ -17,10 +17,12 @@ from flota.overlay.sandbox import is_on_host
 from flota.specs.volumes.writers import is_slot_storage
 from flota.v1.listening_ports import (
     EPHEMERAL_PORTS,
+    UDP,
     exposed_ports,
     port_name,
     reported_ports,
     set_reported_ports,
+    tcp_ports,
 )
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_canary, is_replica
@@ -79,7 +81,7 @@ class Expectation:
         """Return the ports to wait for, or None if the task need not listen."""
         if not (task.predecessor_ports or task.awaited_ports) or not is_server(task):
             return None
-        targets = frozenset(exposed_ports(task))
+        targets = frozenset(port for port in exposed_ports(task) if port < UDP or port in task.awaited_ports)
         # Leaders before 0.5.0 set no `awaited_ports`.
         ports = frozenset(task.awaited_ports) or targets.intersection(task.predecessor_ports)
         is_passive = is_checked and task.on_trial
@@ -234,7 +236,9 @@ class PortMonitor:
             return None
         # The worker itself listens in the task's namespace for ports with the PROXY protocol.
         listening = listening.difference(map(leads_to, proxied(task.endpoint.spec.ports)))
-        self.ports = sorted(listening)[:_MAX_PORTS] or self.ports
+        # UDP ports count only for a program without TCP, because others may bind them early, or only on demand.
+        uses_tcp = bool(tcp_ports(listening | exposed_ports(task)))
+        self.ports = (tcp_ports(listening) if uses_tcp else sorted(listening))[:_MAX_PORTS] or self.ports
         if task.must_listen and (expected := Expectation.of(task)) is not None:
             self.are_served_closed = expected.serves_nothing(listening)
         return listening

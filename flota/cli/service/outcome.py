@@ -99,7 +99,8 @@ class FollowOptions(NamedTuple):
         def is_added(slot: Slot) -> bool:
             return (slot.task.service_id, slot.task.slot) not in earlier
 
-        if messages := await shortfalls(session, [service.id for service in grown], is_added, self.stall_timeout):
+        ids = [service.id for service in grown]
+        if messages := await shortfalls(session, ids, is_added, stall_timeout=self.stall_timeout):
             raise NotConverged("\n".join([*messages, *(line for service in grown for line in updates.advice(service))]))
 
     async def history(self, session: Session, *service_ids: str) -> list[Task]:

@@ -8,23 +8,38 @@ from contextlib import suppress
 
 from flota.cli.session import Session
 from flota.client.watch import Selector, View, watch_until
-from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.rollout.shortfalls import shortfall_of
 from flota.specs.rollout.slots import Slot
-from flota.specs.rollout.status import monitor_time
+from flota.specs.rollout.status import evaluate, monitor_time
 from flota.specs.services.service_tasks import is_job
-from flota.v1.objects_pb2 import Task
+from flota.v1.objects_pb2 import Service, Task
 
 # Seconds between checks, and for which ready tasks are watched at most.
 _POLL_INTERVAL, _MAX_MONITOR_TIME = 0.5, 15.0
 
 
 async def shortfalls(
-    session: Session, service_ids: Collection[str], is_awaited: Callable[[Slot], bool], limit: float | None
+    session: Session,
+    service_ids: Collection[str],
+    is_awaited: Callable[[Slot], bool],
+    *,
+    limit: float | None = None,
+    stall_timeout: float | None = None,
 ) -> list[str]:
-    """Wait until the awaited slots are stable, blocked or have failed. Return a message for each unready service."""
+    """Wait until the awaited slots are stable, blocked or have failed. Return a message for each unready service.
+
+    The wait also ends after `limit` seconds, or after `stall_timeout` seconds without progress.
+    """
     ids, messages = sorted(service_ids), list[str]()
     ready_since: dict[str, float] = {}
+    progress_seen_at: dict[tuple[str, int], float] = {}
+
+    def is_stalled(service: Service, tasks: list[Task], view: View, now: float) -> bool:
+        if stall_timeout is None:
+            return False
+        rollout = evaluate(service, tasks, view.nodes, None, now).rollout
+        since = progress_seen_at.setdefault((service.id, rollout.last_progress_at.ToNanoseconds()), now)
+        return not rollout.working and now >= since + rollout.expected_pause.seconds + stall_timeout
 
     def is_decided(view: View) -> bool:
         now, is_open = time.monotonic(), False
@@ -36,7 +51,7 @@ async def shortfalls(
             if not is_job(service) and (shortfall := shortfall_of(service, tasks[id], view.nodes, is_awaited)):
                 messages.append(shortfall.message)
                 ready_since.pop(id, None)
-                is_open |= shortfall.is_progressing
+                is_open |= shortfall.is_progressing and not is_stalled(service, tasks[id], view, now)
             else:
                 is_open |= now < ready_since.setdefault(id, now) + min(monitor_time(service), _MAX_MONITOR_TIME)
         return not is_open
@@ -44,6 +59,6 @@ async def shortfalls(
     selectors = [Selector(kind="service", ids=ids), Selector(kind="task", service_ids=ids), Selector(kind="node")]
     if ids:
         with suppress(TimeoutError):
-            async with asyncio.timeout(UPDATE_DEADLINE_SECONDS if limit is None else max(limit, _POLL_INTERVAL)):
+            async with asyncio.timeout(limit):
                 await watch_until(session, selectors, is_decided, lambda: _POLL_INTERVAL)
     return messages

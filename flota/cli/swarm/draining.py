@@ -20,6 +20,7 @@ from flota.client.compat.calls import unless_unimplemented
 from flota.client.summaries import display_name
 from flota.client.waiting import failure_report
 from flota.client.watch import Selector, View, watch_until
+from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.rollout.drains import Drain, drain_of
 from flota.specs.rollout.slots import Slot
@@ -69,8 +70,8 @@ async def wait_until_empty(session: Session, node: Node, service_ids: Collection
     def has_left(slot: Slot) -> bool:
         return any(node.id in (task.node_id, task.former_node_id) for task in slot.history)
 
-    time_left = None if limit is None else began + limit - time.monotonic()
-    for warning in await shortfalls(session, service_ids, has_left, time_left):
+    time_left = UPDATE_DEADLINE_SECONDS if limit is None else began + limit - time.monotonic()
+    for warning in await shortfalls(session, service_ids, has_left, limit=max(time_left, _POLL)):
         session.warn(warning)
 
 

@@ -79,9 +79,10 @@ def is_ready(task: Task, node: Node | None) -> bool:
 
 
 def is_at_work(task: Task, node: Node | None) -> bool:
-    """Whether a stop would cost something: the task is ready, or is a job's, which runs before it is reported."""
+    """Whether a stop would cost something: the task answers, or is a job's, which runs before it is reported."""
     phase = classify(task, node)
-    return phase is Phase.READY or (phase is Phase.STARTING and task.desired_state == _COMPLETE)
+    answers = phase is Phase.READY and not task.status.container.served_ports_closed
+    return answers or (phase is Phase.STARTING and task.desired_state == _COMPLETE)
 
 
 def is_unschedulable(task: Task) -> bool:

@@ -32,7 +32,8 @@ def shortfall_of(
         if worst.failed is not None and not worst.cause:
             message += f"; the last one failed: {reason(worst.failed)}"
         return Shortfall(message, any(map(_is_progressing, awaited)))
-    return Shortfall(message, bool(surveyed.slots)) if len(surveyed.slots) < surveyed.desired else None
+    is_held_back = not surveyed.slots and bool(service.gate.stage or service.waits_for)
+    return Shortfall(message, not is_held_back) if len(surveyed.slots) < surveyed.desired else None
 
 
 def _is_filled(service: Service, slot: Slot, nodes: Nodes) -> bool:

@@ -21,7 +21,7 @@ from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
 def is_starting(task: Task) -> bool:
     """Whether the task should run but is not ready. Clustered applications need such peers to become healthy."""
     is_to_run = TaskState.TASK_STATE_READY < task.desired_state <= TaskState.TASK_STATE_COMPLETE
-    return is_to_run and is_replica(task) and not is_ready(task)
+    return is_to_run and is_replica(task) and (not is_ready(task) or task.status.container.served_ports_closed)
 
 
 def as_sent(task: Task) -> Task:

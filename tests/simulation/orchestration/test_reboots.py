@@ -9,10 +9,12 @@ from flota.manager.bootstrap import begin_anew
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.reboots_pb2 import CancelRebootsRequest, PlannedTask
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+from tests.examples import soak
 from tests.simulation.orchestration.clocks import LeadersClock
 from tests.simulation.orchestration.reboots import Fleet
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.orchestration.web import Fewest, web
+from tests.simulation.scenes import on_virtual_time
 from tests.simulation.virtual_time import run
 from tests.unit.manager.problems.support import found
 
@@ -391,15 +393,16 @@ async def test_a_node_that_is_cut_off_for_a_moment_while_its_tasks_move_is_reboo
     assert (fleet.told, fleet.phase("w1")) == (["w1", "w2"], "done")
 
 
-@story(managers=5, workers=45)
-async def test_the_window_reboots_fifty_nodes_one_at_a_time(fleet):
-    site = await fleet.deploy(web(50, start_first=True))
-    watch = Fewest(fleet, site)
-    await fleet.require_reboot(*fleet.ids)
-    await fleet.configure(lambda spec: setattr(spec.reboot_window.duration, "seconds", DAY))
-    await open_window(fleet)
-    await fleet.until(watch(lambda: fleet.phase("m1") == "done"), within=DAY)
-    assert (sorted(fleet.told), watch.fewest) == (sorted(fleet.ids), 50)
+@pytest.mark.parametrize("nodes", [15, *soak([50])])
+@on_virtual_time
+async def test_the_window_reboots_many_nodes_one_at_a_time(nodes):
+    async with Fleet(1).swarm(managers=5, workers=nodes - 5) as fleet:
+        watch = Fewest(fleet, await fleet.deploy(web(nodes, start_first=True)))
+        await fleet.require_reboot(*fleet.ids)
+        await fleet.configure(lambda spec: setattr(spec.reboot_window.duration, "seconds", DAY))
+        await open_window(fleet)
+        await fleet.until(watch(lambda: fleet.phase("m1") == "done"), within=DAY)
+        assert (sorted(fleet.told), watch.fewest) == (sorted(fleet.ids), nodes)
 
 
 @story()

@@ -263,6 +263,7 @@ def test_scaling_does_not_resume_a_paused_update(swarm: Daemon, flota: Flota, re
     done = flota("service", "scale", "-d", f"web={replicas}")
     assert (done.status, done.out) == (0, f"web scaled to {replicas}\n")
     assert "the update of web stays paused" in done.err
+    assert flota("service", "scale", "--timeout=1ms", "web=4").status == 1
     assert flota("service", "inspect", "--format={{.UpdateStatus.State}}", "web").out == "paused\n"
 
 

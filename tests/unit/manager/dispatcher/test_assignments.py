@@ -504,3 +504,4 @@ async def test_a_task_that_has_closed_its_ports_gets_traffic_only_as_the_last_re
         await world.alter(id, lambda task, closed=closed: setattr(task.status.container, "served_ports_closed", closed))
         for held in (world.tell("w1"), world.anew("w1")):
             assert {key[2] for key, peer in held.items() if key[0] == "peer" and peer.ready} == backends
+            assert all(peer.starting != peer.ready for key, peer in held.items() if key[0] == "peer")

@@ -227,6 +227,14 @@ def test_a_replica_of_an_earlier_version_or_one_that_has_done_its_work_is_no_sho
     tables.task(1)
     service = tables.service(replicas=2, spec=web(task={"restart": {"condition": "CONDITION_NONE"}}))
     assert shortfall_of(service, tables.tasks, tables.nodes, bool) == ("service web has 1 of 2 tasks", True)
-    assert shortfall_of(service, [], tables.nodes, bool) == ("service web has no ready task", False)
+    for service.waits_for in ("service db", ""):
+        assert shortfall_of(service, [], tables.nodes, bool) == ("service web has no ready task", not service.waits_for)
     tables.task(2, COMPLETE)
     assert shortfall_of(service, tables.tasks, tables.nodes, bool) is None
+
+
+def test_a_replica_that_has_closed_its_ports_is_not_available():
+    tables = swarm(web())
+    ready, closed = tables.task(1), add(tables, 2, {"status": {"container": {"served_ports_closed": True}}})
+    assert "task web.2" in waits_for([ready], tables, tables.now)
+    assert not waits_for([closed], tables, tables.now)

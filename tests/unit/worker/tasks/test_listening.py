@@ -212,7 +212,7 @@ async def test_a_slow_first_task_reports_its_published_port_at_once() -> None:
 
 @virtual
 async def test_a_published_udp_port_is_awaited_and_followed() -> None:
-    node, new = Node(listening={53}), task()
+    node, new = Node(), task()
     new.MergeFrom(Task(awaited_ports=[UDP + 53], target_ports={"udp 53": 53}, must_listen=True))
     life = Life(node, new)
     await asyncio.sleep(5)
@@ -222,3 +222,14 @@ async def test_a_published_udp_port_is_awaited_and_followed() -> None:
         await asyncio.sleep(seconds)
         container = life.controller.status.container
         assert (container.listening_udp_ports, container.served_ports_closed) == ([53], not listening)
+
+
+@pytest.mark.parametrize("targets", [{"udp 53": 53}, {"udp 53": 53, "tcp 80": 80}])
+@virtual
+async def test_a_udp_port_does_not_count_beside_tcp_ports(targets) -> None:
+    node, new = Node(listening={UDP + 53}), new_version([80], [])
+    new.target_ports.update(targets)
+    life = Life(node, new)
+    asyncio.get_running_loop().call_later(4, node.listening.add, 80)
+    assert (await life.until("RUNNING"))[0] >= 4
+    assert not life.controller.status.container.listening_udp_ports
