@@ -13,6 +13,7 @@ from flota.specs.rollout.slots import Slot
 from flota.specs.rollout.status import evaluate, monitor_time
 from flota.specs.services.service_tasks import is_job
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.rollouts_pb2 import Rollout
 
 # Seconds between checks, and for which ready tasks are watched at most.
 _POLL_INTERVAL, _MAX_MONITOR_TIME = 0.5, 15.0
@@ -23,14 +24,16 @@ async def shortfalls(
     service_ids: Collection[str],
     is_awaited: Callable[[Slot], bool],
     *,
+    waits_if_blocked: bool = True,
     limit: float | None = None,
     stall_timeout: float | None = None,
 ) -> list[str]:
-    """Wait until the awaited slots are stable, blocked or have failed. Return a message for each unready service.
+    """Wait until the awaited slots are stable or have failed. Return a message for each unready service.
 
     The wait also ends after `limit` seconds, or after `stall_timeout` seconds without progress.
     """
     ids, messages = sorted(service_ids), list[str]()
+    final_phases = {Rollout.PHASE_FAILED} if waits_if_blocked else {Rollout.PHASE_FAILED, Rollout.PHASE_BLOCKED}
     ready_since: dict[str, float] = {}
     progress_seen_at: dict[tuple[str, int], float] = {}
 
@@ -51,7 +54,7 @@ async def shortfalls(
             if not is_job(service) and (shortfall := shortfall_of(service, tasks[id], view.nodes, is_awaited)):
                 messages.append(shortfall.message)
                 ready_since.pop(id, None)
-                is_open |= shortfall.is_progressing and not is_stalled(service, tasks[id], view, now)
+                is_open |= shortfall.phase not in final_phases and not is_stalled(service, tasks[id], view, now)
             else:
                 is_open |= now < ready_since.setdefault(id, now) + min(monitor_time(service), _MAX_MONITOR_TIME)
         return not is_open

@@ -70,8 +70,8 @@ async def wait_until_empty(session: Session, node: Node, service_ids: Collection
     def has_left(slot: Slot) -> bool:
         return any(node.id in (task.node_id, task.former_node_id) for task in slot.history)
 
-    time_left = UPDATE_DEADLINE_SECONDS if limit is None else began + limit - time.monotonic()
-    for warning in await shortfalls(session, service_ids, has_left, limit=max(time_left, _POLL)):
+    time_left = UPDATE_DEADLINE_SECONDS if limit is None else max(began + limit - time.monotonic(), _POLL)
+    for warning in await shortfalls(session, service_ids, has_left, waits_if_blocked=False, limit=time_left):
         session.warn(warning)
 
 

@@ -4,17 +4,22 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from flota.specs.rollout.lifecycle import Phase, classify, is_ready, should_run
+from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.rollout.slots import Nodes, Slot, describe, survey
 from flota.specs.services.service_tasks import has_done_its_work, reason
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.rollouts_pb2 import Rollout
+from flota.v1.task_states import failed_to_listen
 from flota.v1.types_pb2 import TaskState
+
+_PHASES = (Rollout.PHASE_PROGRESSING, Rollout.PHASE_BLOCKED, Rollout.PHASE_FAILED)
 
 
 class Shortfall(NamedTuple):
-    """What a service lacks, and whether a task is still on its way."""
+    """What a service lacks, and the phase of the awaited slot that is doing best."""
 
     message: str
-    is_progressing: bool
+    phase: "Rollout.Phase.ValueType"
 
 
 def shortfall_of(
@@ -31,9 +36,11 @@ def shortfall_of(
         message += f": {describe(service, worst, nodes)}"
         if worst.failed is not None and not worst.cause:
             message += f"; the last one failed: {reason(worst.failed)}"
-        return Shortfall(message, any(map(_is_progressing, awaited)))
-    is_held_back = not surveyed.slots and bool(service.gate.stage or service.waits_for)
-    return Shortfall(message, not is_held_back) if len(surveyed.slots) < surveyed.desired else None
+        return Shortfall(message, min(map(_phase_of, awaited), key=_PHASES.index))
+    if len(surveyed.slots) >= surveyed.desired:
+        return None
+    is_held_back = not surveyed.slots and bool(service.gate.stage)
+    return Shortfall(message, Rollout.PHASE_FAILED if is_held_back else Rollout.PHASE_PROGRESSING)
 
 
 def _is_filled(service: Service, slot: Slot, nodes: Nodes) -> bool:
@@ -41,9 +48,12 @@ def _is_filled(service: Service, slot: Slot, nodes: Nodes) -> bool:
     return is_served or has_done_its_work(service, slot.task)
 
 
-def _is_progressing(slot: Slot) -> bool:
+def _phase_of(slot: Slot) -> "Rollout.Phase.ValueType":
     task = slot.task
+    if not should_run(task) or failed_to_listen(task) or is_crash_looping(task, [task]):
+        return Rollout.PHASE_FAILED
     # The error of a task that has started only says what it waits for.
     cannot_start = bool(task.status.error) and task.status.state < TaskState.TASK_STATE_STARTING
-    has_failed = bool(task.restarts.short_runs) or classify(task) is Phase.UNHEALTHY
-    return should_run(task) and not (slot.cause or cannot_start or has_failed)
+    if slot.cause or cannot_start or task.restarts.short_runs or classify(task) is Phase.UNHEALTHY:
+        return Rollout.PHASE_BLOCKED
+    return Rollout.PHASE_PROGRESSING

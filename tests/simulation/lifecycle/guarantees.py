@@ -51,7 +51,7 @@ def traffic_goes_to_the_port_of_its_version(record: Record) -> Violations:
 def no_traffic_after_failure(record: Record) -> Violations:
     for run in record.runs:
         time = run.failed + _LATENCY
-        is_routed = any(routing.start <= time < routing.end for routing in record.routings_to(run))
+        is_routed = _is_routed(record, run, time)
         if time < record.end and is_routed and not _is_disturbed(record, time):
             yield time, f"{run} has failed, and still gets traffic"
 
@@ -63,7 +63,7 @@ def no_traffic_after_power_loss(record: Record) -> Violations:
         if time > record.end or record.during(time - _RECOVERY_TIME, time, *_FAULTS) != [outage]:
             continue
         for run in record.runs:
-            is_routed = any(routing.start <= time < routing.end for routing in record.routings_to(run))
+            is_routed = _is_routed(record, run, time)
             if run.node in outage.words and run.started < outage.start and time < run.rerun and is_routed:
                 yield time, f"{run} has ended with its machine, and gets traffic after the boot"
 
@@ -285,6 +285,10 @@ def _is_disturbed(record: Record, time: float) -> bool:
     return bool(record.during(time - _RECOVERY_TIME, time, *_FAULTS))
 
 
+def _is_routed(record: Record, run: Run, time: float) -> bool:
+    return any(routing.start <= time < routing.end for routing in record.routings_to(run))
+
+
 def _is_quorum(record: Record) -> bool:
     return "volume_per_slot" in record.flags and "global" not in record.flags
 
@@ -307,13 +311,13 @@ def _can_know_readiness(record: Record, run: Run) -> bool:
     time = run.created
     replicas = [other for other in record.runs if other.is_alive(time - _LATENCY) and record.routings_to(other)]
     have_listened = all(other.answers_from < time - _POLL_TIME for other in replicas)
-    outages = record.during(time - _RECOVERY_TIME, time, *_OUTAGES)
-    if any(
-        outage.start < other.answers_from + _POLL_TIME and other.node in outage.words
-        for outage in outages
-        for other in replicas
-    ):
-        return False
+    # A replica that was cut off before it listened looks like a passive one, until the leader notices its loss.
+    routed = [other for other in record.runs if _is_routed(record, other, time)]
+    for outage in record.during(time - _RECOVERY_TIME, time, *_OUTAGES):
+        if any(
+            other.node in outage.words and outage.start < other.answers_from + _POLL_TIME for other in replicas + routed
+        ):
+            return False
     return bool(replicas) and have_listened and not record.during(time - _LATENCY, time, "start")
 
 

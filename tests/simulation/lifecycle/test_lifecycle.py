@@ -29,6 +29,7 @@ HISTORIES = [
     "create slow --replicas=3 --volume-per-slot; sleep 7; power-off n2 60 &; sleep 40; update slow",
     "create quick --replicas=3 --volume-per-slot --on-failure=continue; sleep 1; update crashes",
     "create helper-first --publish --volume-per-slot; update quick; sleep 3; rollback",
+    "create helper-first --replicas=2 --route; power-off n2 20 &; sleep 8; scale 4",
     "create crashes; update quick; rollback",
     "create crashes --on-failure=rollback; stop; start; update exits",
 ]

@@ -210,7 +210,7 @@ def test_a_member_that_has_started_gets_time_to_catch_up(quorum, monitor, age, w
 
 
 @pytest.mark.parametrize("other", [*COMING_BACK, *STAYING_AWAY])
-def test_a_command_waits_for_a_moved_or_added_replica_until_it_is_blocked(other):
+def test_a_moved_or_added_replica_is_progressing_blocked_or_has_failed(other):
     tables = swarm(web())
     tables.task(1)
     tables.task(2, FAILED, SHUTDOWN, age=900)
@@ -219,16 +219,17 @@ def test_a_command_waits_for_a_moved_or_added_replica_until_it_is_blocked(other)
     assert shortfall_of(*objects, lambda slot: slot.task.slot == 1) is None
     shortfall = shortfall_of(*objects, lambda slot: slot.task.slot == 2)
     assert shortfall.message.startswith("service web has 1 of 2 tasks: task web.2 ")
-    assert shortfall.is_progressing == ("starting" in other or other == "crashed")
+    assert (shortfall.phase == Rollout.PHASE_PROGRESSING) == ("starting" in other or other == "crashed")
+    assert (shortfall.phase == Rollout.PHASE_FAILED) == (other in ("in a crash loop", "not listening", "given up"))
 
 
 def test_a_replica_of_an_earlier_version_or_one_that_has_done_its_work_is_no_shortfall():
     tables = swarm(web())
     tables.task(1)
     service = tables.service(replicas=2, spec=web(task={"restart": {"condition": "CONDITION_NONE"}}))
-    assert shortfall_of(service, tables.tasks, tables.nodes, bool) == ("service web has 1 of 2 tasks", True)
-    for service.waits_for in ("service db", ""):
-        assert shortfall_of(service, [], tables.nodes, bool) == ("service web has no ready task", not service.waits_for)
+    assert shortfall_of(service, tables.tasks, tables.nodes, bool).phase == Rollout.PHASE_PROGRESSING
+    for service.gate.stage, phase in (("STAGE_RELEASE", Rollout.PHASE_FAILED), (0, Rollout.PHASE_PROGRESSING)):
+        assert shortfall_of(service, [], tables.nodes, bool) == ("service web has no ready task", phase)
     tables.task(2, COMPLETE)
     assert shortfall_of(service, tables.tasks, tables.nodes, bool) is None
 
