@@ -32,19 +32,6 @@ def bound_to(node: LabNode, address: str) -> list[str]:
     return [line for line in node.exec(["sh", "-c", everywhere]).stdout.splitlines() if re.search(forms, line)]
 
 
-@pytest.mark.slow
-def test_no_kernel_keeps_a_nodes_former_address(make_lab) -> None:
-    lab: Lab = make_lab(1, 1)
-    m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
-    serve(m1, w1)
-    wait_until(lambda: answers(w1, m1.address), "the task answers through the manager")
-    assert any(line.startswith("default via") for line in bound_to(m1, w1.address))
-    renumber(w1)
-    for node in (m1, w1):
-        wait_until(lambda node=node: not bound_to(node, w1.address), f"{node.name} has forgotten the address", step=1)
-    assert answers(w1, m1.address)
-
-
 def test_a_worker_and_the_only_manager_get_new_addresses(make_lab) -> None:
     lab: Lab = make_lab(1, 1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
@@ -184,7 +171,7 @@ def test_a_clone_that_boots_first_yields_to_the_original(make_lab, of: str) -> N
 
 
 @pytest.mark.slow
-def test_a_node_uses_a_second_address_only_until_its_original_address_returns(make_lab) -> None:
+def test_a_node_returns_to_its_original_address_and_no_kernel_keeps_a_former_one(make_lab) -> None:
     lab: Lab = make_lab(1, 1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     process = serve(m1, w1)
@@ -194,3 +181,9 @@ def test_a_node_uses_a_second_address_only_until_its_original_address_returns(ma
     wait_until(lambda: w1.flota("info", "--format", "{{.Swarm.NodeAddr}}").strip() == w1.address, "it moves back")
     wait_until(lambda: answers(w1, m1.address), "the task answers through the manager")
     assert server(w1) == process
+
+    assert any(line.startswith("default via") for line in bound_to(m1, w1.address))
+    renumber(w1)
+    for node in (m1, w1):
+        wait_until(lambda node=node: not bound_to(node, w1.address), f"{node.name} has forgotten the address", step=1)
+    assert answers(w1, m1.address)
