@@ -51,7 +51,7 @@ class SharedLab:
     def used_by(self, test: pytest.Item) -> Iterator[Lab]:
         self._lab = self._lab or lab_up(*self._size)
         yield self._lab
-        if test is [item for item in test.session.items if self._fixture in item.fixturenames][-1]:
+        if test is [item for item in test.session.items if self._fixture in getattr(item, "fixturenames", ())][-1]:
             self.close()
 
     def close(self) -> None:
@@ -125,6 +125,6 @@ def _down(lab: Lab, down: Callable[[Lab], None] = Lab.down) -> None:
 _ACCOUNTING_TREES = [tree for tree in cgroups.hierarchies() if tree.unified or "cpuacct" in tree.options.split(",")][:1]
 _cpu_by_lab: dict[str, float] = {}
 machine.Launcher.start = staticmethod(_launch)  # type: ignore[method-assign,assignment]
-layout.claim = _claim
+layout.claim = _claim  # type: ignore[assignment]
 Lab.down = _down  # type: ignore[assignment]
 cpu.other_sources.append(_cpu_seconds)

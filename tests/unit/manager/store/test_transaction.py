@@ -78,3 +78,13 @@ def test_an_unknown_kind_can_be_neither_watched_nor_unwrapped():
         Store().watch("tasks")
     with pytest.raises(ValueError, match="does not know"):
         unwrap(Object())
+
+
+async def test_a_watch_resumes_in_the_middle_of_packed_events(monkeypatch):
+    monkeypatch.setattr("flota.manager.store.watch._UNPACKED", 1)
+    store = Store()
+    LocalProposer(store)
+    for id in IDS:
+        await store.update(lambda tx, id=id: tx.create(Config(id=id)))
+    with store.watch(after=store.configs.get("a1").meta.version.index) as changes:
+        assert (await changes.next())[0].object.id == "a2"
