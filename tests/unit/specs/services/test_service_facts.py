@@ -80,3 +80,24 @@ def test_a_global_service_warns_of_nodes_that_only_its_platforms_exclude():
         web=global,needs-arm n1=description.platform.architecture:'aarch64' | 0
     """
     check(table, lambda case: len(task_images.platform_warnings(case.web.spec, case.nodes)))
+
+
+def test_only_some_tasks_run_the_steps_before_a_start():
+    table = """
+        task=step                                      | 0
+        task=spec.container.pre_start.per_replica:true | 1
+        task=step,runs_service_steps:true              | 1
+        task=step,runs_service_steps:true,canary       | 1
+        task=step,runs_service_steps:true,release      | 1
+        task=step,runs_service_steps:true,one-off      | 0
+    """
+    check(table, lambda case: len(hooks.steps_of(case.task)))
+
+
+def test_a_task_is_to_restart_only_while_it_is_held_back():
+    table = """
+        task=held,looping     | True
+        task=starting,looping | False
+        task=held             | False
+    """
+    check(table, lambda case: service_tasks.is_to_restart(case.task))
