@@ -61,7 +61,8 @@ class Stack:
     local_data: dict[str, str] = field(default_factory=dict)
     # As in StackSpec.
     locations: dict[str, FileLocation] = field(default_factory=dict)
-    # By service name and target: a file that git ignores in a writable mount of shipped files.
+    explicit_restarts: list[str] = field(default_factory=list)
+    # By service name and target: a file of a writable mount that consists mostly of data that git ignores.
     shipped_data: dict[tuple[str, str], str] = field(default_factory=dict)
 
     @property
@@ -98,6 +99,7 @@ class Stack:
         stack = cls(name, list(spec.services), list(spec.networks), list(spec.secrets), list(spec.configs), external)
         stack.warnings += [*spec.warnings, *map(Finding.from_message, spec.notes)]
         stack.locations = dict(spec.locations)
+        stack.explicit_restarts = list(spec.explicit_restarts)
         stack.additions = dict(spec.additions)
         stack.source = spec.compose if spec.HasField("compose") else None
         return stack
@@ -114,6 +116,7 @@ class Stack:
             warnings=storable(at_least(Severity.WARNING, self.warnings)),
             notes=[note.to_message() for note in self.notes],
             locations=self.locations,
+            explicit_restarts=self.explicit_restarts,
             additions=self.additions,
             compose=self.source,
         )

@@ -47,7 +47,7 @@ class Origin(Protocol):
         """Whether the folder holds data that a program has written, rather than project files."""
 
     def ignored_files(self, path: Path) -> list[Path]:
-        """The files at or below `path` that git ignores."""
+        """The files at or below `path` that git ignores. A commit has none, and returns patterns for them."""
 
 
 @dataclass(frozen=True)
@@ -112,14 +112,20 @@ def is_configuration(path: Path) -> bool:
     return bool(_CONFIGURATION.fullmatch(path.name))
 
 
-def ignored_data(path: Path, origin: Origin, excluded: Collection[Path]) -> Path | None:
-    """Return a file that git ignores, and that is neither configuration nor a tool's output. Also raises ValueError."""
+def ignored_data(path: Path, origin: Origin, excluded: Collection[Path]) -> Iterator[Path]:
+    """Yield the files that git ignores, except configuration and the output of tools. Also raises ValueError."""
     for file in origin.ignored_files(path):
         if any(map(_GENERATED.fullmatch, file.relative_to(path.parent).parts)) or is_configuration(file):
             continue
         if not is_placeholder(file.name, is_written=True) and not any(map(file.is_relative_to, excluded)):
-            return file
-    return None
+            yield file
+
+
+def is_mostly(path: Path, files: Collection[Path], excluded: Collection[Path]) -> bool:
+    """Whether `files` are at least half of the files at or below `path`. Placeholders do not count."""
+    found = (entry for entry, status in entries(path, excluded) if not stat.S_ISDIR(status.st_mode))
+    counted = {entry for entry in found if not is_placeholder(entry.name, is_written=True)}
+    return 2 * len(counted.intersection(files)) >= len(counted)
 
 
 def subfolders(path: Path) -> list[str]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from flota.base.git import Remote
+from flota.checkout.ignored_data import data_patterns
 from flota.stacks.errors import ComposeError
 from flota.stacks.project_files import MAX_BYTES, MAX_FILES
 
@@ -41,6 +42,7 @@ class Checkout:
     # The ids of git's trees by their paths, and a digest of the commit's .gitattributes files.
     _trees: dict[bytes, bytes] = field(default_factory=dict)
     _attributes: bytes = b""
+    _ignore_files: set[Path] = field(default_factory=set)
 
     @property
     def top(self) -> Path:
@@ -86,6 +88,8 @@ class Checkout:
                 submodules.append(self.top / os.fsdecode(name))
             elif name.endswith(b".gitattributes"):
                 attributes.update(entry + b"\0")
+            elif os.path.basename(name) == b".gitignore":
+                self._ignore_files.add(self.top / os.fsdecode(name))
         if files > MAX_FILES or total > MAX_BYTES:
             raise ComposeError(f"the commit has more than {MAX_FILES:,} files or {MAX_BYTES >> 30} GiB")
         self.submodules, self._attributes = tuple(submodules), attributes.digest()
@@ -138,8 +142,8 @@ class Checkout:
             raise ValueError(f"{path} is in Git LFS, whose files are not fetched")
 
     def ignored_files(self, path: Path) -> list[Path]:
-        """A commit has only tracked files."""
-        return []
+        """A commit has only tracked files, so return the patterns for data instead. Raises OSError."""
+        return list(data_patterns(sorted(self._ignore_files), path))
 
     def holds_data(self, folder: Path) -> bool:
         """Always False: a commit has only project files, never a service's data."""

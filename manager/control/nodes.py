@@ -81,7 +81,10 @@ class Nodes(ControlBase):
         await store.catch_up()
         checked = find(store.nodes, "node", request.node_id)
         is_current = checked.meta.version.index == request.version.index
-        findings = await node_findings.of_update(store, self._clock, checked, request.spec, facts) if is_current else []
+        findings = []
+        if is_current:
+            check = self._operations.check_task
+            findings = await node_findings.of_update(store, self._clock, checked, request.spec, facts, check)
 
         def change(tx: Transaction) -> str:
             stored = find(tx.nodes, "node", request.node_id)

@@ -42,7 +42,8 @@ class RebootCalls(ControlBase):
         node = find(store.nodes, "node", request.node_id)
         if request.drain:
             plan = await plan_drain(store, self._clock, node, self.reboot_facts())
-            plan.findings.CopyFrom(to_message(await node_findings.of_drain(store, node, plan)))
+            findings = await node_findings.of_drain(store, node, plan, self._operations.check_task)
+            plan.findings.CopyFrom(to_message(findings))
             return plan
         plan = await plan_reboot(store, self._clock, node, self.reboot_facts(), unattended=False)
         plan.refusal = self._why_stopped(store.trial(), {node.id}) or plan.refusal

@@ -7,9 +7,10 @@ from collections.abc import Iterable, Iterator
 from flota.manager.clock import Clock
 from flota.manager.controllers.reboots.checks import Facts, short_name, tasks_on
 from flota.manager.controllers.reboots.plan import plan_drain
-from flota.manager.findings import data, interruptions
+from flota.manager.findings import data, drain_sources, interruptions, task_files
 from flota.manager.findings.failures import checking
 from flota.manager.store import Store
+from flota.manager.volumes.bind_sources import CheckTask
 from flota.specs.constraints import service_fits
 from flota.specs.findings import Finding, Severity, by_severity
 from flota.specs.node_names import node_name
@@ -21,15 +22,19 @@ from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import NodeAvailability
 
 
-async def of_update(store: Store, clock: Clock, node: Node, spec: NodeSpec, facts: Facts) -> list[Finding]:
+async def of_update(
+    store: Store, clock: Clock, node: Node, spec: NodeSpec, facts: Facts, check: CheckTask | None
+) -> list[Finding]:
     """Check a new spec before it is stored."""
     findings: list[Finding] = []
     with checking("the effects on the node's tasks", findings.append):
-        findings += await _of_update(store, clock, node, spec, facts)
+        findings += await _of_update(store, clock, node, spec, facts, check)
     return findings
 
 
-async def _of_update(store: Store, clock: Clock, node: Node, spec: NodeSpec, facts: Facts) -> list[Finding]:
+async def _of_update(
+    store: Store, clock: Clock, node: Node, spec: NodeSpec, facts: Facts, check: CheckTask | None
+) -> list[Finding]:
     changed = copy.deepcopy(node)
     changed.spec.CopyFrom(spec)
     tasks = [(service, task) for service, task in tasks_on(node, store) if is_wanted(task)]
@@ -40,17 +45,22 @@ async def _of_update(store: Store, clock: Clock, node: Node, spec: NodeSpec, fac
     )
     findings = [Finding(swap, Severity.DATA_LOSS, remedy="to keep the data, restore the label") for swap in swaps]
     if tasks and node.spec.availability != spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
-        return by_severity([*findings, *await of_drain(store, node, await plan_drain(store, clock, node, facts))])
+        plan = await plan_drain(store, clock, node, facts)
+        return by_severity([*findings, *await of_drain(store, node, plan, check)])
+    evicted = []
     for service, task in tasks:
         if service_fits(service.spec, node) and not service_fits(service.spec, changed):
             findings += _of_eviction(store, service, task, node)
+            evicted.append((service, task, node))
             await asyncio.sleep(0)
-    return by_severity(findings)
+    return by_severity([*findings, *await task_files.of_tasks(evicted, check)])
 
 
-async def of_drain(store: Store, node: Node, plan: MaintenancePlan) -> list[Finding]:
-    """Return the findings in the plan of a drain."""
-    findings: list[Finding] = []
+async def of_drain(store: Store, node: Node, plan: MaintenancePlan, check: CheckTask | None) -> list[Finding]:
+    """Return the findings in the plan of a drain, after correcting it with the nodes' answers."""
+    findings = await task_files.of_tasks(((service, task, node) for service, task in tasks_on(node, store)), check)
+    if check is not None:
+        findings += await drain_sources.correct(plan, node, store, check)
     remedy = f"keep {node_name(node)} active"
     for planned in plan.tasks:
         service, task = store.services.get(planned.service_id), store.tasks.get(planned.task_id)
@@ -82,7 +92,8 @@ async def of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]]
 
 
 async def _of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]]) -> list[Finding]:
-    findings: list[Finding] = []
+    findings = await task_files.of_tasks(((service, task, node) for service, task in tasks), None)
+    findings = [finding.but(remedy="") for finding in findings]
     # A machine that has joined again under its hostname takes its volumes over.
     successors = (other for other in store.nodes if other.id != node.id and node_name(other) == node_name(node))
     taken_over = {volume.name for other in successors for volume in other.description.volumes}

@@ -22,23 +22,25 @@ _REMEDY = "to keep such files, save them with `flota cp`, and mount a named volu
 
 async def lost(changes: Iterable[Change], tables: ReadTables, check: CheckTask | None) -> list[Finding]:
     """Describe the files of running tasks that their replacements will not have."""
-    findings: list[Finding] = []
-    writers: list[tuple[Node, Task]] = []
+    ending: list[tuple[Service, Task, Node]] = []
     for before, after in changes:
         await asyncio.sleep(0)
-        if before is None or after is None or is_job(before):
+        if before is None or after is None:
             continue
         tasks = filter(_has_own_files, tables.tasks.by("service", before.id))
         for task in islice(tasks, _MAX_TASKS):
             node = tables.nodes.get(task.node_id)
-            if node is None or not is_outdated(after, task, node):
-                continue
-            findings += _image_volumes(before, task)
-            if _has_writable_copy(task):
-                writers.append((node, task))
-    if check is not None:
-        findings += chain.from_iterable(await asyncio.gather(*(_writes(node, task, check) for node, task in writers)))
-    return list(dict.fromkeys(findings))
+            if node is not None and is_outdated(after, task, node):
+                ending.append((before, task, node))
+    return await of_tasks(ending, check)
+
+
+async def of_tasks(ending: Iterable[tuple[Service, Task, Node]], check: CheckTask | None) -> list[Finding]:
+    """Describe the files that end with these tasks. Without `check`, only the writes that nodes have reported count."""
+    tasks = [(service, task, node) for service, task, node in ending if _has_own_files(task) and not is_job(service)]
+    volumes = [_image_volumes(service, task) for service, task, _ in tasks]
+    writes = await asyncio.gather(*(_writes(node, task, check) for _, task, node in tasks if _has_writable_copy(task)))
+    return list(dict.fromkeys(chain(*volumes, *writes)))
 
 
 def _has_writable_copy(task: Task) -> bool:
@@ -56,12 +58,12 @@ def _image_volumes(service: Service, task: Task) -> Iterator[Finding]:
         yield Finding(text, Severity.DATA_LOSS, remedy=_REMEDY, service=service.spec.annotations.name, key="image")
 
 
-async def _writes(node: Node, task: Task, check: CheckTask) -> list[Finding]:
+async def _writes(node: Node, task: Task, check: CheckTask | None) -> list[Finding]:
     name = task.service_annotations.name
     try:
         async with asyncio.timeout(TIMEOUT):
-            targets = (await check(node, task)).written_targets
+            targets = (await check(node, task)).written_targets if check else task.status.container.written_paths
     except (FlotaError, TimeoutError):
         return [Finding("could not check whether its tasks have written to shipped files", service=name, key="volumes")]
-    texts = (f"a task has written to its copy of {target}, and the update discards those writes" for target in targets)
+    texts = (f"a task has written to its copy of {target}, and those writes end with it" for target in targets)
     return [Finding(text, Severity.DATA_LOSS, remedy=_REMEDY, service=name, key="volumes") for text in texts]

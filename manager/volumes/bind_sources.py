@@ -24,7 +24,7 @@ CheckTask = Callable[[Node, Task], Awaitable[CheckTaskResponse]]
 # Seconds for the answers of all nodes.
 TIMEOUT = 2.0
 # A plan asks at most this many nodes for a source. It is also the limit of concurrent calls for one search.
-_MAX_NODES = 32
+MAX_NODES = 32
 _SOURCES_AT_ONCE = 16
 
 
@@ -40,7 +40,7 @@ class Answers:
 
 async def ask(nodes: Sequence[Node], sources: Iterable[str], check: CheckTask, deadline: float = 0.0) -> Answers:
     """Ask the nodes whether they have all sources. `deadline` is a time of the event loop."""
-    task, answers, limiter = Task(), Answers(), asyncio.Semaphore(_MAX_NODES)
+    task, answers, limiter = Task(), Answers(), asyncio.Semaphore(MAX_NODES)
     deadline = deadline or asyncio.get_running_loop().time() + TIMEOUT
     for source in sorted(sources):
         task.spec.container.mounts.add(type=Mount.TYPE_BIND, source=source, target="/source")
@@ -104,7 +104,7 @@ def _binds(spec: ServiceSpec) -> set[str]:
 
 def _nodes_of(spec: ServiceSpec, tables: ReadTables) -> list[Node]:
     ready = (node for node in tables.nodes if node.status.state == NodeState.NODE_STATE_READY)
-    return list(islice((node for node in ready if service_fits(spec, node)), _MAX_NODES))
+    return list(islice((node for node in ready if service_fits(spec, node)), MAX_NODES))
 
 
 def _is_placed_by_sources(spec: ServiceSpec, before: ServiceSpec | None, tables: ReadTables) -> bool:

@@ -28,6 +28,7 @@ from flota.stacks.project_files import (
     has_content,
     ignored_data,
     is_configuration,
+    is_mostly,
     subfolders,
 )
 from flota.stacks.translation.additions import additions_for
@@ -83,8 +84,8 @@ def translate_with_files(
             severity = Severity.WARNING
             effect = "no service writes to it, so check the path, commit its files, or fill the volume"
         text = f"{shown} has no files of the project, so it is the volume {scoped(name, key)}: {effect}"
-        warnings.append(Finding(text, severity))
-    shipped_data = _shipped_data(name, binds, data, origin)
+        warnings.append(Finding(text, severity, file=place.file, line=place.line))
+    shipped_data: dict[tuple[str, str], str] = {}
     shipments: dict[Path, Shipment] = {}
     for bind in binds:
         if bind.path in data:
@@ -98,8 +99,10 @@ def translate_with_files(
                 shipments[bind.path] = Shipment.of(name, bind.shown, bind.path, frozenset(filled), origin)
         bind.become("image", shipments[bind.path].image, {"subpath": CONTENT, "x-writable": bind.writes})
         if bind.writes:
-            has_data = (scoped(name, bind.service), bind.entry["target"]) in shipped_data
-            warnings.append(_own_copy(bind, has_data=has_data))
+            ignored, is_data = _ignored_data(bind, data, origin)
+            warnings.append(_own_copy(bind, ignored))
+            if is_data:
+                shipped_data[scoped(name, bind.service), bind.entry["target"]] = ignored
     warnings += _unseen_writes(binds, data)
     stack = translate(replace(project, tree=tree), name, building=building, preview=preview)
     # These come first, because a revision keeps a limited number of warnings.
@@ -113,28 +116,24 @@ def translate_with_files(
     return stack
 
 
-def _shipped_data(
-    stack: str, binds: list[_Bind], data: dict[Path, _Bind], origin: Origin
-) -> dict[tuple[str, str], str]:
-    """See Stack.shipped_data."""
-    files = {}
-    for bind in binds:
-        if bind.writes and bind.path not in data:
-            with _blaming(bind.spot, bind.shown):
-                if file := ignored_data(bind.path, origin, data):
-                    files[scoped(stack, bind.service), bind.entry["target"]] = str(
-                        bind.shown / file.relative_to(bind.path)
-                    )
-    return files
+def _ignored_data(bind: _Bind, data: dict[Path, _Bind], origin: Origin) -> tuple[str, bool]:
+    """Return a data file in the mount that git ignores, or "", and whether the mount consists mostly of such files."""
+    with _blaming(bind.spot, bind.shown):
+        if files := list(ignored_data(bind.path, origin, data)):
+            return str(bind.shown / files[0].relative_to(bind.path)), is_mostly(bind.path, files, data)
+    return "", False
 
 
-def _own_copy(bind: _Bind, *, has_data: bool) -> Finding:
+def _own_copy(bind: _Bind, ignored: str) -> Finding:
     severity = Severity.HINT if bind.path.is_file() and is_configuration(bind.path) else Severity.NOTE
     text = (
         f"each task gets its own copy of {bind.shown}, so writes to {bind.entry['target']} end with the task "
         "(add :ro, or keep data in a named volume)"
     )
-    return Finding(text, Severity.DATA_LOSS if has_data else severity, service=bind.service, key="volumes")
+    if ignored:
+        severity = Severity.DATA_LOSS
+        text = f"git ignores {ignored}, so it may be data, but {text}"
+    return Finding(text, severity, service=bind.service, file=bind.spot.place.file, line=bind.spot.place.line)
 
 
 def _add_subfolders(stack: Stack, path: Path, binds: list[_Bind]) -> None:

@@ -51,6 +51,9 @@ def translate(project: Project, name: str, *, building: bool = False, preview: b
             stack = _translate(project, name)
         stack.warnings = [located(text, project.tree["services"]) for text in (*stack.warnings, *notes)]
         stack.locations = locations(name, project.tree["services"])
+        for key, service in project.tree["services"].items():
+            if "restart_policy" in service.get("deploy", {}):
+                stack.explicit_restarts.append(scoped(name, key))
         stack.builds, stack.ambiguous_images = builds, ambiguous
         return stack
     except ComposeError as error:

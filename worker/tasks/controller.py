@@ -74,6 +74,7 @@ from flota.worker.tasks.state_machine import (
     resume,
 )
 from flota.worker.tasks.teardown import STUCK, Teardown
+from flota.worker.tasks.written_files import following_writes
 
 _log = structlog.get_logger("tasks")
 
@@ -477,7 +478,8 @@ class Controller:
         return None
 
     async def _watch(self) -> Exit:
-        async with self._configs.enabled(), self._readiness.following_ports(self._observe_ports):
+        writes = following_writes(self.task, self._parts.containers, self._observe_write)
+        async with self._configs.enabled(), self._readiness.following_ports(self._observe_ports), writes:
             return await self._readiness.until_exit(self.prepared, restarted=bool(self._restarts))
 
     # Ending the task.
@@ -530,6 +532,7 @@ class Controller:
                 status.container.unmounted_volumes.extend(self.prepared.unmounted_volumes)
                 status.container.node_volume_names.update(self.prepared.node_volume_names)
             self._readiness.listening.describe(status.container)
+            status.container.written_paths.extend(known.container.written_paths)
             self._restarts.describe(status)
             self._keep_start_times(known, status)
         if self.prepared is not None and self.prepared.image_entrypoint:
@@ -547,6 +550,12 @@ class Controller:
         self.status = copy.deepcopy(self.status)
         self._readiness.listening.describe(self.status.container)
         self._observed(self)
+
+    def _observe_write(self, path: str) -> None:
+        if path not in self.status.container.written_paths:
+            self.status = copy.deepcopy(self.status)
+            self.status.container.written_paths.append(path)
+            self._observed(self)
 
     def _keep_start_times(self, known: TaskStatus, status: TaskStatus) -> None:
         if known.container.HasField("running_at"):

@@ -73,6 +73,8 @@ class Submission:
     since: Baseline | None = None
     # Whether the plan changes nothing.
     _is_idle: bool = field(default=False, init=False)
+    # None unless the request comes from files.
+    _explicit_restarts: Sequence[str] | None = field(default=None, init=False)
 
     async def deploy(
         self, given: DeployInput, source: str, plan_digest: str = "", logins: Mapping[str, str] | None = None
@@ -87,6 +89,9 @@ class Submission:
 
         self._is_idle = not planned.plan.changes
         goes_back = given.WhichOneof("desired") == "revision"
+        if not goes_back:
+            names = {spec.annotations.name for spec in planned.stack.services}
+            self._explicit_restarts = sorted(names.intersection(planned.stack.explicit_restarts))
         is_ordered = not goes_back and features.supports(self.store.cluster, features.ORDERED_RELEASES)
         run.release.state = Release.STATE_DEPLOYING
         # Rolling back a failed rollback would return to the rejected version.
@@ -259,6 +264,8 @@ class Submission:
             release.observe(tx, run, Observation(Event.HOLD, run.release.reason), self.op.now())
         if features.supports(tx.cluster, features.SHOWN_NOTES):
             remember_notes(stack, (Finding.from_message(event.finding) for event in run.events))
+            if self._explicit_restarts is not None:
+                stack.explicit_restarts[:] = self._explicit_restarts
         stack.run_id = run.id
         stack.release.CopyFrom(run.release)
         (tx.create if stored is None else tx.update)(stack)

@@ -67,10 +67,11 @@ REPEATING = Code(
     "replicas",
     ADVICE,
     meaning="A replica of a stack's service has exited with status 0 twice in a row, and was restarted each time. "
-    "Docker Compose runs a service without `restart` only once. A service with a longer restart delay is not listed. "
+    "Docker Compose runs a service without `restart` only once. A service is not listed if its file sets a restart "
+    "policy, or if it has a longer restart delay. "
     "The problem clears when a task has run twice as long as the one before it, and for at least 30 seconds.",
-    remedy='If the service is meant to run once, set `restart: "no"`. If it is meant to repeat, raise '
-    "`deploy.restart_policy.delay`, or acknowledge the problem.",
+    remedy='If the service is meant to run once, set `restart: "no"`. If it is meant to repeat, set '
+    "`restart: always`, or acknowledge the problem.",
 )
 IMAGE_ON_ONE_NODE = Code(
     "image-on-one-node",
@@ -268,8 +269,11 @@ def repeating(view: View, service: Service) -> Findings:
         return
     if delay_of(service.spec.task.restart) > delay_of(RestartPolicy()):
         return
+    name = service.spec.annotations.name
     if any(_repeats(view, task) for task in view.store.tasks.by("service", service.id)):
-        name = service.spec.annotations.name
+        stack = view.store.stacks.by_name(service.spec.annotations.labels[STACK])
+        if stack is not None and name in stack.explicit_restarts:
+            return
         text = f"service {name} keeps exiting with status 0, and is restarted each time"
         fix = 'if it is meant to run once, set restart: "no" in its Compose file; '
         yield REPEATING.problem(service, text, f"{fix}or: flota service update --restart-condition none {name}")

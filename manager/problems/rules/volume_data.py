@@ -59,7 +59,8 @@ ANONYMOUS = Code(
     "copies",
     ADVICE,
     meaning="The image of a service with one replica declares a `VOLUME` that the service does not mount. Docker "
-    "Compose keeps such data. Here each new task starts without it, as after an update, a crash or a drain.",
+    "Compose keeps such data. Here each new task starts without it, as after an update, a crash or a drain. The same "
+    "applies to what a task of any service has written to its [copy of a project's files](project-files.md#files).",
     remedy="Save the files while the task runs, and then mount a named volume at that path. If they are disposable, "
     "acknowledge the problem.",
 )
@@ -212,6 +213,16 @@ def anonymous_volumes(view: View, service: Service) -> Findings:
     for path in sorted({path for status in _running(view, service) for path in status.unmounted_volumes}):
         text = f"the image of service {name} has a VOLUME at {path}: an update, a crash or a drain loses its files"
         yield ANONYMOUS.problem(service, text, _how_to_mount(name, path), part=path)
+
+
+@each_service
+def written_copies(view: View, service: Service) -> Findings:
+    if is_job(service) or not any(mount.image_writable for mount in service.spec.task.container.mounts):
+        return
+    name = service.spec.annotations.name
+    for path in sorted({path for status in _running(view, service) for path in status.written_paths}):
+        text = f"service {name} has written to its copy of {path}: an update, a crash or a drain loses those files"
+        yield ANONYMOUS.problem(service, text, "save them with `flota cp`, and keep them in a named volume", part=path)
 
 
 def _running(view: View, service: Service) -> list[ContainerStatus]:

@@ -160,6 +160,7 @@ class StackSpec(_message.Message):
     COMPOSE_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
     LOCATIONS_FIELD_NUMBER: _builtins.int
+    EXPLICIT_RESTARTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """In the order of their deployment."""
@@ -194,6 +195,10 @@ class StackSpec(_message.Message):
     def locations(self) -> _containers.MessageMap[_builtins.str, _findings_pb2.FileLocation]:
         """Where the files define a service ("shop_db") and some of its keys ("shop_db/deploy.replicas")."""
 
+    @_builtins.property
+    def explicit_restarts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the services for which the files set a restart policy. A spec does not tell "any" from the default."""
+
     def __init__(
         self,
         *,
@@ -207,10 +212,11 @@ class StackSpec(_message.Message):
         compose: Global___StackSource | None = ...,
         notes: _abc.Iterable[_findings_pb2.Finding] | None = ...,
         locations: _abc.Mapping[_builtins.str, _findings_pb2.FileLocation] | None = ...,
+        explicit_restarts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "compose", b"compose", "configs", b"configs", "external", b"external", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -265,6 +271,7 @@ class Stack(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     HAD_COMMITTED_ENV_FILE_FIELD_NUMBER: _builtins.int
     SHOWN_NOTES_FIELD_NUMBER: _builtins.int
+    EXPLICIT_RESTARTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     run_id: _builtins.str
@@ -281,6 +288,10 @@ class Stack(_message.Message):
     def shown_notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Digests of the notes that deploys have shown, the oldest first. Feature level 7."""
 
+    @_builtins.property
+    def explicit_restarts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """StackSpec.explicit_restarts of the newest deploy from files. Feature level 7."""
+
     def __init__(
         self,
         *,
@@ -291,10 +302,11 @@ class Stack(_message.Message):
         release: Global___Release | None = ...,
         had_committed_env_file: _builtins.bool = ...,
         shown_notes: _abc.Iterable[_builtins.bytes] | None = ...,
+        explicit_restarts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "release", b"release"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["had_committed_env_file", b"had_committed_env_file", "id", b"id", "meta", b"meta", "name", b"name", "release", b"release", "run_id", b"run_id", "shown_notes", b"shown_notes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explicit_restarts", b"explicit_restarts", "had_committed_env_file", b"had_committed_env_file", "id", b"id", "meta", b"meta", "name", b"name", "release", b"release", "run_id", b"run_id", "shown_notes", b"shown_notes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

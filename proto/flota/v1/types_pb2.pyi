@@ -2095,6 +2095,7 @@ class ContainerStatus(_message.Message):
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
     NODE_VOLUME_NAMES_FIELD_NUMBER: _builtins.int
+    WRITTEN_PATHS_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
@@ -2154,6 +2155,10 @@ class ContainerStatus(_message.Message):
         report none.
         """
 
+    @_builtins.property
+    def written_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The writable image mounts in which the task has changed files. Workers before 0.5.0 report none."""
+
     def __init__(
         self,
         *,
@@ -2177,10 +2182,11 @@ class ContainerStatus(_message.Message):
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
         node_volume_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        written_paths: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "written_paths", b"written_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,7 +5,13 @@ import copy
 
 import pytest
 
+from flota.manager.controllers.reboots.checks import Facts
+from flota.manager.controllers.reboots.plan import plan_drain
+from flota.manager.findings.nodes import of_drain
+from flota.manager.problems import model
+from flota.manager.problems.rules.services import repeating
 from flota.rpc.errors import Unavailable
+from flota.v1.objects_pb2 import Task
 from tests.simulation.orchestration.homes import DRAIN, set_swarm
 from tests.simulation.orchestration.storage_plans import deploy, file, problems, swarm
 from tests.simulation.scenes import on_virtual_time
@@ -58,16 +64,24 @@ async def test_tasks_go_to_the_node_with_their_bind_source_and_take_their_volume
         assert {task.node_id for task in world.store.tasks} == {node_id}
 
 
+async def preview_drain(world, node_id):
+    node = world.store.nodes.get(node_id)
+    plan = await plan_drain(world.store, world.clock, node, Facts((), lambda node_id: 0))
+    return "\n".join(await of_drain(world.store, node, plan, world.check_task))
+
+
 @on_virtual_time
 async def test_a_drain_waits_until_another_node_has_the_bind_source():
     async with swarm(7) as world:
         first, _, last = sorted(world.agents)
         world.with_path = {first}
         await deploy(world, web=f"volumes: [{CERTIFICATES}]")
+        assert "none has the bind source /etc/letsencrypt" in await preview_drain(world, first)
         await world.set_availability(first, DRAIN)
         await asyncio.sleep(20)
         assert [task.node_id for task in world.running()] == [first]
         world.with_path.add(last)
+        assert not await preview_drain(world, first)
         await asyncio.sleep(60)
         assert [task.node_id for task in world.running()] == [last]
 
@@ -126,12 +140,31 @@ async def test_only_a_change_that_replaces_a_task_names_the_files_that_end_with_
         await deploy(world, db=keys)
         (task,) = copy.deepcopy(world.running())
         task.status.container.unmounted_volumes.append("/queue")
+        task.status.container.written_paths.append("/app")
         await world.store.update(lambda tx: tx.update(task))
         world.check_response.written_targets.append("/app")
         assert not await deploy(world, db=f"{keys}, deploy: {{labels: [a=b]}}")
-        said = await deploy(world, db=f"{keys}, environment: [V=2]")
-        assert "VOLUME at /queue" in said
-        assert "written to its copy of /app" in said
+        status = "\n".join(await problems(world, "volume-anonymous"))
+        drain = await preview_drain(world, task.node_id)
+        for said in (status, drain, await deploy(world, db=f"{keys}, environment: [V=2]")):
+            assert "VOLUME at /queue" in said
+            assert "written to its copy of /app" in said
+
+
+@on_virtual_time
+async def test_a_repeating_service_is_listed_unless_its_file_asks_for_restarts():
+    async with swarm(7) as world:
+        await deploy(world, seed="init: true", worker="restart: always")
+        tx = world.store.trial()
+        for task in copy.deepcopy(world.running()):
+            task.restarts.after_success = True
+            task.replaces = f"before-{task.id}"
+            task.ClearField("running_since")
+            tx.create(Task(id=task.replaces, restarts=task.restarts))
+            tx.update(task)
+        view = model.View(tx, world.clock.now(), model.Facts())
+        listed = [service.spec.annotations.name for service in tx.services if list(repeating(view, service))]
+        assert listed == ["shop_seed"]
 
 
 @pytest.mark.parametrize("image", ["traefik:3", "nginx:1"])

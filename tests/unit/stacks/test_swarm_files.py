@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from flota.checkout.ignored_data import data_patterns
 from flota.cli.failures import CommandFailed
 from flota.cli.stack.shipping import LocalFolder, check_shipped_data
 from flota.stacks.additions import apply_additions
@@ -92,26 +93,43 @@ def test_a_field_after_a_space_is_another_argument():
 
 @pytest.mark.needs("git")
 @pytest.mark.parametrize(
-    ("mount", "data"),
+    ("mount", "data", "is_refused"),
     [
-        ("./shop.db:/m", "shop.db"),
-        ("./app:/m", "app/uploads/a.jpg"),
-        ("./app:/m, ./app/uploads:/m/uploads", ""),
-        ("./shop.db:/m:ro", ""),
-        ("./app/.env:/m", ""),
+        ("./shop.db:/m", "shop.db", True),
+        ("./media:/m", "media/a.jpg", True),
+        ("./app:/m", "app/uploads/a.jpg", False),
+        ("./app:/m, ./app/uploads:/m/uploads", "", False),
+        ("./shop.db:/m:ro", "", False),
+        ("./app/.env:/m", "", False),
     ],
 )
-def test_a_new_writable_mount_of_ignored_files_is_refused(tmp_path, mount, data):
+def test_ignored_data_is_refused_as_a_new_mount_and_named_among_code(tmp_path, mount, data, is_refused):
     names = ("shop.db", "app/index.js", "app/uploads/a.jpg", "app/node_modules/a.js", "app/.env", "app/a.log")
+    names += ("media/.htaccess", "media/.gitkeep", "media/a.jpg")
     write(tmp_path, __gitignore="*.db\n*.jpg\n*.log\nnode_modules\n.env", **dict.fromkeys(names, "x"))
     subprocess.run("git init -q && git add .", shell=True, cwd=tmp_path, check=True)
     translated = shipped(tmp_path, mount)
     check_shipped_data(translated, [Service(spec=translated.services[0])])
-    if data:
+    assert any(f"git ignores {data}" in warning for warning in translated.warnings) == bool(data)
+    if is_refused:
         with pytest.raises(CommandFailed, match=f"git ignores {data}, so it is data"):
             check_shipped_data(translated, [])
     else:
         check_shipped_data(translated, [])
+
+
+@pytest.mark.parametrize(
+    ("file", "rules", "expected"),
+    [
+        (".gitignore", "/app/photos/*.jpg\r\n!app/a\n# app/b\nother/data\n*.so", ["app/photos/*.jpg"]),
+        ("app/.gitignore", "*.so\nThumbs.db\n\ndb.sqlite3\n/uploads/", ["app/db.sqlite3", "app/uploads"]),
+        ("app/photos/.gitignore", "*\n!.htaccess", ["app/photos/*"]),
+        ("other/.gitignore", "*", []),
+    ],
+)
+def test_the_ignore_rules_of_a_commit_show_its_data(tmp_path, file, rules, expected):
+    write(tmp_path, **{file: rules})
+    assert list(data_patterns([tmp_path / file], tmp_path / "app")) == [tmp_path / path for path in expected]
 
 
 def test_a_data_folder_lists_its_subfolders(tmp_path):

@@ -1,0 +1,52 @@
+"""Corrects the plan of a drain, which assumes that every node has the bind sources of the tasks that move."""
+
+import asyncio
+from collections import defaultdict
+
+from flota.manager.store import ReadTables
+from flota.manager.volumes.bind_sources import MAX_NODES, CheckTask, ask
+from flota.manager.volumes.forecast import listed
+from flota.specs.constraints import service_fits
+from flota.specs.findings import Finding
+from flota.specs.node_names import node_name
+from flota.specs.volumes.writers import required_sources
+from flota.v1.objects_pb2 import Node
+from flota.v1.reboots_pb2 import MaintenancePlan, PlannedTask
+from flota.v1.types_pb2 import NodeAvailability, NodeState
+
+
+async def correct(plan: MaintenancePlan, drained: Node, tables: ReadTables, check: CheckTask) -> list[Finding]:
+    """Change the outcomes of tasks whose target lacks a source. Return findings for what could not be checked."""
+    moving: dict[str, list[PlannedTask]] = defaultdict(list)
+    for planned in plan.tasks:
+        if planned.outcome == PlannedTask.OUTCOME_MOVES:
+            moving[planned.service_id].append(planned)
+    available = [node for node in tables.nodes if node.id != drained.id and _is_available(node)]
+    checks = []
+    for service in filter(None, map(tables.services.get, moving)):
+        if sources := required_sources(service.spec.task.container.mounts):
+            nodes = [node for node in available if service_fits(service.spec, node)]
+            checks.append((moving[service.id], sources, nodes, check))
+            await asyncio.sleep(0)
+    return list(filter(None, await asyncio.gather(*(_correct(*arguments) for arguments in checks))))
+
+
+def _is_available(node: Node) -> bool:
+    is_active = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+    return is_active and node.status.state == NodeState.NODE_STATE_READY
+
+
+async def _correct(tasks: list[PlannedTask], sources: set[str], nodes: list[Node], check: CheckTask) -> Finding | None:
+    answers = await ask(nodes[:MAX_NODES], sources, check)
+    paths = ", ".join(sorted(sources))
+    if not answers.having and (unknown := [*answers.silent, *nodes[MAX_NODES:]]):
+        return Finding(f"could not check the bind source {paths} on {listed(unknown)}")
+    lacking = set(map(node_name, answers.lacking))
+    for planned in tasks:
+        if not answers.having:
+            planned.outcome = PlannedTask.OUTCOME_NO_ROOM
+            planned.target = ""
+            planned.reason = f"no suitable node (none has the bind source {paths})"
+        elif planned.target in lacking:
+            planned.target = min(map(node_name, answers.having))
+    return None
