@@ -29,10 +29,13 @@ async def of_changes(tx: Transaction, op: Operation, changes: Sequence[Change], 
     specs = {change.name: None if change.after is None else change.after.spec for change in changed}
     findings: list[str] = []
     for change in changed:
-        with checking(f"the change of service {change.name}", findings.append):
-            texts = [*_of_change(tx, change, specs, is_deploy), *await data.of_tasks(tx, change)]
-            findings += [Finding.of(text).but(service=change.name) for text in texts]
+        # Yield first, because the caller has just spent this turn of the event loop on the change itself.
         await asyncio.sleep(0)
+        with checking(f"the change of service {change.name}", findings.append):
+            texts = list(_of_change(tx, change, specs, is_deploy))
+            await asyncio.sleep(0)
+            texts += await data.of_tasks(tx, change)
+            findings += [Finding.of(text).but(service=change.name) for text in texts]
     remaining = [change.after for change in changes if change.after is not None]
     with checking("the objects that routes and policies name", findings.append):
         findings += await settings.of_references(tx, remaining)

@@ -163,7 +163,7 @@ async def test_a_repeating_service_is_listed_unless_its_file_asks_for_restarts()
             tx.create(Task(id=task.replaces, restarts=task.restarts))
             tx.update(task)
         view = model.View(tx, world.clock.now(), model.Facts())
-        listed = [service.spec.annotations.name for service in tx.services if list(repeating(view, service))]
+        listed = [service.spec.annotations.name for service in tx.services if list(repeating.check(view, service))]
         assert listed == ["shop_seed"]
 
 
