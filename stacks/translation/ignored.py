@@ -83,6 +83,7 @@ _NOTES = {
     "depends_on.restart",
     "domainname",
     "ipam.options",
+    "network_mode: bridge",
     "networks.priority",
     "oom_kill_disable",
     "pull_policy",
@@ -106,7 +107,8 @@ def ignored_keys(tree: Map) -> list[Finding]:
         section = tree.get(f"{kind or 'service'}s")
         place = tree.place_of(path) if section is None else place_of(section, name, path)
         text = f"{key} ({_listed(users[key])}) is ignored: {reasons[key]}"
-        findings.append(Finding(text, _SEVERITIES.get(path, Severity.WARNING), file=place.file, line=place.line))
+        severity = _SEVERITIES.get(key, _SEVERITIES.get(path, Severity.WARNING))
+        findings.append(Finding(text, severity, file=place.file, line=place.line))
     return findings
 
 

@@ -158,10 +158,11 @@ def _unseen_writes(binds: list[_Bind], data: dict[Path, _Bind]) -> Iterator[str]
         for other in others:
             if other.path.is_relative_to(bind.path) and (bind.service, other.path) not in shared:
                 remedy = "mount that folder too" if other.path in data else "use a named volume in both"
-                yield (
-                    f"service {bind.service}: {bind.entry['target']} is a copy, and lacks what {other.service} "
+                text = (
+                    f"{bind.entry['target']} is a copy, and lacks what {other.service} "
                     f"writes to {other.shown} (to share it, {remedy})"
                 )
+                yield Finding(text, service=bind.service, file=bind.spot.place.file, line=bind.spot.place.line)
                 break
 
 

@@ -161,13 +161,14 @@ def _attachments(name: str, key: str, service: Map, spot: Spot, tree: Map) -> li
 def _add_labelled_routes(services: Map, specs: dict[str, ServiceSpec], name: str, warnings: list[str]) -> None:
     """Convert services' Traefik labels to routes, unless `routes` is given, even if empty."""
     proxy = next((key for key in services if web_port(specs[scoped(name, key)])), "")
+    has_traefik = bool(proxy) and is_traefik(specs[scoped(name, proxy)])
     for key, service in services.items():
         if LABELS in service.get(EXTENSION, {}).get("routes", [LABELS]):
             spec = specs[scoped(name, key)]
             exposed = (int(port) for port in map(str, service.get("expose", ())) if re.fullmatch("[0-9]{1,4}", port))
             found = routes_of_labels(spec, exposed)
-            if proxy and found.routes:
-                severity = Severity.HINT if is_traefik(specs[scoped(name, proxy)]) else Severity.WARNING
+            if (proxy and found.routes) or (has_traefik and found.warnings):
+                severity = Severity.HINT if has_traefik else Severity.WARNING
                 warnings.append(Finding(left_to(proxy), severity, service=key))
                 continue
             spec.routes.extend(found.routes)

@@ -180,7 +180,10 @@ def read_labels(labels: Mapping[str, str], usual_port: int = 0) -> Labels:
     found.routes = [route for route in routes if unique[route_key(route)] is route]
     hidden = {route.router.name for route in routes} - {route.router.name for route in found.routes}
     found.warnings += [f"router {name} gets no request: another one has the same rule" for name in sorted(hidden)]
-    found.warnings += [f"label {key} has no meaning here" for key in ignored]
+    if not routes and any(key.lower().endswith(".frontend.rule") for key in ignored):
+        found.warnings.append("labels of Traefik 1 give no route in flota; keep running that Traefik, or add a route")
+    else:
+        found.warnings += [f"label {key} has no meaning here" for key in ignored]
     if not routes and not found.warnings and sections(labels, "http", "services"):
         found.warnings.append("the labels for Traefik have no router with a rule, so there is no route")
     return found

@@ -174,7 +174,7 @@ def test_a_shipped_copy_that_misses_another_services_writes_causes_a_warning(
     write(*files)
     stack = stack_with("./data/db:/a", f"  backup: {{image: busybox, volumes: [./data:/all:ro{more}]}}")
     said = "service backup: /all is a copy, and lacks what db writes to ./data/db"
-    assert any(one.startswith(said) for one in stack.warnings) == (warns or "data/db/seed" in files)
+    assert any(said in warning for warning in stack.warnings) == (warns or "data/db/seed" in files)
 
 
 @pytest.mark.needs("git")

@@ -141,3 +141,10 @@ def test_a_data_folder_lists_its_subfolders(tmp_path):
 def test_an_anonymous_volume_of_packages_is_no_data():
     findings = stack(web("volumes: [/app/node_modules, /data]")).warnings
     assert [finding.severity.name for finding in findings] == ["NOTE", "DATA_LOSS"]
+
+
+@pytest.mark.parametrize(("image", "severity"), [("traefik:1.7", "HINT"), ("nginx", "WARNING")])
+def test_labels_of_traefik_1_are_one_warning_unless_the_stack_runs_traefik(image, severity):
+    app = "{image: x, labels: ['traefik.frontend.rule=Host:a.b', traefik.port=80]}"
+    (finding,) = stack(f"services: {{app: {app}, proxy: {{image: '{image}', ports: ['80:80']}}}}").warnings
+    assert finding.severity.name == severity
