@@ -11,9 +11,10 @@ from flota.specs.services.hooks import HOOKS
 from flota.specs.syntax.devices import parse_device
 from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
-from flota.specs.volumes.writers import holds_dependencies
+from flota.specs.volumes.writers import bound_device, holds_dependencies
 from flota.stacks.compose.canonical.mounts import mount_of
 from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.value_warnings import note
 from flota.stacks.translation.names import NAMESPACE, labels, object_name
 from flota.v1.specs_pb2 import ContainerSpec, Hook
 from flota.v1.types_pb2 import FileTarget, HealthConfig, Mount, Platform, Ulimit
@@ -95,6 +96,10 @@ class Containers:
         if "driver" in entry or "driver_opts" in entry:
             mount.volume_driver.name = entry.get("driver", "")
             mount.volume_driver.options.update(entry.get("driver_opts", {}))
+        if (device := bound_device(mount)) and not device.startswith(("/", "{{")):
+            text = f"unlike Docker Compose, nodes do not look for the device {device} in the project's folder"
+            remedy = "write an absolute path of the node, or remove driver_opts if there is no data yet"
+            note(here.of(entry, "driver_opts"), text, remedy=remedy)
 
     def _set_files(self, container: ContainerSpec, service: Map) -> None:
         for section in ("secrets", "configs"):

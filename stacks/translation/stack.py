@@ -172,8 +172,17 @@ def _add_labelled_routes(services: Map, specs: dict[str, ServiceSpec], name: str
                 warnings.append(Finding(left_to(proxy), severity, service=key))
                 continue
             spec.routes.extend(found.routes)
+            if found.routes and any(map(_reads_labels, specs.values())):
+                text = "besides the stack's Traefik, flota also serves its labels, on ports 80 and 443"
+                remedy = f"to prevent that, set `{EXTENSION}: {{routes: []}}`"
+                warnings.append(Finding(text, Severity.NOTE, remedy=remedy, service=key, key="deploy.labels"))
             warnings += [Finding(warning, service=key, key="deploy.labels") for warning in found.warnings]
     _attach_auth_services(specs.values())
+
+
+def _reads_labels(spec: ServiceSpec) -> bool:
+    # The image's name is not enough: traefik/whoami is an application.
+    return is_traefik(spec) and any(mount.source.endswith("docker.sock") for mount in spec.task.container.mounts)
 
 
 def _attach_auth_services(specs: Collection[ServiceSpec]) -> None:

@@ -105,6 +105,12 @@ def may_be_local(options: Mapping[str, str]) -> bool:
     return device.startswith(("/", "UUID=", "LABEL=")) and not device.startswith("//")
 
 
+def bound_device(mount: Mount) -> str:
+    """The path that a volume with the option `bind` mounts, or ""."""
+    options = mount.volume_driver.options
+    return options.get("device", "") if {"bind", "rbind"}.intersection(options.get("o", "").split(",")) else ""
+
+
 def is_on_server(options: Mapping[str, str]) -> bool:
     """Whether a volume with these driver options is a network share, whose data outlives the nodes."""
     return bool(options) and options.get("type") != "tmpfs" and not may_be_local(options)

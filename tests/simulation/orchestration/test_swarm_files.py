@@ -177,3 +177,11 @@ async def test_labels_are_no_problem_behind_a_traefik_of_another_stack(image):
             world, web="expose: [80], labels: [traefik.enable=true, 'traefik.http.routers.r.rule=Host(`a.b`)']"
         )
         assert bool(await problems(world, "route-misconfigured")) == (image == "nginx:1")
+
+
+@on_virtual_time
+async def test_a_deploy_names_the_nodes_that_lack_the_folder_of_a_volume():
+    async with swarm(7) as world:
+        world.operations.check_task = world.check_task
+        volumes = "a: {driver_opts: {type: none, o: bind, device: /srv/a}}"
+        assert "/srv/a does not exist" in await deploy(world, volumes=volumes, db="volumes: ['a:/a']")

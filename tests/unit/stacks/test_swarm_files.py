@@ -148,3 +148,19 @@ def test_labels_of_traefik_1_are_one_warning_unless_the_stack_runs_traefik(image
     app = "{image: x, labels: ['traefik.frontend.rule=Host:a.b', traefik.port=80]}"
     (finding,) = stack(f"services: {{app: {app}, proxy: {{image: '{image}', ports: ['80:80']}}}}").warnings
     assert finding.severity.name == severity
+
+
+def test_a_deploy_says_that_it_also_serves_the_labels_of_a_traefik_on_another_port():
+    proxy = "{image: traefik, ports: ['8080:80'], volumes: ['/var/run/docker.sock:/d']}"
+    app = "image: x, labels: ['traefik.http.routers.r.rule=Host(`a.b`)']"
+    (finding,) = stack(f"services: {{app: {{{app}}}, proxy: {proxy}}}").warnings
+    remedied = stack(f"services: {{app: {{{app}, {finding.remedy.split('`')[1]}}}, proxy: {proxy}}}")
+    assert not remedied.warnings
+    assert not any(spec.routes for spec in remedied.services)
+
+
+@pytest.mark.parametrize(("device", "lines"), [("./db", [2]), ("db", [2]), ("/srv/db", [])])
+def test_a_relative_device_is_named_at_its_line(device, lines):
+    volumes = f"volumes: {{db: {{driver_opts: {{type: none, o: bind, device: {device}}}}}}}"
+    findings = stack(f"services: {{db: {{image: x, volumes: ['db:/db']}}}}\n{volumes}").warnings
+    assert [finding.line for finding in findings] == lines
