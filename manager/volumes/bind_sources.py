@@ -12,7 +12,7 @@ from flota.specs.constraints import service_fits
 from flota.specs.findings import Finding, Severity
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.volumes.missing_source import is_docker_state, remedy
-from flota.specs.volumes.writers import bound_device, data_binds, is_global, lasting_volumes, required_sources
+from flota.specs.volumes.writers import data_binds, is_global, lasting_volumes, required_sources
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.specs_pb2 import ServiceSpec
@@ -84,14 +84,10 @@ async def missing(
         async with limiter:
             answers = await ask(nodes[name], [source], check, deadline)
         usable[name].difference_update(node.id for node in answers.lacking)
-        is_placed = source not in _devices(spec) and _is_placed_by_sources(spec, before.get(name), tables)
+        is_placed = _is_placed_by_sources(spec, before.get(name), tables)
         return [finding.but(service=name, key="volumes") for finding in _of_source(source, answers, is_placed)]
 
-    asked = [
-        (spec, source)
-        for spec, source in new
-        if source in required_sources(spec.task.container.mounts) | _devices(spec)
-    ]
+    asked = [(spec, source) for spec, source in new if source in required_sources(spec.task.container.mounts)]
     findings = list(chain.from_iterable(await asyncio.gather(*starmap(describe, asked))))
     described: set[str] = set()
     for spec, source in new:
@@ -103,11 +99,8 @@ async def missing(
 
 
 def _binds(spec: ServiceSpec) -> set[str]:
-    return {mount.source for mount in spec.task.container.mounts if mount.type == Mount.TYPE_BIND} | _devices(spec)
-
-
-def _devices(spec: ServiceSpec) -> set[str]:
-    return {path for path in map(bound_device, spec.task.container.mounts) if path.startswith("/") and "{{" not in path}
+    mounts = spec.task.container.mounts
+    return {mount.source for mount in mounts if mount.type == Mount.TYPE_BIND} | required_sources(mounts)
 
 
 def _nodes_of(spec: ServiceSpec, tables: ReadTables) -> list[Node]:

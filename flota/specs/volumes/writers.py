@@ -61,9 +61,13 @@ def placing_binds(spec_mounts: Iterable[Mount]) -> list[Mount]:
 
 
 def required_sources(spec_mounts: Iterable[Mount]) -> set[str]:
-    """The bind sources without which a task cannot start, except those that every node has."""
-    binds = (mount for mount in spec_mounts if mount.type == Mount.TYPE_BIND and not mount.bind_create_source)
-    return {mount.source for mount in binds if "{{" not in mount.source}.difference(_ON_EVERY_NODE)
+    """The paths without which a task cannot start, except those that every node has."""
+    paths = (
+        mount.source if mount.type == Mount.TYPE_BIND else bound_device(mount)
+        for mount in spec_mounts
+        if not mount.bind_create_source
+    )
+    return {path for path in paths if path.startswith("/") and "{{" not in path}.difference(_ON_EVERY_NODE)
 
 
 def holds_dependencies(mount: Mount) -> bool:

@@ -179,9 +179,11 @@ async def test_labels_are_no_problem_behind_a_traefik_of_another_stack(image):
         assert bool(await problems(world, "route-misconfigured")) == (image == "nginx:1")
 
 
+@pytest.mark.parametrize("choose", [min, max])
 @on_virtual_time
-async def test_a_deploy_names_the_nodes_that_lack_the_folder_of_a_volume():
+async def test_a_task_goes_to_the_node_that_has_the_folder_of_its_volume(choose):
     async with swarm(7) as world:
-        world.operations.check_task = world.check_task
+        world.operations.check_task, world.with_path = world.check_task, {choose(world.agents)}
         volumes = "a: {driver_opts: {type: none, o: bind, device: /srv/a}}"
-        assert "/srv/a does not exist" in await deploy(world, volumes=volumes, db="volumes: ['a:/a']")
+        assert "/srv/a exists" in await deploy(world, volumes=volumes, db="volumes: ['a:/a']")
+        assert {task.node_id for task in world.running()} == world.with_path
