@@ -45,7 +45,7 @@ def withhold_host_network(stack: Stack, existing: Mapping[str, Service]) -> list
             stack.additions[name] = copy.deepcopy(additions)
             stack.additions[name].host_network = False
             findings.append(Finding("network_mode: host is ignored, because it needs the role admin", service=name))
-    return findings
+    return list(map(stack.located, findings))
 
 
 def _merged(original: ServiceSpec, additions: StackSpec.Additions) -> ServiceSpec:

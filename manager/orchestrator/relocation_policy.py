@@ -68,7 +68,10 @@ def moves_before_reboot(service: Service, task: Task, node: Node, tables: ReadTa
         return False
     if any(affinity.same for affinity in affinities_of(task.spec.placement.constraints)):
         return False
-    return any(_may_run(task, node, other, tables) for other in _other_nodes(node, tables))
+    # Empty unless some nodes lacked the task's bind sources when it was placed.
+    suitable = set(task.bind_search.suitable_node_ids)
+    others = (other for other in _other_nodes(node, tables) if not suitable or other.id in suitable)
+    return any(_may_run(task, node, other, tables) for other in others)
 
 
 def _gets_successor(service: Service, task: Task) -> bool:

@@ -76,6 +76,7 @@ async def missing(
     for spec in specs if new else ():
         nodes[spec.annotations.name] = _nodes_of(spec, tables)
         await asyncio.sleep(0)
+    unreachable = [node for node in tables.nodes if node.status.state != NodeState.NODE_STATE_READY] if new else []
     usable = {name: {node.id for node in candidates} for name, candidates in nodes.items()}
     deadline, limiter = asyncio.get_running_loop().time() + TIMEOUT, asyncio.Semaphore(_SOURCES_AT_ONCE)
 
@@ -83,6 +84,8 @@ async def missing(
         name = spec.annotations.name
         async with limiter:
             answers = await ask(nodes[name], [source], check, deadline)
+        if not answers.having:
+            answers.silent += islice((node for node in unreachable if service_fits(spec, node)), MAX_NODES)
         usable[name].difference_update(node.id for node in answers.lacking)
         is_placed = _is_placed_by_sources(spec, before.get(name), tables)
         return [finding.but(service=name, key="volumes") for finding in _of_source(source, answers, is_placed)]

@@ -8,10 +8,13 @@ import pytest
 from flota.manager.controllers.reboots.checks import Facts
 from flota.manager.controllers.reboots.plan import plan_drain
 from flota.manager.findings.nodes import of_drain
+from flota.manager.orchestrator.relocation_policy import moves_before_reboot
 from flota.manager.problems import model
 from flota.manager.problems.rules.services import repeating
+from flota.manager.volumes.bind_sources import missing
 from flota.rpc.errors import Unavailable
 from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import NodeState
 from tests.simulation.orchestration.homes import DRAIN, set_swarm
 from tests.simulation.orchestration.storage_plans import deploy, file, problems, swarm
 from tests.simulation.scenes import on_virtual_time
@@ -76,6 +79,8 @@ async def test_a_drain_waits_until_another_node_has_the_bind_source():
         first, _, last = sorted(world.agents)
         world.with_path = {first}
         await deploy(world, web=f"volumes: [{CERTIFICATES}]")
+        (service,), (task,) = world.store.services, world.running()
+        assert not moves_before_reboot(service, task, world.store.nodes.get(first), world.store)
         assert "none has the bind source /etc/letsencrypt" in await preview_drain(world, first)
         await world.set_availability(first, DRAIN)
         await asyncio.sleep(20)
@@ -187,3 +192,14 @@ async def test_a_task_goes_to_the_node_that_has_the_folder_of_its_volume(choose)
         volumes = "a: {driver_opts: {type: none, o: bind, device: /srv/a}}"
         assert "/srv/a exists" in await deploy(world, volumes=volumes, db="volumes: ['a:/a']")
         assert {task.node_id for task in world.running()} == world.with_path
+
+
+@on_virtual_time
+async def test_a_source_that_no_node_reports_may_be_on_one_that_is_down():
+    async with swarm(7) as world:
+        tx = world.store.trial()
+        node = copy.deepcopy(tx.nodes.get(min(world.agents)))
+        node.status.state = NodeState.NODE_STATE_DOWN
+        tx.update(node)
+        (spec,) = world.servers.stack_of(file(web=f"volumes: [{CERTIFICATES}]")).services
+        assert "could not check" in (await missing({"shop_web": spec}, {}, tx, world.check_task))[-1]
