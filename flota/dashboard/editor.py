@@ -26,6 +26,7 @@ from flota.dashboard.actions import done, field_of, reason_of
 from flota.dashboard.pages import browser_session_of, require, session_of, show
 from flota.dashboard.stacks import require_stack, start_job
 from flota.specs.errors import BadValue
+from flota.specs.syntax.units import format_size
 from flota.stacks.compose.writing import to_yaml
 from flota.stacks.difference import by_names, differing_fields
 from flota.stacks.editing import Deployed, read_edited, written_image
@@ -50,7 +51,7 @@ EXAMPLE = """services:
       replicas: 3
 """
 _OUTDATED = "The stack was deployed again after you opened the editor. A deploy of this text undoes those changes."
-_NOT_STORED = f"This text will not be stored: it exceeds {MAX_SOURCE_BYTES >> 10} KiB, or could reveal a secret."
+_NOT_STORED = f"This text will not be stored: it exceeds {format_size(MAX_SOURCE_BYTES)}, or could reveal a secret."
 
 
 @dataclass

@@ -6,19 +6,30 @@ The page's update stream has the same parameters, so live updates keep the order
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 from urllib.parse import urlencode
 
 from flota.client.formatting import natural
+from flota.dashboard.tones import RANKS
 
 T = TypeVar("T")
+
+
+class Status(NamedTuple):
+    """A value that is sorted by its colour, and filtered by its text."""
+
+    tone: str
+    text: str
+
+
+Value = str | float | Status
 
 
 class Listing(Generic[T]):
     """The rows to show. `sort` is a column's label in lower case, with a leading "-" for descending order."""
 
     def __init__(
-        self, query: Mapping[str, str], rows: Iterable[T], columns: Mapping[str, Callable[[T], str | float]]
+        self, query: Mapping[str, str], rows: Iterable[T], columns: Mapping[str, Callable[[T], Value]]
     ) -> None:
         """`columns` returns a row's value by label. The filter searches the values that are text."""
         self.labels = list(columns)
@@ -32,6 +43,8 @@ class Listing(Generic[T]):
             self.rows = [row for row in self.rows if _contains([value(row) for value in columns.values()], words)]
         if value_of := {label.lower(): value for label, value in columns.items()}.get(self.sort.removeprefix("-")):
             self.rows.sort(key=lambda row: _sort_key(value_of(row)), reverse=self.sort.startswith("-"))
+            # Empty cells come last in both directions.
+            self.rows.sort(key=lambda row: not str(value_of(row)).strip())
 
     def direction(self, label: str) -> str:
         """Return the column's value for `aria-sort`, or "" if the list is not sorted by it."""
@@ -44,10 +57,13 @@ class Listing(Generic[T]):
         return f"?{urlencode({name: value for name, value in parameters.items() if value})}"
 
 
-def _contains(values: list[str | float], words: list[str]) -> bool:
-    text = " ".join(value for value in values if isinstance(value, str)).casefold()
+def _contains(values: list[Value], words: list[str]) -> bool:
+    cells = (value.text if isinstance(value, Status) else value for value in values)
+    text = " ".join(value for value in cells if isinstance(value, str)).casefold()
     return all(word in text for word in words)
 
 
-def _sort_key(value: str | float) -> tuple[float, list[tuple[int, int, str]]]:
+def _sort_key(value: Value) -> tuple[float, list[tuple[int, int, str]]]:
+    if isinstance(value, Status):
+        return RANKS[value.tone], natural(value.text)
     return (0, natural(value.casefold())) if isinstance(value, str) else (value, [])

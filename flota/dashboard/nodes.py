@@ -16,7 +16,7 @@ from flota.client.nodes import change
 from flota.client.nodes import remove as remove_node
 from flota.dashboard.actions import done, field_of, warner
 from flota.dashboard.charts import charts
-from flota.dashboard.listing import Listing
+from flota.dashboard.listing import Listing, Status
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
 from flota.dashboard.problems import problems_of
 from flota.dashboard.remedies import node_removal_question
@@ -58,7 +58,7 @@ async def nodes(request: web.Request) -> web.StreamResponse:
             app[VIEWS].nodes(app[CLUSTER].tables),
             {
                 "Name": lambda node: node.name,
-                "State": lambda node: node.words,
+                "State": lambda node: Status(node.tone, node.words),
                 "Role": lambda node: f"leader {node.role}" if node.leader else node.role,
                 "Tasks": lambda node: len(node.cells),
                 "CPU": lambda node: node.cpu or 0,

@@ -17,7 +17,7 @@ from flota.dashboard.headline import summarize
 from flota.dashboard.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, browser_session_of, segment, show
 from flota.dashboard.problems import problem_list, visible_problems
 from flota.dashboard.usage_history import ALL
-from flota.dashboard.view_models import NodeView, ServiceView
+from flota.dashboard.view_models import NodeView, ServiceView, urgent_first
 from flota.specs.wording import readable
 from flota.v1.stack_records import is_record
 from flota.v1.store_pb2 import SwarmEvent
@@ -42,7 +42,7 @@ async def overview(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         tables, rights = app[CLUSTER].tables, browser_session_of(request).rights
-        services = app[VIEWS].services(tables)
+        services = urgent_first(app[VIEWS].services(tables))
         nodes = app[VIEWS].nodes(tables)
         return {
             "summary": summarize(services, nodes, visible_problems(request)),

@@ -9,7 +9,7 @@ from aiohttp import web
 
 from flota.dashboard.pages import CLUSTER, browser_session_of, segment
 from flota.dashboard.remedies import Remedy, remedies
-from flota.dashboard.tones import tone_of
+from flota.dashboard.tones import is_expected, tone_of
 from flota.specs.problems import by_cause, is_advice, may_see, severity_word
 from flota.specs.wording import readable
 from flota.v1.problems_pb2 import Problem
@@ -54,16 +54,16 @@ def visible_problems(request: web.Request) -> list[Problem]:
     ]
 
 
-def problem_list(request: web.Request, matches: Callable[[Problem], bool], *, with_causes: bool = True) -> ProblemList:
-    """List the matching problems, with their consequences and, by default, their causes."""
+def problem_list(request: web.Request, matches: Callable[[Problem], bool], shown_errors: str = "") -> ProblemList:
+    """List the matching problems, with their causes and consequences, but without repeating `shown_errors`."""
 
     def row(problem: Problem, *consequences: Problem) -> ProblemRow:
         return ProblemRow(
             problem,
-            readable(problem.text),
+            _without_reason(readable(problem.text), readable(shown_errors)),
             link_of(problem),
             tone_of([problem], "off"),
-            severity_word(problem),
+            "waiting" if is_expected(problem) else severity_word(problem),
             remedies(problem, request.app[CLUSTER], browser_session_of(request).rights),
             [row(consequence) for consequence in consequences],
         )
@@ -72,8 +72,6 @@ def problem_list(request: web.Request, matches: Callable[[Problem], bool], *, wi
     for cause, *consequences in by_cause(visible_problems(request)):
         if matches(cause):
             groups.append([cause, *consequences])
-        elif not with_causes:
-            groups += [[problem] for problem in filter(matches, consequences)]
         elif matching := list(filter(matches, consequences)):
             groups.append([cause, *matching])
     groups.sort(key=lambda group: tone_of(group, "") != "bad")
@@ -83,6 +81,12 @@ def problem_list(request: web.Request, matches: Callable[[Problem], bool], *, wi
         advice=[row(*group) for group in shown if is_advice(group[0])],
         omitted=sum(map(len, groups)) - sum(map(len, shown)),
     )
+
+
+def _without_reason(text: str, shown_errors: str) -> str:
+    """Shorten "what happened: reason" if the page shows the reason elsewhere."""
+    summary, _, reason = text.partition(": ")
+    return summary if reason.removesuffix("…") in shown_errors else text
 
 
 def problems_of(request: web.Request, kind: str, name: str | None = None) -> ProblemList:

@@ -15,6 +15,7 @@ from flota.dashboard.rights import Rights
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node
 from flota.v1.problems_pb2 import Problem
+from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import NodeState
 
 # A fix consists of steps that are separated by semicolons. A step may end with a command.
@@ -35,7 +36,7 @@ def remedies(problem: Problem, cluster: Watched, rights: Rights) -> list[Remedy]
     """Return the buttons for a problem, in the order of its fix."""
     buttons: list[Remedy] = []
     for command in map(str.split, _COMMAND.findall(problem.fix)):
-        buttons += _for_viewers(command)
+        buttons += _for_viewers(command, cluster)
         if rights.change(problem.stack):
             buttons += _for_services(command, problem.name, cluster)
             buttons += _for_stacks(command)
@@ -59,14 +60,16 @@ def sync_question(stack: str) -> str:
     return f"Deploy the newest commit of {stack}? This undoes manual changes to the stack."
 
 
-def _for_viewers(command: list[str]) -> Iterator[Remedy]:
+def _for_viewers(command: list[str], cluster: Watched) -> Iterator[Remedy]:
     match command:
         case ["logs", name]:
             yield Remedy("Show logs", f"/services/{segment(name)}/logs")
-        case ["service", "ps", *_, name]:
-            yield Remedy("Show tasks", f"/services/{segment(name)}")
-        case ["service", "explain", *_, name]:
-            yield Remedy("Show placement", f"/services/{segment(name)}/placement")
+        case ["service", "ps" | "explain", *options, name]:
+            unplaced = filter(is_wanted, cluster.tables.on_node.get("", {}).values())
+            if "--nodes" in options or any(task.service_annotations.name == name for task in unplaced):
+                yield Remedy("Show placement", f"/services/{segment(name)}/placement")
+            else:
+                yield Remedy("Show tasks", f"/services/{segment(name)}")
 
 
 def _for_services(command: list[str], name: str, cluster: Watched) -> Iterator[Remedy]:

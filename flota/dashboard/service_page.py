@@ -30,7 +30,7 @@ from flota.dashboard.services import (
     task_listing,
     unreachable_waits,
 )
-from flota.dashboard.view_models import FRESH_SECONDS
+from flota.dashboard.view_models import FRESH_SECONDS, task_renamer
 from flota.dashboard.volumes import volume_rows
 from flota.specs.schedules import schedule_facts
 from flota.specs.services.service_tasks import may_end
@@ -79,7 +79,10 @@ async def service(request: web.Request) -> web.StreamResponse:
         used = {cell.id: figures.now([cell.id]) for cell in found.cells}
         return {
             "service": found,
-            "problems": problem_list(request, lambda problem: (problem.kind, problem.name) in objects),
+            "problems": problem_list(
+                request, lambda problem: (problem.kind, problem.name) in objects, crash.error if crash else ""
+            ),
+            "named": task_renamer(tasks),
             "listing": task_listing(request, found.cells, used, names),
             "may_edit": await editable(found.id),
             "names": names,

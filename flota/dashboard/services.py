@@ -28,10 +28,10 @@ from flota.client.services import (
 from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of, warner
 from flota.dashboard.addresses import ADDRESSES
-from flota.dashboard.listing import Listing
+from flota.dashboard.listing import Listing, Status
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, session_of, show
 from flota.dashboard.usage_history import Used
-from flota.dashboard.view_models import Cell, ServiceView
+from flota.dashboard.view_models import Cell, ServiceView, task_renamer, urgent_first
 from flota.specs.ownership import HOOK, HOOK_SERVICE, STACK
 from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
 from flota.specs.sort_keys import creation_order
@@ -81,14 +81,14 @@ async def services(request: web.Request) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
         await app[ADDRESSES].refresh()
         tables = app[CLUSTER].tables
-        found = sorted(app[VIEWS].services(tables), key=lambda each: (each.tone != "bad", each.tone != "busy"))
+        found = urgent_first(app[VIEWS].services(tables))
         used = {each.id: app[FIGURES].now(cell.id for cell in each.cells) for each in found}
         listing = Listing(
             request.query,
             browser_session_of(request).rights.own_first(found, lambda each: each.stack),
             {
                 "Name": lambda service: service.name,
-                "State": lambda service: service.words,
+                "State": lambda service: Status(service.tone, service.words),
                 "Tasks": lambda service: service.done,
                 "Image": lambda service: service.image,
                 "Routes and ports": lambda service: " ".join((*service.routes, service.ports)),
@@ -338,6 +338,7 @@ async def placement(request: web.Request) -> web.StreamResponse:
         return {
             "service": found,
             "questions": questions,
+            "named": task_renamer(request.app[CLUSTER].tables.of_service.get(found.id, {}).values()),
             "decisions": sorted(decisions, key=lambda each: natural(each[0])),
         }
 

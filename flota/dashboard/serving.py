@@ -65,6 +65,7 @@ from flota.dashboard.usage_history import STEP, Figures
 from flota.dashboard.view_models import Views
 from flota.dashboard.volume_sizes import SIZES, VolumeSizes
 from flota.specs.dashboard import host_of
+from flota.specs.syntax.units import format_size
 from flota.v1.enums import settle_enums
 from flota.v1.users_pb2 import GetCallerRequest
 
@@ -273,7 +274,7 @@ async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse
             return _failed(request, 403, "Access denied", text, await unsent(request))
         return _failed(request, 502, "The cluster did not answer", text, await unsent(request))
     except web.HTTPRequestEntityTooLarge:
-        why = f"Nothing was changed. A form may have {_MAX_BYTES >> 20} MiB at most, its files included."
+        why = f"Nothing was changed. A form may have {format_size(_MAX_BYTES)} at most, its files included."
         return _failed(request, 413, "Request too large", why)
     except web.HTTPClientError as error:
         title = "Not found" if error.status == 404 else "Request refused"

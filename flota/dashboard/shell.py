@@ -17,6 +17,7 @@ from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, require, session_of, show
 from flota.dashboard.problems import problems_of
 from flota.dashboard.services import Editable
+from flota.dashboard.view_models import task_renamer
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 from flota.v1.tasks_pb2 import ExecRequest, ExecStart, TerminalSize
@@ -52,6 +53,7 @@ async def task(request: web.Request) -> web.StreamResponse:
         return {
             "task": found,
             "problems": problems_of(request, "service", found.service_annotations.name),
+            "named": task_renamer(app[CLUSTER].tables.of_service.get(found.service_id, {}).values()),
             "is_ready": cell is not None and cell.style in ("ok", "new", "old"),
             "name": display_name(found) if found.slot else found.service_annotations.name,
             "node": nodes.get(found.node_id, ""),

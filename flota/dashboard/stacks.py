@@ -21,21 +21,17 @@ from flota.dashboard.pages import CLUSTER, VIEWS, browser_session_of, require, s
 from flota.dashboard.polled_state import following
 from flota.dashboard.problems import problem_list, visible_problems
 from flota.dashboard.remedies import sync_question
-from flota.dashboard.tones import count_of, tone_of
-from flota.dashboard.view_models import ServiceView
+from flota.dashboard.tones import RANKS, count_of, tone_of
+from flota.dashboard.view_models import ServiceView, urgent_first
 from flota.specs import stack_releases
 from flota.specs.dashboard import host_of
 from flota.specs.problems import is_advice
 from flota.specs.wording import readable
 from flota.v1.following_pb2 import SyncStackRequest
-from flota.v1.problems_pb2 import Problem
 from flota.v1.stack_pb2 import Release, StackRevision
 
 routes = web.RouteTableDef()
 
-# Problems that repeat the error of a release or of a followed repository, which a stack's page shows in a panel.
-_REPEATING_RELEASE = ("update-failed", "service-replicas", "service-crashing", "job-failed")
-_REPEATING_GIT = ("commit-failed", "release-held", "source-unreadable")
 # A revision stores only the beginning of a long error.
 _COMPARED_LENGTH = 60
 
@@ -52,7 +48,9 @@ async def stacks(request: web.Request) -> web.StreamResponse:
     app = request.app
 
     async def make() -> Mapping[str, Any]:
-        found = grouped(app[VIEWS].services(app[CLUSTER].tables), app[CLUSTER].storage.followed)
+        found = grouped(urgent_first(app[VIEWS].services(app[CLUSTER].tables)), app[CLUSTER].storage.followed)
+        statuses = {name: _status(request, name) for name, _ in found}
+        found.sort(key=lambda stack: RANKS[status[0] if (status := statuses[stack[0]]) else "ok"])
         listing = Listing(
             request.query,
             browser_session_of(request).rights.own_first(found, lambda each: each[0]),
@@ -60,7 +58,7 @@ async def stacks(request: web.Request) -> web.StreamResponse:
         )
         return {
             "listing": listing,
-            "statuses": {name: _status(request, name) for name, _ in listing.rows},
+            "statuses": statuses,
             "git": {name: following(one) for name, one in app[CLUSTER].storage.followed.items()},
             "followed": app[CLUSTER].storage.followed,
         }
@@ -88,7 +86,7 @@ async def stack(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         job = app[JOBS].of(f"stack {name}")
-        services = [each for each in app[VIEWS].services(app[CLUSTER].tables) if each.stack == name]
+        services = [each for each in urgent_first(app[VIEWS].services(app[CLUSTER].tables)) if each.stack == name]
         from_git = (await followed(session_of(request))).get(name)
         if not services and job is None and from_git is None:
             raise web.HTTPNotFound(text=f"No stack is called {name}.")
@@ -102,18 +100,11 @@ async def stack(request: web.Request) -> web.StreamResponse:
         outcomes = [each.outcome for each in revisions]
         if error and outcomes and error[:_COMPARED_LENGTH] in outcomes[0]:
             outcomes[0] = state
-
-        def is_listed(problem: Problem) -> bool:
-            if problem.code in _REPEATING_RELEASE and problem.name in re.findall(r"[\w-]+", note):
-                return False
-            if problem.code in _REPEATING_GIT and problem.kind == "stack" and git and git.note:
-                return False
-            return problem.stack == name
-
+        shown_errors = f"{note} {git.note}" if git else note
         return {
             "name": name,
             "status": _status(request, name),
-            "problems": problem_list(request, is_listed, with_causes=not note),
+            "problems": problem_list(request, lambda problem: problem.stack == name, shown_errors),
             "sync_question": sync_question(name),
             "log": [(tone, rest) for tone, text in (job.lines if job else ()) if (rest := _without(error, text))],
             "services": services,

@@ -6,13 +6,14 @@ Only a problem in the leader's list makes a service or node red. Without one, am
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, TypeVar
 
 from flota.client.formatting import natural, seconds_of, short_image
 from flota.client.summaries import display_name, mode_words, ports_text, state_word_of, waiting_note
-from flota.dashboard.tones import status_with
+from flota.dashboard.tones import RANKS, status_with
 from flota.specs.docker_api.values import word
 from flota.specs.rollout import updates
 from flota.specs.rollout.lifecycle import Phase, classify
@@ -207,6 +208,21 @@ class Views:
                 hue = min(order, key=lambda each: used[each])
                 self._hues[service.id] = hue
                 used[hue] += 1
+
+
+def urgent_first(services: Iterable[ServiceView]) -> list[ServiceView]:
+    """Sort services by their colour, keeping the order otherwise."""
+    return sorted(services, key=lambda service: RANKS[service.tone])
+
+
+def task_renamer(tasks: Iterable[Task]) -> Callable[[str], str]:
+    """Return a function that replaces the short ids of these tasks in a text by their names."""
+    by_id = {task.id[:12]: task for task in tasks}
+
+    def name(match: re.Match[str]) -> str:
+        return f"task {display_name(by_id[match[1]])}" if match[1] in by_id else match[0]
+
+    return lambda text: re.sub(r"(?:task )?\b([0-9a-z]{12})\b", name, readable(text))
 
 
 def _coloured(view: _View, problems: list[Problem]) -> _View:

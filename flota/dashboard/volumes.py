@@ -13,7 +13,7 @@ from flota.client.formatting import natural, seconds_of
 from flota.dashboard.actions import JOBS, Job, done
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
-from flota.dashboard.listing import Listing
+from flota.dashboard.listing import Listing, Status
 from flota.dashboard.pages import CLUSTER, browser_session_of, session_of, show
 from flota.dashboard.problems import problems_of
 from flota.dashboard.resources import referring_services, tabs
@@ -85,7 +85,7 @@ async def volumes(request: web.Request) -> web.StreamResponse:
             volume_rows(cluster),
             {
                 "Name": lambda volume: volume.name,
-                "State": lambda volume: volume.words,
+                "State": lambda volume: Status(volume.tone, volume.words),
                 "Node": lambda volume: volume.node,
                 "Used by": lambda volume: " ".join(volume.users),
                 "Stack": lambda volume: volume.stack,
@@ -114,7 +114,7 @@ async def backups(request: web.Request) -> web.StreamResponse:
             [_backup_row(status, cluster) for status in cluster.storage.backups],
             {
                 "Volume": lambda row: row.status.volume or "The swarm",
-                "State": lambda row: row.words,
+                "State": lambda row: Status(row.tone, row.words),
                 "Target": lambda row: row.status.target,
                 "Last success": lambda row: row.status.last.time.seconds,
                 "Size": lambda row: row.status.last.size_bytes,

@@ -387,9 +387,9 @@ def test_a_lost_node_is_removed_and_the_copy_of_its_volume_promoted(admin: Visit
         "/services/wiki_db", "unreachable.*only writer of volume wiki_data.* – – .*flota volume promote wiki_data"
     )
     admin.sees("/nodes", "last heartbeat")
-    admin.sees(f"/nodes/{lost_node}", f"The node is unreachable.*node {lost_node} is down")
+    admin.sees(f"/nodes/{lost_node}", f"Last heartbeat.*critical node {lost_node}")
     admin.sees(admin.link("/services/wiki_db", r"Why\?"), "✕ [^✓]*wiki_data")
-    assert "stay on it, and their tasks wait: " in admin.request(f"/nodes/{lost_node}")
+    assert re.search('stay on it, and their tasks wait: [^"]*wiki_data', admin.request("/"))
     assert f"{lost_node} is removed" in admin.press("/", f"Remove {lost_node}")
     admin.sees("/services/wiki_db", "node removed")
     form = admin.link("/resources/volumes", "Promote a copy")

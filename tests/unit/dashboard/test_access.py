@@ -58,7 +58,7 @@ async def test_changes_need_the_csrf_token(site: Site, fields: dict[str, str]) -
 async def test_an_oversized_form_is_refused_with_the_limit(site: Site) -> None:
     async with site.client.post(site.url("/nodes"), data={"csrf": site.csrf, "text": "x" * (4 << 20)}) as answer:
         assert answer.status == 413
-        assert "4 MiB at most" in await answer.text()
+        assert "4MiB at most" in await answer.text()
 
 
 async def test_changes_from_other_sites_are_refused(site: Site) -> None:

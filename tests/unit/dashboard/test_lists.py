@@ -3,6 +3,7 @@
 import html
 import re
 
+from flota.dashboard.listing import Listing
 from flota.v1.backups_pb2 import BackupTarget
 from tests.unit.cli.stacks import QUICK
 from tests.unit.dashboard.conftest import Site
@@ -34,6 +35,11 @@ async def test_lists_are_sorted_and_filtered(site: Site):
     for path in ("/services", "/services/db", "/nodes", "/nodes/w1"):
         for link in re.findall(r'href="(\?sort=[^"]+)', await site.get(path)):
             assert sorted(await names(site, path + html.unescape(link))) == sorted(await names(site, path))
+
+
+def test_empty_cells_are_sorted_last():
+    for sort, rows in (("port", ["9", "80", ""]), ("-port", ["80", "9", ""])):
+        assert Listing({"sort": sort}, ["", "80", "9"], {"Port": str}).rows == rows
 
 
 async def test_resources_name_all_that_uses_them(site: Site):

@@ -70,6 +70,9 @@ async def test_each_problem_is_listed_once_on_the_overview_and_on_its_objects_pa
         assert re.search(r'<h1>.*"state bad">.*1 problem', page), path
     for path, count in (("/services", 1), ("/nodes", 1), ("/stacks", 2), ("/nodes/w2", 0), ("/services/blog_web", 0)):
         assert (await routed.get(path)).count("state bad") == count, path
+    for path, heading in (("/", 'id="services-title"'), ("/services?sort=state", "<tbody>")):
+        listed = (await routed.get(path)).partition(heading)[2]
+        assert listed.index("shop_web") < listed.index("blog_web"), path
     await log_in(routed, "vera", "viewer")
     assert "ben is broken" not in await routed.get("/")
 
@@ -118,6 +121,6 @@ async def test_the_buttons_of_real_problems_resolve_them(site: Site):
 async def test_a_pending_task_links_to_the_filter_that_refuses_it(site: Site):
     text = "services: {it: {image: 'web:1', deploy: {placement: {constraints: [node.labels.gpu == yes]}}}}"
     await site.post("/deploy", name="lost", text=text)
-    await site.shows("/", 'href="/services/lost_it">service lost_it has 0 of 1')
+    await site.shows("/", "(?s)>waiting<.*service lost_it has 0 of 1.*Show placement")
     await site.shows("/services/lost_it", 'href="/services/lost_it/placement">Why')
     await site.shows("/services/lost_it/placement", '(?s)No node would take it.*class="no"><b>✕</b> [^<]*gpu')

@@ -32,6 +32,7 @@ async def test_a_failed_deploy_shows_its_error_once_and_its_log_as_lines(site: S
     await site.deploy(file("crash", action), fails=True)
     page = await site.shows("/stacks/shop", r"<h1>.*\d problem")
     assert page.count(": ended") == 1
+    assert 'aria-label="Problems"' in page
     assert '>  no database</li>\n<li class="">  giving up</li>' in page
     await site.shows("/services/shop_web", '(?s)id="crash".*no database\ngiving up</pre>')
 
@@ -64,7 +65,7 @@ async def test_a_followed_stack_is_synced_and_shows_a_failed_commit_beside_the_r
     await site.press("/stacks/shop", "Sync now")
     await site.shows("/", "1 stack needs attention")
     page = await site.shows("/stacks/shop", f"(?s)<dd>commit {good}.*Commit {bad} failed")
-    assert page.count(bad) == 1
+    assert f"commit {bad} of stack shop failed <time" in page
     assert "/edit" not in page
     await site.shows("/stacks", f"Commit {bad} failed")
 

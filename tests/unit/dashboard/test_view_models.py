@@ -8,7 +8,7 @@ from flota.dashboard.log_pages import plain
 from flota.dashboard.pages import parts_of
 from flota.dashboard.services import question
 from flota.dashboard.usage_history import ALL, FAR, NEAR, STEP, Figures, Line, Used
-from flota.dashboard.view_models import HUES, Views
+from flota.dashboard.view_models import HUES, Views, task_renamer
 from flota.v1.control_pb2 import NodeVerdict
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.tasks_pb2 import TaskStats
@@ -150,3 +150,8 @@ def test_control_sequences_are_stripped_from_log_lines() -> None:
 def test_a_page_is_split_into_parts_at_its_markers() -> None:
     parts = parts_of("<ul><!--part a--><li id='a'>1</li><!--end a--></ul>")
     assert parts == {"": "<ul><a></ul>", "a": "<li id='a'>1</li>"}
+
+
+def test_the_id_of_a_known_task_is_replaced_by_its_name() -> None:
+    named = task_renamer([Task(id="70dbgtgu2m9nxyz", slot=2, service_annotations={"name": "web"})])
+    assert named("replaced by 70dbgtgu2m9n, not aaaaaaaaaaaa") == "replaced by task web.2, not aaaaaaaaaaaa"
