@@ -1,0 +1,18 @@
+"""The page of one task."""
+
+import re
+import time
+
+from flota.dashboard.pages import FIGURES
+from flota.dashboard.usage_history import STEP
+from flota.v1.tasks_pb2 import TaskStats
+from tests.unit.dashboard.conftest import Site
+
+
+async def test_the_page_charts_the_usage_of_its_task(site: Site) -> None:
+    await site.create("web", replicas=1)
+    (task,) = site.cluster.tables.tasks.values()
+    usage = [TaskStats(task_id=task.id, memory={"used": 1 << 20})]
+    for age in (3, 2, 1):
+        site.server.app[FIGURES].take(task.node_id, usage, lambda _: task.service_id, time.time() - age * STEP)
+    assert re.search(r'L[^"]+" class="line', await site.get(f"/tasks/{task.id}"))
