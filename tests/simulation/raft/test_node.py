@@ -9,6 +9,7 @@ from structlog.testing import capture_logs
 
 from flota.manager.raft.interface import NoQuorum, ProposalDropped, Stopping
 from flota.specs.rules.cluster import MAX_LEASE
+from flota.v1.raft_pb2 import RaftMessage
 from tests.simulation.raft.storm import OF_NO_INTEREST as DATA
 
 
@@ -158,5 +159,46 @@ def test_old_keys_are_removed_after_the_next_entry_if_the_first_attempt_fails(pl
         assert (len(attempts), len(leader.keys.ids)) == (1, 2)
         await leader.propose(DATA)
         await world.until(lambda: len(leader.keys.ids) == 1, 3)
+
+    play(story, size=1)
+
+
+def test_a_slow_local_snapshot_does_not_replace_a_newer_one_from_the_leader(play):
+    async def story(world, leader):
+        follower, loop = world.nodes["m2"], asyncio.get_running_loop()
+        usual = follower.config
+        loop.occupy(follower._snapshots._writer, 30)
+        follower.config = replace(usual, snapshot_entries=1)
+        await leader.propose(DATA)
+        await asyncio.sleep(1)
+        follower.config = usual
+
+        world.cut = {("m1", "m2")}
+        leader.config = replace(leader.config, snapshot_entries=1, keep_entries=0)
+        for _ in range(5):
+            await leader.propose(DATA)
+            await asyncio.sleep(0.1)
+        world.cut = set()
+        newest = leader.raft.log.snapshot.index
+        await world.until(lambda: follower.raft.log.snapshot.index == newest, 10)
+        await asyncio.sleep(30)
+        assert follower.raft.log.snapshot.index == follower._storage.newest_snapshot()[0].index == newest
+
+    play(story)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_discarding_a_snapshot_logs_only_a_failure(play, monkeypatch, fails):
+    async def story(world, leader):
+        arrival = leader.begin_snapshot(RaftMessage(snapshot={"index": 9, "term": 1}))
+        await arrival.write(b"state")
+        with capture_logs() as logs, monkeypatch.context() as patch:
+            if fails:
+                patch.setattr(arrival.draft, "discard", fail)
+            arrival.discard()
+            await asyncio.sleep(1)
+        assert count(logs, "cannot be removed") == fails
+        if fails:
+            arrival.draft.discard()
 
     play(story, size=1)

@@ -55,6 +55,10 @@ class Loop(virtual_time.VirtualLoop):
         """Block the loop for this long, which delays everything that is due meanwhile."""
         self._virtual.now += seconds
 
+    def occupy(self, executor: Any, seconds: float) -> None:
+        """Delay the next calls of an idle thread."""
+        self._busy_until[executor] = self.time() + seconds
+
     def finish(self, executor: Any) -> None:
         """Run a thread's queued calls now, because it is shutting down."""
         for job in self._taken_from(executor):

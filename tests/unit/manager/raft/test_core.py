@@ -329,3 +329,11 @@ def test_a_joint_configuration_is_left_only_after_a_transfer_has_ended():
     assert (raft.log.last_index, raft.quiet_ticks) == (2, 1)
     tick(raft, 12)
     assert raft.log.last_index == 3
+
+
+def test_a_late_append_before_the_snapshot_is_answered_with_the_commit_index():
+    raft = follower()
+    receive(raft, 2, "SNAPSHOT", term=1, snapshot=SnapshotMeta(index=5, term=1, conf_state=configuration()))
+    sent(raft)
+    receive(raft, 2, "APPEND", term=1, index=2, log_term=1, entries=[Entry(index=3, term=1)])
+    assert [(message.reject, message.index) for message in sent(raft)] == [(False, 5)]

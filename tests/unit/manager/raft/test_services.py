@@ -154,3 +154,12 @@ async def test_a_manager_that_names_no_host_joins_with_the_address_that_it_calls
 async def test_a_snapshot_without_chunks_is_refused(stub):
     with pytest.raises(grpc.aio.AioRpcError, match="not complete"):
         await stub.SendSnapshot(iter(()))
+
+
+async def test_a_new_peer_does_not_interrupt_the_streams_to_the_others(machines, first):
+    second = machines.make("m2")
+    await machines.start(second, join=first.address)
+    transport = first.node.transport
+    await eventually(lambda: transport.reachable(second.node.raft.id))
+    transport.set_peers([second.node.member, Member(raft_id=PEER, address=free_address())])
+    assert transport.reachable(second.node.raft.id)
