@@ -60,10 +60,16 @@ def _image_volumes(service: Service, task: Task) -> Iterator[Finding]:
 
 async def _writes(node: Node, task: Task, check: CheckTask | None) -> list[Finding]:
     name = task.service_annotations.name
-    try:
-        async with asyncio.timeout(TIMEOUT):
-            targets = (await check(node, task)).written_targets if check else task.status.container.written_paths
-    except (FlotaError, TimeoutError):
-        return [Finding("could not check whether its tasks have written to shipped files", service=name, key="volumes")]
-    texts = (f"a task has written to its copy of {target}, and those writes end with it" for target in targets)
-    return [Finding(text, Severity.DATA_LOSS, remedy=_REMEDY, service=name, key="volumes") for text in texts]
+    findings: list[Finding] = []
+    # What the node has reported earlier also counts if it does not answer now.
+    targets = set(task.status.container.written_paths)
+    if check is not None:
+        try:
+            async with asyncio.timeout(TIMEOUT):
+                targets = set((await check(node, task)).written_targets)
+        except (FlotaError, TimeoutError):
+            findings.append(Finding("could not check for recent writes to shipped files"))
+    for target in sorted(targets):
+        text = f"a task has written to its copy of {target}, and those writes end with it"
+        findings.append(Finding(text, Severity.DATA_LOSS, remedy=_REMEDY))
+    return [finding.but(service=name, key="volumes") for finding in findings]

@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+from unittest.mock import patch
 
 import pytest
 
@@ -151,7 +152,10 @@ async def test_only_a_change_that_replaces_a_task_names_the_files_that_end_with_
         assert not await deploy(world, db=f"{keys}, deploy: {{labels: [a=b]}}")
         status = "\n".join(await problems(world, "volume-anonymous"))
         drain = await preview_drain(world, task.node_id)
-        for said in (status, drain, await deploy(world, db=f"{keys}, environment: [V=2]")):
+        with patch.object(world, "check_task", side_effect=Unavailable("no session")):
+            unreachable = await preview_drain(world, task.node_id)
+        assert "could not check" in unreachable
+        for said in (status, drain, unreachable, await deploy(world, db=f"{keys}, environment: [V=2]")):
             assert "VOLUME at /queue" in said
             assert "written to its copy of /app" in said
 
