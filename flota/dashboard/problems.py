@@ -86,7 +86,8 @@ def problem_list(request: web.Request, matches: Callable[[Problem], bool], shown
 def _without_reason(text: str, shown_errors: str) -> str:
     """Shorten "what happened: reason" if the page shows the reason elsewhere."""
     summary, _, reason = text.partition(": ")
-    return summary if reason.removesuffix("…") in shown_errors else text
+    reason, separator, rest = reason.partition("; ")
+    return summary + separator + rest if reason.removesuffix("…") in shown_errors else text
 
 
 def problems_of(request: web.Request, kind: str, name: str | None = None) -> ProblemList:
