@@ -69,7 +69,7 @@ class Shipment:
         for count, (one, status) in enumerate(entries(path, excluded)):
             size += status.st_size if stat.S_ISREG(status.st_mode) else 0
             if count > MAX_FILES or size > MAX_BYTES:
-                raise ValueError(f"it has more than {MAX_FILES:,} files or {MAX_BYTES >> 30} GiB")
+                raise ValueError(f"it has more than {MAX_FILES:,} files or {MAX_BYTES >> 30}GiB")
             origin.check_complete(one)
             content = os.readlink(one) if stat.S_ISLNK(status.st_mode) else ""
             if stat.S_ISREG(status.st_mode):

@@ -32,7 +32,7 @@ class _Source:
         if self.left is not None:
             self.left -= size
             if self.left < 0:
-                raise HeaderTooLarge(f"the header of an entry is larger than {LARGEST_HEADER >> 20} MiB")
+                raise HeaderTooLarge(f"the header of an entry is larger than {LARGEST_HEADER >> 20}MiB")
         data: bytes = self._file.read(size)
         return data
 
@@ -91,5 +91,5 @@ class BoundedTar(tarfile.TarFile):
         if self._entries > MAX_ENTRIES:
             raise HeaderTooLarge(f"it has more than {MAX_ENTRIES:,} entries")
         if self.pax_headers and sum(len(key) + len(value) for key, value in self.pax_headers.items()) > LARGEST_HEADER:
-            raise HeaderTooLarge(f"its global headers are larger than {LARGEST_HEADER >> 20} MiB")
+            raise HeaderTooLarge(f"its global headers are larger than {LARGEST_HEADER >> 20}MiB")
         return entry

@@ -42,7 +42,7 @@ class Budget:
 
     def explain_kill(self, program: str) -> str:
         """The message for a program of this group that has ended with SIGKILL."""
-        where = f": the limit is {self.limit() >> 20} MiB in {_directory / self.group}" if _directory else ""
+        where = f": the limit is {self.limit() >> 20}MiB in {_directory / self.group}" if _directory else ""
         return f"{program} was killed, probably for lack of memory{where}"
 
 

@@ -58,7 +58,7 @@ def describe(path: Path) -> Package:
         with path.open("rb") as file:
             size = os.fstat(file.fileno()).st_size
             if size > MAX_SIZE:
-                raise BadPackage(f"it is larger than {MAX_SIZE >> 20} MiB")
+                raise BadPackage(f"it is larger than {MAX_SIZE >> 20}MiB")
             fields = dict(re.findall(r"^([\w-]+): *(.*?) *$", _control(file, size), re.MULTILINE))
             file.seek(0)
             digest = hashlib.file_digest(file, "sha256").hexdigest()

@@ -34,7 +34,7 @@ class TooMuchOutput(OSError):
     """A child wrote more than its caller accepts."""
 
     def __init__(self, max_bytes: int) -> None:
-        super().__init__(f"the answer is larger than {max_bytes >> 10:,} KiB")
+        super().__init__(f"the answer is larger than {max_bytes >> 10:,}KiB")
 
 
 async def readable(descriptor: int) -> None:

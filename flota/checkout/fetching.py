@@ -91,7 +91,7 @@ class Checkout:
             elif os.path.basename(name) == b".gitignore":
                 self._ignore_files.add(self.top / os.fsdecode(name))
         if files > MAX_FILES or total > MAX_BYTES:
-            raise ComposeError(f"the commit has more than {MAX_FILES:,} files or {MAX_BYTES >> 30} GiB")
+            raise ComposeError(f"the commit has more than {MAX_FILES:,} files or {MAX_BYTES >> 30}GiB")
         self.submodules, self._attributes = tuple(submodules), attributes.digest()
         return total + (files + len(self._trees)) * _BLOCK
 

@@ -37,7 +37,7 @@ class PlainDisplay(Display):
     def show(self, name: str, progress: Progress, seconds_left: float | None) -> None:
         prefix = f"{name}: " if self._several else ""
         progress = _without_repeats(progress)
-        if progress.message:
+        if progress.message and not self._repeats_cause(name, progress.message):
             self.note(prefix + progress.message)
         for line in progress.lines:
             if line.note and (name, line.cause) not in self._causes:
@@ -58,6 +58,10 @@ class PlainDisplay(Display):
         if text not in self._notes:
             self._notes.add(text)
             echo(text)
+
+    def _repeats_cause(self, name: str, message: str) -> bool:
+        """Whether the message only names a task and a cause that was printed."""
+        return message.startswith("task ") and (name, readable(message).partition(": ")[2]) in self._causes
 
     def _once(self, name: str, what: str, text: str) -> None:
         if self._last.get(f"{name} {what}") != text:

@@ -107,7 +107,7 @@ def _check_sign_on(config: SignOnConfig) -> None:
     if max(len(config.client_secret), len(config.claim), len(" ".join(config.scopes))) > _LONGEST:
         raise SpecError("client_secret", f"secret, claim and scopes may have {_LONGEST} characters each")
     if config.root and ("-----BEGIN CERTIFICATE-----" not in config.root or len(config.root) > _LARGEST_ROOT):
-        raise SpecError("root", "the root of the OpenID provider is no certificate in PEM of at most 64 KiB")
+        raise SpecError("root", "the root of the OpenID provider is no certificate in PEM of at most 64KiB")
     if "PRIVATE KEY" in config.root:
         raise SpecError("root", "the root of the OpenID provider has a private key, which all users could read")
     if not 0 < len(config.groups) <= _MAX_GROUPS:

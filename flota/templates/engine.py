@@ -33,7 +33,7 @@ _PRINTF = re.compile(r"%([-+ #0]*\d{0,4}(?:\.\d{1,4})?)([vsdqfgx%])")
 # LARGEST limits the characters of the output and of any intermediate string. MAX_STEPS limits the evaluation steps.
 LARGEST = 16 << 20
 MAX_STEPS = 1_000_000
-_TOO_LARGE = f"the text becomes larger than {LARGEST >> 20} MiB"
+_TOO_LARGE = f"the text becomes larger than {LARGEST >> 20}MiB"
 
 
 class UnknownFunction(TemplateError):

@@ -60,7 +60,8 @@ def _check_privileged_settings(
     had = set(holds(tx, caller, before)) if before is not None else set()
     if added := [hold for hold in found if hold not in had]:
         raise needs_role(caller, added[0])
-    raise needs_role(caller, f"service {spec.annotations.name} has {found[0].rstrip(',')}, so a change of {changed}")
+    setting = changed.removeprefix("task.").removeprefix("container.")
+    raise needs_role(caller, f"service {spec.annotations.name} has {found[0].rstrip(',')}, so a change of {setting}")
 
 
 def _check_references(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:

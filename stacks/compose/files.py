@@ -77,7 +77,7 @@ def _read(path: str, asked_at: Spot | None) -> tuple[bytes, bool]:
             raise asked_at.error(f"cannot read {path}: {reason}") from None
         raise ComposeError(f"cannot read it: {reason}", path) from None
     if len(data) > MAX_BYTES:
-        raise ComposeError(f"the file is larger than {MAX_BYTES >> 20} MiB", path)
+        raise ComposeError(f"the file is larger than {MAX_BYTES >> 20}MiB", path)
     return data, data != stored
 
 

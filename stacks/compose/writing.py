@@ -25,8 +25,8 @@ _OLD_WORDS = frozenset(
 # Strings that YAML 1.1 reads as base-60 numbers, such as 22:22.
 _BASE_60 = re.compile(r"[-+]?[0-9][0-9_]*(?::[0-5]?[0-9])+(?:\.[0-9]*)?")
 
-# YAML treats this character as a line break unless it is escaped.
-_NEXT_LINE = "\x85"
+# YAML refuses these characters, or reads them as line breaks, unless they are escaped in double quotes.
+_CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 class _Representer(SafeRepresenter):
@@ -34,9 +34,11 @@ class _Representer(SafeRepresenter):
 
     def represent_text(self, text: str) -> ScalarNode:
         style = None
-        if "\n" in text and not any(line != line.rstrip() for line in text.split("\n")):
+        if _CONTROL.search(text):
+            style = '"'
+        elif "\n" in text and not any(line != line.rstrip() for line in text.split("\n")):
             style = "|"
-        elif resolve(text) is not text or text in _OLD_WORDS or _BASE_60.fullmatch(text) or _NEXT_LINE in text:
+        elif resolve(text) is not text or text in _OLD_WORDS or _BASE_60.fullmatch(text):
             style = '"'
         return self.represent_scalar("tag:yaml.org,2002:str", text, style=style)
 

@@ -81,7 +81,7 @@ def test_a_tar_header_is_limited_to_1_mib(tmp_path: Path) -> None:
     for kind in (tarfile.XHDTYPE, tarfile.XGLTYPE, tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK):
         huge = tarfile.TarInfo("x")
         huge.type, huge.size = kind, 1 << 30
-        with pytest.raises(BadLayer, match="the header of an entry is larger than 1 MiB"):
+        with pytest.raises(BadLayer, match="the header of an entry is larger than 1MiB"):
             unpack(Endless(huge.tobuf(tarfile.GNU_FORMAT)), tmp_path)
 
 
@@ -102,7 +102,7 @@ def test_passwd_and_group_of_a_container_are_limited_to_1_mib(tmp_path: Path) ->
             assert len(rootfs_paths.read_text(tmp_path, name)) == 1 << 20
             for size in ((1 << 20) + 1, 1 << 40):
                 file.truncate(size)
-                with pytest.raises(BadContainer, match=f"{name} in the container is larger than 1 MiB"):
+                with pytest.raises(BadContainer, match=f"{name} in the container is larger than 1MiB"):
                     rootfs_paths.read_text(tmp_path, name)
 
 
@@ -233,7 +233,7 @@ async def test_an_image_signature_is_limited_to_64_kib() -> None:
                 found = await signatures(registries, name, "")
                 assert [one.payload for one in found.signatures] == [blob]
                 continue
-            with pytest.raises(RegistryUnavailable, match="a document of more than 64 KiB"):
+            with pytest.raises(RegistryUnavailable, match="a document of more than 64KiB"):
                 await signatures(registries, name, "")
 
 
@@ -248,7 +248,7 @@ async def test_an_image_manifest_and_configuration_are_limited_to_16_mib() -> No
                     if size == 16 << 20:
                         assert len(await ask(what)) == size
                         continue
-                    with pytest.raises(RegistryUnavailable, match="a document of more than 16384 KiB"):
+                    with pytest.raises(RegistryUnavailable, match="a document of more than 16384KiB"):
                         await ask(what)
 
 

@@ -204,7 +204,7 @@ async def _execute(
     if status and (await in_thread(shutil.disk_usage, build.place)).free < _MIN_FREE_BYTES:
         raise ResourceExhausted(f"exit status {status}, and no space is left on this node")
     if status == _KILLED and (limit := task.spec.resources.limits.memory_bytes):
-        raise ValueError(f"exit status {status}: it was killed, and its memory limit is {limit >> 20} MiB")
+        raise ValueError(f"exit status {status}: it was killed, and its memory limit is {limit >> 20}MiB")
     if status:
         raise ValueError(f"exit status {status}")
 

@@ -334,5 +334,5 @@ def _file(contents: Contents, name: str) -> bytes | None:
     while len(data) <= _LARGEST_DOCUMENT and (more := source.read(_LARGEST_DOCUMENT)):
         data += more
     if len(data) > _LARGEST_DOCUMENT:
-        raise BadImage(f"{name} is larger than {_LARGEST_DOCUMENT >> 20} MiB")
+        raise BadImage(f"{name} is larger than {_LARGEST_DOCUMENT >> 20}MiB")
     return data

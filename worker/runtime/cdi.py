@@ -81,7 +81,7 @@ class Reader:
         for file in self._files():
             try:
                 if file.stat().st_size > _LARGEST:
-                    raise ValueError(f"it is larger than {_LARGEST >> 20} MiB")
+                    raise ValueError(f"it is larger than {_LARGEST >> 20}MiB")
                 yield from described(_parsed(file))
             except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
                 _log.warning("ignoring an invalid CDI file", file=str(file), error=str(error))

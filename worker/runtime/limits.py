@@ -110,7 +110,7 @@ def _memory(wanted: ResourceRequirements, swap_accounting: bool) -> dict[str, in
     memory: dict[str, int] = {}
     if limit:
         if limit < MIN_MEMORY_BYTES:
-            raise ValueError(f"invalid memory limit {limit}: at least {MIN_MEMORY_BYTES} bytes (4 MiB)")
+            raise ValueError(f"invalid memory limit {limit}: at least {MIN_MEMORY_BYTES} bytes (4MiB)")
         memory["limit"] = limit
         if swap > 0 and swap < limit:
             raise ValueError(f"invalid memory and swap limit {swap}: at least the memory limit, {limit} bytes")

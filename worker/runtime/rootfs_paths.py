@@ -82,5 +82,5 @@ def read_text(root: Path, path: str) -> str:
     finally:
         os.close(found)
     if len(data) > LARGEST_TEXT:
-        raise BadContainer(f"{path} in the container is larger than {LARGEST_TEXT >> 20} MiB")
+        raise BadContainer(f"{path} in the container is larger than {LARGEST_TEXT >> 20}MiB")
     return data.decode(errors="replace")

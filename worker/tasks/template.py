@@ -91,7 +91,7 @@ def with_secrets(assigned: Task, task: Task, node: NodeFacts, payloads: SecretFi
         if "\0" in variable:
             raise BadContainer(f"invalid {what}: its secret contains a NUL character; read the file instead")
         if len(variable.encode()) >= _TOO_LARGE_VARIABLE:
-            limit = f"{_TOO_LARGE_VARIABLE >> 10} KiB"
+            limit = f"{_TOO_LARGE_VARIABLE >> 10}KiB"
             raise BadContainer(f"invalid {what}: with its secret it has {limit} or more; read the file instead")
         result.spec.container.env[index] = variable
     return result

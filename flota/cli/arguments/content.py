@@ -55,5 +55,8 @@ def read_content(path: str, what: str, limit: int) -> bytes:
         if path != "-":
             file.close()
     if len(data) == limit:
-        raise CommandFailed(f"{path} is too large for a {what}: less than {limit:,} bytes are allowed")
+        from flota.specs.syntax.units import format_size
+
+        name = "standard input" if path == "-" else path
+        raise CommandFailed(f"{name} is too large for a {what}: less than {format_size(limit)} are allowed")
     return data

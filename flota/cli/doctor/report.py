@@ -31,6 +31,8 @@ def report(found: list[Finding], form: str | None) -> None:
 
 def _lines(found: list[Finding]) -> list[str]:
     from flota.cli.output.colours import painted
+    from flota.cli.output.screen import is_for_people
+    from flota.cli.output.wrapping import remedy_lines
 
     width = max((len(each.area) for each in found), default=0)
     lines = []
@@ -39,7 +41,9 @@ def _lines(found: list[Finding]) -> list[str]:
         if each.code and each.verdict == "ok":
             sign = "i"
         lines.append(painted(sign, colour, f" {each.area:<{width}}  {each.what}"))
-        if each.advice:
+        if each.code and is_for_people():
+            lines += remedy_lines(each.advice, " " * (width + 4))
+        elif each.advice:
             lines.append(f"  {'':<{width}}  → {each.advice}")
     counts = [sum(1 for each in found if each.verdict == verdict) for verdict in ("failure", "warning")]
     words = [

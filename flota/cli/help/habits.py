@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 
 import click
 
@@ -141,11 +142,25 @@ def instead_of(error: click.UsageError, arguments: Sequence[str]) -> str:
     if error.ctx is None:
         return ""
     if isinstance(error, click.NoSuchCommand):
-        return _instead_of_command(error.ctx, error.command_name)
+        word = error.command_name
+        return _with_noun_first(error.ctx, word, arguments) or _instead_of_command(error.ctx, word)
     if isinstance(error, click.NoSuchOption):
         return _instead_of_option(error.ctx, error.option_name)
     is_missing = isinstance(error, click.MissingParameter) and isinstance(error.param, click.Argument)
     return _instead_of_arguments(error.ctx, arguments) if is_missing or "extra argument" in error.message else ""
+
+
+def _with_noun_first(ctx: click.Context, verb: str, arguments: Sequence[str]) -> str:
+    """Return the command for kubectl's word order, such as `create network`, or ""."""
+    noun = dict(pairwise(arguments)).get(verb, "")
+    name = noun.removesuffix("s")
+    group = ctx.command.get_command(ctx, name) if isinstance(ctx.command, click.Group) else None
+    if not isinstance(group, click.Group):
+        return ""
+    inner = click.Context(group, ctx, name)
+    if verb in ("get", "show") and noun != name:
+        verb = "ls"
+    return f"{inner.command_path} {verb}" if group.get_command(inner, verb) else _instead_of_command(inner, verb)
 
 
 def _instead_of_command(ctx: click.Context, word: str) -> str:
@@ -185,7 +200,7 @@ def _instead_of_arguments(ctx: click.Context, arguments: Sequence[str]) -> str:
         return " ".join([ctx.command_path, "-c", file, *pieces[1:]])
     usage = " ".join([ctx.command_path, *pieces])
     examples = getattr(ctx.command, "examples", ())
-    return f"{usage}. For example: {examples[0]}" if examples else usage
+    return f"{usage}{'.' * (not usage.endswith('.'))} For example: {examples[0]}" if examples else usage
 
 
 def _look_up(table: Mapping[str, str], word: str) -> str:

@@ -37,6 +37,13 @@ _STEPS = (
     ("swarm join", "invalid join token: .*", "To see the command, run on a manager: flota swarm join-token worker"),
     ("(secret|config) create", _NO_FILE, "Name a file, or pipe the value in and name -"),
     ("stack .*", f"cannot read it: {_NO_FILE}", "Check the path, which starts at the current directory"),
+    (
+        "exec",
+        r"executable file .* not found in \$PATH.*",
+        "Try sh, or use the programs of another image: flota debug --image IMAGE TASK",
+    ),
+    (".*", r"service (\S+) has no running task(?!.*flota ).*", r"To see its tasks: flota service ps \1"),
+    (".*", r"may change only the stacks? .*", "Ask an admin to do it, or for access"),
     (".*", r"needs the role \w+", "Ask an admin to do it, or for that role"),
 )
 

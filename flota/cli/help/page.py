@@ -82,8 +82,10 @@ def _term_width(rows: Sequence[Row]) -> int:
 
 
 def _definitions(rows: Sequence[Row], term_width: int, width: int) -> Iterator[str]:
+    # A list of keys that is wider than the column breaks after its commas.
+    word = rf"\s*(?:(?=\S{{{max(1, width - term_width - 3)}}})[^\s,]*,|\S+)"
     for term, text in rows:
         if len(term) > term_width:
             yield from filled(f"  {term}", width, 6)
             term = ""
-        yield from filled(f"  {term:<{term_width}}  {text}", width, term_width + 4)
+        yield from filled(f"  {term:<{term_width}}  {text}", width, term_width + 4, word)

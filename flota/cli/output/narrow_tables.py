@@ -14,8 +14,8 @@ _GAP = 2
 # A cell wraps only if it is wider than this, and into about this many lines at most.
 _MIN_WRAPPED = 16
 _MAX_LINES = 3
-# These columns identify a row, and move last.
-_NAMES = ("NAME", "HOSTNAME")
+# These columns identify a row or give its state, and move last.
+_ESSENTIAL = ("NAME", "HOSTNAME", "REPLICAS", "CURRENT STATE")
 
 
 def fitted(header: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
@@ -30,7 +30,7 @@ def fitted(header: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> 
 
     while spare() < 0 and len(widths) > 1:
         movable = [index for index in widths if index]
-        del widths[max(movable, key=lambda index: (header[index] not in _NAMES, natural[index]))]
+        del widths[max(movable, key=lambda index: (header[index] not in _ESSENTIAL, natural[index]))]
     for index in sorted(widths, key=lambda index: natural[index] - widths[index]):
         widths[index] = min(natural[index], widths[index] + max(0, spare()))
     yield from _row_lines(header, widths)

@@ -7,6 +7,7 @@ from typing import Any
 
 from flota.base.wall_time import age_of
 from flota.cli.output.screen import is_for_people
+from flota.cli.output.wrapping import remedy_lines
 from flota.client.formatting import duration_in_words, seconds_of
 from flota.client.lines import multiline, prefixed
 from flota.specs.problems import is_advice, severity_word, state_word
@@ -19,8 +20,8 @@ def problem_line(problem: Problem) -> str:
 
 
 def problem_lines(problem: Problem, indent: str = "  ") -> list[str]:
-    """Format a problem with its acknowledgement. In a terminal, the fix has a line of its own."""
-    lines = [_description(problem), f"{indent}→ {problem.fix}"] if is_for_people() else [problem_line(problem)]
+    """Format a problem with its acknowledgement. In a terminal, each step of the fix has a line of its own."""
+    lines = [_description(problem), *remedy_lines(problem.fix, indent)] if is_for_people() else [problem_line(problem)]
     return [*lines, indent + acknowledged] if (acknowledged := acknowledgement_line(problem)) else lines
 
 

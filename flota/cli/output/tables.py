@@ -76,6 +76,8 @@ def _print_formatted(
         return
     known = {column.field: column.header for column in columns} | dict(more_headers)
     table = form.startswith("table ")
+    if table and sys.stdout.isatty():
+        rows, labels = list(map(_escaped_values, rows)), list(map(_escaped_values, labels))
     try:
         template = Template(form.removeprefix("table ").strip() if table else form)
         lines = [
@@ -91,6 +93,11 @@ def _print_formatted(
         lines = align([line.split("\t") for line in lines])
     for line in lines:
         echo_rendered(line, form)
+
+
+def _escaped_values(row: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Keep the values from adding rows or columns to a template's table."""
+    return {key: escaped(value).replace("\t", " ") if isinstance(value, str) else value for key, value in row.items()}
 
 
 def _label_header(key: str) -> str:

@@ -12,6 +12,8 @@ _PROGRAM = r"(?:flota|docker|sudo|apt|systemctl|journalctl|sysctl|ufw|ip6?tables
 # A command stands after an indentation, an arrow, or a label and a gap.
 _COMMAND_LINE = rf"(?:\s+(?:→ )?|.*:  +){_PROGRAM}"
 _FINAL_COMMAND = r"(.*\S:) (flota [a-z-]+ (?:(?![,.] )[^;()])*)"
+# Up to a semicolon outside quotes. An apostrophe in a word opens none.
+_STEP = r"""(?:(?<!\w)'[^']*'|"[^"]*"|[^;]|;(?! ))+"""
 _CONTINUED = " \\"
 
 
@@ -56,6 +58,11 @@ def wrapped(line: str, width: int) -> list[str]:
     if parts := re.fullmatch(_FINAL_COMMAND, line):
         return [*filled(parts[1], width, indent), *wrapped_command(" " * indent + parts[2], width)]
     return filled(line, width, indent)
+
+
+def remedy_lines(remedy: str, indent: str) -> list[str]:
+    """Give each step of a remedy a line, so that no prose follows a command."""
+    return [f"{indent}→ {step.strip()}" for step in re.findall(_STEP, remedy)]
 
 
 def _indentation(line: str) -> int:

@@ -169,7 +169,7 @@ async def _run(
         work = without_leader()
     elif stack.is_too_large_for_leader:
         reporter.warn(
-            f"stack {stack.name} has more than {MAX_OBJECTS:,} objects or {MAX_BYTES >> 20} MiB: "
+            f"stack {stack.name} has more than {MAX_OBJECTS:,} objects or {MAX_BYTES >> 20}MiB: "
             "this client deploys it, and the deploy stops if the client does. It is not a release: "
             "release commands and canaries do not hold back other services, pruned services are removed first, "
             "scheduled jobs switch at once, and after a failure the stack is neither held nor rolled back as a whole"

@@ -13,13 +13,12 @@ from flota.client.errors import ClientError, Conflict, Forbidden, NotConverged, 
 from flota.client.reconnect import until_true
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.reporting import Reporter, wait_for
-from flota.client.waiting import failure_report
+from flota.client.waiting import Display, failure_report
 from flota.specs.stack_releases import mix_of
 from flota.v1.stack_pb2 import GetStackRequest, Release, StackEvent, StackRun, WatchStackRunRequest
 
 if TYPE_CHECKING:
     from flota.client.session import Session
-    from flota.client.waiting import Display
 
 _POLL_SECONDS = 0.25
 # Maximum attempts for a request that conflicts with concurrent changes to its stack.
@@ -75,6 +74,8 @@ class RunWatcher:
         self._session, self._run_id, self._reporter = session, run_id, reporter
         self._reported, self._wants_rollback = known_events, wants_rollback
         self._showing: asyncio.Task[None] | None = None
+        self._display = Display()
+        self._has_failed = False
         self._warned: set[str] = set()
 
     async def run(self) -> None:
@@ -111,7 +112,8 @@ class RunWatcher:
         return False
 
     async def _report(self, run: StackRun) -> None:
-        lag = 0 if run.failure or run.release.reason else _DISPLAY_LAG
+        self._has_failed = bool(run.failure or run.release.reason)
+        lag = 0 if self._has_failed else _DISPLAY_LAG
         self._reporter.pending = list(run.pending_services)
         for event in run.events[self._reported :]:
             await self._end_display(lag)
@@ -124,6 +126,7 @@ class RunWatcher:
                 # The error that ends the run has the reason.
                 event.text = event.text.removesuffix(f": {run.release.reason}")
             if (display := self._reporter.report(event)) is not None:
+                self._display = display
                 self._showing = asyncio.create_task(self._show(run, event, display))
         if not run.waiting:
             await self._end_display(lag)
@@ -145,6 +148,8 @@ class RunWatcher:
         showing = self._showing
         if showing is not None:
             await asyncio.wait([showing], timeout=timeout_seconds)
+            if self._has_failed:
+                self._display.drop_details()
             showing.cancel()
             await asyncio.wait([showing])
             self._showing = None

@@ -33,12 +33,12 @@ def check_follow(spec: FollowSpec) -> None:
         if not _VARIABLE.fullmatch(name):
             raise SpecError.of("variables", "variable", name, "allowed are letters, digits and _, with no digit first")
     if sum(len(name) + len(value) for name, value in spec.variables.items()) > _MAX_VARIABLES:
-        raise SpecError("variables", f"the variables are larger than {_MAX_VARIABLES >> 10} KiB: use --env-secret")
+        raise SpecError("variables", f"the variables are larger than {_MAX_VARIABLES >> 10}KiB: use --env-secret")
     check_duration("every", "every", spec.every)
     if spec.HasField("every") and nanoseconds_of(spec.every) < NANO:
         raise SpecError.of("every", "every", format_duration(nanoseconds_of(spec.every)), "at least 1s is needed")
     if len(spec.known_hosts) > _MAX_KNOWN_HOSTS:
-        raise SpecError("known_hosts", f"the known hosts are larger than {_MAX_KNOWN_HOSTS >> 10} KiB")
+        raise SpecError("known_hosts", f"the known hosts are larger than {_MAX_KNOWN_HOSTS >> 10}KiB")
 
 
 def _url_error(spec: FollowSpec) -> str:

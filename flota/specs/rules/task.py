@@ -101,7 +101,7 @@ def _check_amounts(word: str, amounts: Resources) -> None:
         allowed = "at least 0.001 CPU is needed (0 = none)"
         raise SpecError.of("nano_cpus", f"CPU {word}", _cpus(amounts.nano_cpus), allowed)
     if amounts.memory_bytes and amounts.memory_bytes < MIN_MEMORY_BYTES:
-        allowed = "at least 4 MiB are needed (0 = none)"
+        allowed = "at least 4MiB are needed (0 = none)"
         raise SpecError.of("memory_bytes", f"memory {word}", amounts.memory_bytes, allowed)
 
 

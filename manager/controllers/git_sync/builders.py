@@ -119,7 +119,7 @@ class Builders:
         if info is None:
             raise ResourceExhausted(
                 f"no node can build for {architecture}: an active node of that architecture is needed that is not "
-                f"reserved, has release 0.3.0 or later, and has {_MIN_MEMORY >> 20} MiB of unreserved memory"
+                f"reserved, has release 0.3.0 or later, and has {_MIN_MEMORY >> 20}MiB of unreserved memory"
             )
         options.resources.CopyFrom(limits_on(info))
 
@@ -147,7 +147,7 @@ class Builders:
             on_wait()
             await asyncio.sleep(_SEARCH_PAUSE)
         raise GitError(
-            f"no node has room for the build: it needs {_MIN_MEMORY >> 20} MiB of unreserved memory "
+            f"no node has room for the build: it needs {_MIN_MEMORY >> 20}MiB of unreserved memory "
             "on a node that is not short of memory or disk space"
         )
 

@@ -83,7 +83,7 @@ TABLE = f"""
     admin    | the host's network | {NEW} --network host busybox
     admin    | the reverse proxy's secret dns | {NEW} --secret dns busybox
     admin    | images between nodes | {NEW} -p 7953:80 busybox
-    admin    | has a bind mount, so a change of task.container.image | {SET} --image busybox:other shop_agent
+    admin    | has a bind mount, so a change of image | {SET} --image busybox:other shop_agent
     admin    | has a bind mount, so a change of routes | {SET} --route-add * shop_agent
     admin    | a privileged container | service rollback -d shop_former
     admin    | flota.front-door=dns | secret create --label flota.front-door=dns dns2 $FILE
@@ -193,7 +193,7 @@ def check_webhook(users):
     assert json.loads(call(hook)) == {"updated": True}
     assert users.has_record("shop", "UpdateService", "shop_app", "done")
     users.must("admin", f"{SET} --image busybox:latest shop_agent")
-    assert "has a bind mount, so a change of task.container.image" in call(hook_of("shop_agent")[0])
+    assert "has a bind mount, so a change of image" in call(hook_of("shop_agent")[0])
     users.must("admin", "user rm shop")
     wait_until(lambda: "no such webhook" in answer(hook), "the webhook is gone", 20, 0.1)
 

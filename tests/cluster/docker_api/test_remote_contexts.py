@@ -127,9 +127,7 @@ def test_a_users_context_enforces_the_users_role(make_lab: Callable[..., Lab], t
         "service", "create", "-d", "--name=agent", "--replicas=0", "--mount=type=bind,src=/srv,dst=/srv", "busybox"
     )
     assert ask("otto", "service scale -d agent=1") == "agent scaled to 1"
-    assert "so a change of task.container.env needs the role admin" in ask(
-        "otto", "service update -d --env-add A=1 agent"
-    )
+    assert "so a change of env needs the role admin" in ask("otto", "service update -d --env-add A=1 agent")
     m1.flota("run", "-d", "agent", "echo", "hunter2")
     assert "hunter2" in ask("otto", "container inspect agent.run-1")
     assert ask("val", "container inspect --format '{{.Path}} {{.Args}}' agent.run-1") == "<hidden> []"

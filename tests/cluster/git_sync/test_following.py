@@ -37,7 +37,7 @@ def check_builds_on_the_worker(shop: Shop) -> None:
     assert listed == f"pending: commit {hanging} is being built on w1\n"
     limit = "cat /sys/fs/cgroup/memory.max || cat /sys/fs/cgroup/memory/memory.limit_in_bytes"
     failure = shop.fails(shop.repository.commit({"app/Dockerfile": f"FROM base:1\nRUN {limit}; exit 137\n"}))
-    assert f"its memory limit is {int(shop.status().build_output[-1]) >> 20} MiB" in failure
+    assert f"its memory limit is {int(shop.status().build_output[-1]) >> 20}MiB" in failure
     assert not hangs()
     shop.runs(shop.repository.commit({"app/Dockerfile": FIRST["app/Dockerfile"]}))
 

@@ -205,7 +205,7 @@ async def test_a_memory_limit_that_is_too_low_is_refused(cluster: Cluster) -> No
     task.spec.resources.limits.memory_bytes = 1 << 20
     await cluster.swarm.create(task)
     status = await cluster.until(task, REJECTED, COMPLETE)
-    assert "invalid memory limit 1048576: at least 4194304 bytes (4 MiB)" in status.error
+    assert "invalid memory limit 1048576: at least 4194304 bytes (4MiB)" in status.error
 
 
 async def test_the_log_driver_none_writes_no_log(cluster: Cluster) -> None:

@@ -26,7 +26,7 @@ def test_other_files_are_refused(tmp_path: Path) -> None:
         (tmp_path / "none", "no such file"),
         (tmp_path / "pipe", "not a file"),
         (tmp_path / "page", "not a Debian package"),
-        (tmp_path / "huge", "larger than 512 MiB"),
+        (tmp_path / "huge", "larger than 512MiB"),
         (deb(tmp_path / "other", "1", name="haproxy"), "'haproxy', not flota"),
         (deb(tmp_path / "path", "1/../../x"), "is invalid"),
     ):

@@ -25,7 +25,7 @@ def test_input_output_and_status(shell) -> None:
 
 
 def test_endless_output_is_refused(shell) -> None:
-    with pytest.raises(programs.TooMuchOutput, match="64 KiB"):
+    with pytest.raises(programs.TooMuchOutput, match="64KiB"):
         shell("yes >&2")
 
 

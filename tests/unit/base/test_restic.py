@@ -111,7 +111,7 @@ async def test_a_raised_memory_limit_is_used_and_named(tmp_path, monkeypatch, wr
     monkeypatch.setattr(memory_budgets, "_directory", tmp_path)
     (group := tmp_path / "programs").mkdir()
     (group / "memory.max").write_text(f"{written}\n")
-    with pytest.raises(ResticError, match=f"lack of memory: the limit is {limit} MiB in {group}"):
+    with pytest.raises(ResticError, match=f"lack of memory: the limit is {limit}MiB in {group}"):
         await program.run(["sh", "-c", "kill -9 $$"], {"PATH": "/usr/bin:/bin"}, timeout=60)
 
 

@@ -81,7 +81,7 @@ def test_a_byte_order_mark_is_kept_with_a_warning(swarm: Daemon, flota: Flota, t
     assert done.err.startswith(warning)
 
 
-@pytest.mark.parametrize(("kind", "limit"), [("secret", "512,000"), ("config", "1,024,000")])
+@pytest.mark.parametrize(("kind", "limit"), [("secret", "500KiB"), ("config", "1000KiB")])
 def test_missing_oversized_and_empty_files_are_refused(
     swarm: Daemon, flota: Flota, tmp_path: Path, kind: str, limit: str
 ) -> None:
@@ -93,10 +93,10 @@ def test_missing_oversized_and_empty_files_are_refused(
     )
     done = flota(kind, "create", "x", "/dev/zero")
     assert done.status == 1
-    assert done.err == f"flota: /dev/zero is too large for a {kind}: less than {limit} bytes are allowed\n"
+    assert done.err == f"flota: /dev/zero is too large for a {kind}: less than {limit} are allowed\n"
     assert flota(kind, "create", "x", "/dev/null").err == (
         f"flota: Error response from daemon: invalid size of {kind} 'x': it has 0 bytes, "
-        f"1 to {int(limit.replace(',', '')) - 1:,} are allowed\n"
+        f"1 to {int(limit.removesuffix('KiB')) * 1024 - 1:,} are allowed\n"
     )
     assert flota(kind, "create", "x", str(tmp_path)).status == 125
 

@@ -2,15 +2,21 @@
 
 import re
 import shlex
+from dataclasses import replace
 
 import click
 import pytest
+from ruamel.yaml import YAML
 
 from flota.cli.help import sections
 from flota.cli.main import root
 from flota.cli.manual import walk
+from flota.cli.output.narrow_tables import fitted
 from flota.cli.output.sizes import listed_size
-from flota.cli.output.wrapping import columns_of, wrapped
+from flota.cli.output.tables import Column, print_rows
+from flota.cli.output.wrapping import columns_of, remedy_lines, wrapped
+from flota.cli.progress import PlainDisplay
+from flota.specs.services.convergence import Progress, TaskLine
 from flota.v1.types_pb2 import NodeRole, TaskState
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -33,7 +39,9 @@ def test_every_help_fits_80_columns_and_has_an_example(monkeypatch: pytest.Monke
         assert too_wide(screen, 80) == []
         assert "\nExamples:\n" in screen, path
         options = [option for option in command.params if isinstance(option, click.Option) and not option.hidden]
-        assert {word for option in options for word in (option.help or "").split()} <= set(screen.split())
+        words = {word for option in options for word in re.findall(r"[^\s,]+", option.help or "")}
+        assert words <= set(re.findall(r"[^\s,]+", screen))
+        assert max(map(len, screen.partition("\nOptions:")[2].splitlines())) <= 80, path
         if len(names) > 10 or len(options) > 15:
             assert re.search(r"^ \w+:$", screen, re.MULTILINE), f"{path} needs headings"
         if headings := sections.COMMANDS.get(" ".join(path)):
@@ -72,3 +80,33 @@ def test_sizes_are_dockers_only_for_programs(capsys: pytest.CaptureFixture[str])
     assert listed_size(64 << 20) == "67.1MB"
     with on_terminal():
         assert listed_size(64 << 20) == "64MiB"
+
+
+def test_each_step_of_a_remedy_has_a_line() -> None:
+    steps = ["check the managers' clocks", "flota exec web sh -c 'a; b'", "if it is gone: flota node rm w1"]
+    assert remedy_lines("; ".join(steps), "") == [f"→ {step}" for step in steps]
+
+
+def test_a_narrow_table_keeps_the_state_in_its_row() -> None:
+    lines = fitted(["NAME", "REPLICAS", "IMAGE"], [["web", "0/1 (1 given up)", "busybox"]], 25)
+    assert list(lines) == ["NAME  REPLICAS", "web   0/1 (1 given up)", "  image: busybox"]
+
+
+def test_a_value_adds_no_row_to_the_table_of_a_template() -> None:
+    with on_terminal() as terminal:
+        print_rows([Column("A", "A")], [{"A": "a\nb"}], 'table {{.A}} {{.Label "k"}}', labels=[{"k": "c\nd"}])
+    assert terminal.getvalue().splitlines() == ["A K", r"a\nb c\nd"]
+
+
+def test_yaml_keeps_control_characters_in_a_text_of_several_lines(capsys: pytest.CaptureFixture[str]) -> None:
+    rows = [{"A": f"a{control}b\nc"} for control in ("\x1b[35m", "\r", "\x07", "\x85")]
+    print_rows([], rows, "yaml")
+    assert YAML(typ="safe").load(capsys.readouterr().out) == rows
+
+
+def test_piped_progress_has_a_cause_once(capsys: pytest.CaptureFixture[str]) -> None:
+    display = PlainDisplay(several=False)
+    progress = Progress(0, 1, "tasks", (TaskLine("1", "rejected", 0, "m1", "no such path"),), False, "", "")
+    display.show("web", progress, None)
+    display.show("web", replace(progress, message="task web.1 on m1 is rejected: no such path"), None)
+    assert capsys.readouterr().out.count("no such path") == 1

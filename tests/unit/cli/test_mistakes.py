@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from flota.cli.help import habits, sections
+from flota.cli.help.next_steps import with_next_step
 from tests.unit.cli.commands import ALL
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -20,6 +21,9 @@ compose up | no such command | flota stack deploy
 images | no such command | flota image ls
 build . | no such command | flota image build
 get pods | no such command | flota task ls
+get nodes | no such command | Use: flota node ls
+create network back | no such command | flota network create
+delete secret key | no such command | flota secret rm
 help | no such command | flota --help
 servce ls | no such command | 'service'
 node drain w1 | no such command | flota node update --availability drain NODE
@@ -129,4 +133,13 @@ def test_options_refuse_a_file_that_is_too_large(swarm: Daemon, flota: Flota, mo
             monkeypatch.setattr("sys.stdin", stdin)
             done = flota(*command.split())
         assert done.status
-        assert re.fullmatch(r"flota: .*large.* \d+ ?MiB.*\n", done.err), command
+        assert re.fullmatch(r"flota: .*large.* \d+MiB.*\n", done.err), command
+
+
+def test_errors_of_exec_get_a_next_step() -> None:
+    for error, step in (
+        ("executable file `bash` not found in $PATH: No such file or directory", "flota debug --image"),
+        ("service web has no running task: it is failed", "flota service ps web"),
+        ("user ben may change only the stack shop: the service web is of no stack", "Ask an admin"),
+    ):
+        assert step in with_next_step(error, "exec")

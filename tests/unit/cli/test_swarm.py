@@ -125,7 +125,7 @@ def test_a_join_token_comes_from_a_file_or_standard_input(
     refused = {
         (str(file),): f"flota: {file} is empty: a join token is needed\n",
         (str(tmp_path / "none"),): f"flota: cannot read {tmp_path / 'none'}: No such file or directory\n",
-        ("/dev/zero",): "flota: /dev/zero is too large for a join token: less than 4,096 bytes are allowed\n",
+        ("/dev/zero",): "flota: /dev/zero is too large for a join token: less than 4KiB are allowed\n",
         (str(file), "--token", token): "flota: --token and --token-file exclude each other\n",
     }
     for flags, said in refused.items():

@@ -91,7 +91,7 @@ class Answer:
             with suppress(OSError, EOFError, zlib.error):
                 data[:] = gzip.GzipFile(fileobj=io.BytesIO(data)).read(largest + 1)
         if len(data) > largest:
-            raise self._failures.other(f"a document of more than {largest >> 10} KiB")
+            raise self._failures.other(f"a document of more than {largest >> 10}KiB")
         return bytes(data)
 
 

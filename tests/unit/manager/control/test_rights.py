@@ -79,9 +79,9 @@ async def test_a_remote_log_collector_is_not_a_privileged_setting(swarm):
 @pytest.mark.parametrize(
     ("text", "field"),
     [
-        ("task { container { env: 'A=1' } }", "task.container.env"),
-        ("task { container { healthcheck { test: ['CMD', 'x'] } } }", "task.container.healthcheck.test"),
-        ("task { placement { constraints: 'node.role==manager' } }", "task.placement.constraints"),
+        ("task { container { env: 'A=1' } }", "env"),
+        ("task { container { healthcheck { test: ['CMD', 'x'] } } }", "healthcheck.test"),
+        ("task { placement { constraints: 'node.role==manager' } }", "placement.constraints"),
         ("annotations { labels { key: 'path' value: '/' } }", "annotations.labels"),
     ],
 )

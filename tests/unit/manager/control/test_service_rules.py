@@ -125,7 +125,7 @@ MISTAKES: list[tuple[str, str]] = [
     ),
     # Resources.
     (in_task("resources { limits { nano_cpus: 1 } }"), "invalid CPU limit 1e-09: at least 0.001 CPU is needed (0 = …"),
-    (in_task("resources { limits { memory_bytes: 1024 } }"), "invalid memory limit 1024: at least 4 MiB are needed (…"),
+    (in_task("resources { limits { memory_bytes: 1024 } }"), "invalid memory limit 1024: at least 4MiB are needed (…"),
     (
         in_task("resources { limits { nano_cpus: 1000000000 } reservations { nano_cpus: 2000000000 } }"),
         "invalid CPU reservation 2.0: the limit is 1.0; not more is allowed",

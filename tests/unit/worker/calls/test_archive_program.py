@@ -109,7 +109,7 @@ def test_a_huge_header_is_refused(root: Path) -> None:
     large.pax_headers = {"comment": "x" * (2 << 20)}
     done = run(root, "write", "/", data=tar([large]))
     assert done.returncode == 3
-    assert b"the header of an entry is larger than 1 MiB" in done.stderr
+    assert b"the header of an entry is larger than 1MiB" in done.stderr
 
 
 def test_a_file_that_does_not_fit_leaves_the_old_one(root: Path) -> None:

@@ -363,7 +363,7 @@ def test_any_archive_is_unpacked_or_refused_within_its_directory(
 
 
 def test_headers_have_limits(target: Path) -> None:
-    with pytest.raises(BadLayer, match="the header of an entry is larger than 1 MiB"):
+    with pytest.raises(BadLayer, match="the header of an entry is larger than 1MiB"):
         put(target, [entry("file", pax_headers={"SCHILY.xattr.user.x": "x" * (1 << 20)})])
     long_name = tarfile.TarInfo("././@LongLink")
     long_name.type, long_name.size = tarfile.GNUTYPE_LONGNAME, 0
@@ -390,7 +390,7 @@ def test_global_headers_have_a_combined_size_limit(target: Path) -> None:
             size = archive.offset  # type: ignore[attr-defined]
         parts.append(buffer.getvalue()[:size])
     data = b"".join(parts)
-    with pytest.raises(BadLayer, match="global headers are larger than 1 MiB"):
+    with pytest.raises(BadLayer, match="global headers are larger than 1MiB"):
         unpack(io.BytesIO(data), target)
 
 

@@ -73,7 +73,7 @@ def test_read_text_refuses_a_file_above_1_mib(root: Path) -> None:
     assert len(rootfs_paths.read_text(root, "/etc/passwd")) == 1 << 20
     with (root / "etc/passwd").open("ab") as file:
         file.truncate(1 << 40)
-    with pytest.raises(BadContainer, match="/etc/passwd in the container is larger than 1 MiB"):
+    with pytest.raises(BadContainer, match="/etc/passwd in the container is larger than 1MiB"):
         rootfs_paths.read_text(root, "/etc/passwd")
 
 

@@ -41,7 +41,7 @@ def test_a_variable_gets_the_secret_without_one_final_newline(template, content,
 def test_a_variable_is_limited_to_the_size_that_execve_accepts():
     one = service('B={{secret "db"}}')
     assert len(variables(one, b"x" * ((128 << 10) - 3))[0]) == (128 << 10) - 1
-    with pytest.raises(BadContainer, match="variable B: with its secret it has 128 KiB or more"):
+    with pytest.raises(BadContainer, match="variable B: with its secret it has 128KiB or more"):
         variables(one, b"x" * ((128 << 10) - 2))
 
 
