@@ -236,11 +236,13 @@ class PortMonitor:
             return None
         # The worker itself listens in the task's namespace for ports with the PROXY protocol.
         listening = listening.difference(map(leads_to, proxied(task.endpoint.spec.ports)))
-        # UDP ports count only for a program without TCP, because others may bind them early, or only on demand.
-        uses_tcp = bool(tcp_ports(listening | exposed_ports(task)))
-        self.ports = (tcp_ports(listening) if uses_tcp else sorted(listening))[:_MAX_PORTS] or self.ports
         if task.must_listen and (expected := Expectation.of(task)) is not None:
             self.are_served_closed = expected.serves_nothing(listening)
+        # A task that has stopped serving must not remove ports from those that its service's next tasks wait for.
+        ports = listening.union(self.ports) if self.are_served_closed else listening
+        # UDP ports count only for a program without TCP, because others may bind them early, or only on demand.
+        uses_tcp = bool(tcp_ports(ports | exposed_ports(task)))
+        self.ports = (tcp_ports(ports) if uses_tcp else sorted(ports))[:_MAX_PORTS] or self.ports
         return listening
 
     async def _loopback_ports(self) -> set[int]:

@@ -86,6 +86,7 @@ class FollowOptions(NamedTuple):
         """Wait for the slots that are not in `history`. The other slots of a paused update stay as they are."""
         from flota.cli.service.shortfalls import shortfalls
         from flota.client.errors import NotConverged
+        from flota.client.lines import multiline
         from flota.specs.rollout import updates
         from flota.specs.rollout.slots import Slot, survey
 
@@ -101,7 +102,7 @@ class FollowOptions(NamedTuple):
 
         ids = [service.id for service in grown]
         if messages := await shortfalls(session, ids, is_added, stall_timeout=self.stall_timeout):
-            raise NotConverged("\n".join([*messages, *(line for service in grown for line in updates.advice(service))]))
+            raise NotConverged(multiline([*messages, *(line for service in grown for line in updates.advice(service))]))
 
     async def history(self, session: Session, *service_ids: str) -> list[Task]:
         """Return the tasks that exist before a change, so that their failures can be ignored. Empty with --detach."""

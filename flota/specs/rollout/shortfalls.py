@@ -34,7 +34,7 @@ def shortfall_of(
     if awaited := list(filter(is_awaited, unready)):
         worst = max(awaited, key=lambda slot: (bool(slot.cause), slot.failures))
         message += f": {describe(service, worst, nodes)}"
-        if worst.failed is not None and not worst.cause:
+        if worst.failed is not None and worst.failed is not worst.task and not worst.cause:
             message += f"; the last one failed: {reason(worst.failed)}"
         return Shortfall(message, min(map(_phase_of, awaited), key=_PHASES.index))
     if len(surveyed.slots) >= surveyed.desired:

@@ -45,9 +45,9 @@ def about_closed_ports(service: Service, slots: Iterable[Slot], nodes: Nodes) ->
     if not ports or status.monitor_time(service) < _MIN_MONITOR_TIME:
         return
     known = (slot.task for slot in slots if _has_known_ports(slot))
-    tasks = [task for task in known if not ports.issubset(task.status.container.listening_ports)]
+    tasks = [task for task in known if not ports <= _open_ports(task)]
     if tasks:
-        port = min(ports.difference(tasks[0].status.container.listening_ports))
+        port = min(ports - _open_ports(tasks[0]))
         yield (
             f"{_named(tasks, nodes)}: does not listen on the published or routed port {port}; "
             "the program may still be starting, use another port, or be bound to 127.0.0.1"
@@ -64,6 +64,11 @@ def about_image_volumes(service: Service, slots: Iterable[Slot]) -> Iterator[str
                 f"its image has a VOLUME at {', '.join(paths)}, whose files an update does not keep; "
                 "mount a named volume there"
             )
+
+
+def _open_ports(task: Task) -> set[int]:
+    container = task.status.container
+    return set() if container.served_ports_closed else set(container.listening_ports)
 
 
 def _has_known_ports(slot: Slot) -> bool:

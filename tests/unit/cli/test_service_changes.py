@@ -236,6 +236,7 @@ def test_an_update_that_pauses_is_a_failure(working: Daemon, flota: Flota) -> No
     assert done.err.endswith("To go back: flota service rollback web\n")
     done = flota("service", "scale", "web=3")
     assert (done.status, "of 3 tasks: task web.3" in done.err) == (1, True), done.err
+    assert done.err.endswith("\nTo go back: flota service rollback web\n")
     assert flota("service", "scale", "web=1").status == 0
 
 

@@ -233,3 +233,14 @@ async def test_a_udp_port_does_not_count_beside_tcp_ports(targets) -> None:
     asyncio.get_running_loop().call_later(4, node.listening.add, 80)
     assert (await life.until("RUNNING"))[0] >= 4
     assert not life.controller.status.container.listening_udp_ports
+
+
+@virtual
+async def test_a_served_port_that_closes_remains_a_port_of_the_service() -> None:
+    node = Node(listening={80, 90})
+    life = Life(node, new_version([80, 90], [80]))
+    await life.until("RUNNING")
+    node.listening.remove(80)
+    await asyncio.sleep(2)
+    container = life.controller.status.container
+    assert (container.listening_ports, container.served_ports_closed) == ([80, 90], True)
