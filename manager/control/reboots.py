@@ -43,10 +43,11 @@ class RebootCalls(ControlBase):
         if request.drain:
             plan = await plan_drain(store, self._clock, node, self.reboot_facts())
             findings = await node_findings.of_drain(store, node, plan, self._operations.check_task)
-            plan.findings.CopyFrom(to_message(findings))
-            return plan
-        plan = await plan_reboot(store, self._clock, node, self.reboot_facts(), unattended=False)
-        plan.refusal = self._why_stopped(store.trial(), {node.id}) or plan.refusal
+        else:
+            plan = await plan_reboot(store, self._clock, node, self.reboot_facts(), unattended=False)
+            plan.refusal = self._why_stopped(store.trial(), {node.id}) or plan.refusal
+            findings = await node_findings.of_reboot(store, node, plan, self._operations.check_task)
+        plan.findings.CopyFrom(to_message(findings))
         return plan
 
     async def RebootNodes(self, request: RebootNodesRequest, context: Any) -> RebootNodesResponse:

@@ -70,14 +70,20 @@ def _backup_plans(spec: ServiceSpec) -> dict[tuple[str, str], BackupPlan]:
 
 
 def unmounted(tables: ReadTables, before: Service, after: ServiceSpec) -> Iterator[Finding]:
-    """Describe the storage that tasks have written to, if nothing is mounted in its place any more."""
+    """Describe the storage that tasks have written to, if it is no longer mounted."""
     kept = after.task.container.mounts
     for mount in filter(is_written_storage, before.spec.task.container.mounts):
-        if any(other.source == mount.source or normpath(other.target) == normpath(mount.target) for other in kept):
+        if any(normpath(other.source) == normpath(mount.source) for other in kept):
+            continue
+        replacement = next((other for other in kept if normpath(other.target) == normpath(mount.target)), None)
+        # A change from one volume to another has a finding of its own.
+        if replacement is not None and replacement.type == mount.type == Mount.TYPE_VOLUME:
             continue
         is_data = mount.type == Mount.TYPE_VOLUME or data_binds([mount])
         if is_data and any(task.HasField("running_since") for task in tables.tasks.by("service", before.id)):
             text = f"{mount.source} is no longer mounted, so new tasks start without the data at {mount.target}"
+            if replacement is not None and replacement.source:
+                text += ", unless the new source has it"
             yield _loss(text, "to keep the data, mount it again")
 
 
@@ -116,8 +122,17 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
     for mount in data_binds(mounts):
         path = expand(mount.source, task, node)
         yield _loss(f"bind source {path} does not move: unless it is shared, its data stays on {hostname}", remedy)
-    for mount in mounts:
+    for target in _anonymous_targets(task):
+        yield _loss(f"the anonymous volume at {target} does not move: {without}", "keep data in a named volume")
+
+
+def replaced_in_place(task: Task) -> Iterator[Finding]:
+    """Describe the data that a replacement task lacks even on the same node."""
+    for target in _anonymous_targets(task):
+        yield _loss(f"the replacement task gets a new anonymous volume at {target}", "keep data in a named volume")
+
+
+def _anonymous_targets(task: Task) -> Iterator[str]:
+    for mount in task.spec.container.mounts:
         if mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only or holds_dependencies(mount)):
-            yield _loss(
-                f"the anonymous volume at {mount.target} does not move: {without}", "keep data in a named volume"
-            )
+            yield mount.target

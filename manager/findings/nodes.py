@@ -1,4 +1,4 @@
-"""The findings of a change to a node: a drain, other labels, or its removal."""
+"""The findings of a change to a node: a drain, a reboot, other labels, or its removal."""
 
 import asyncio
 import copy
@@ -80,6 +80,22 @@ async def of_drain(store: Store, node: Node, plan: MaintenancePlan, check: Check
         if _has_other_node(store, service, node):
             findings += _about(service, data.left_behind(store, service.spec, task, node))
         await asyncio.sleep(0)
+    return by_severity(findings)
+
+
+async def of_reboot(store: Store, node: Node, plan: MaintenancePlan, check: CheckTask | None) -> list[Finding]:
+    """Return the data that a reboot loses. It replaces every task, including those that stay on the node."""
+    findings: list[Finding] = []
+    outcomes = {planned.task_id: planned.outcome for planned in plan.tasks}
+    with checking("the effects on the node's tasks", findings.append):
+        tasks = list(tasks_on(node, store))
+        findings += await task_files.of_tasks(((service, task, node) for service, task in tasks), check)
+        for service, task in tasks:
+            if outcomes.get(task.id) == PlannedTask.OUTCOME_MOVES:
+                findings += _about(service, data.left_behind(store, service.spec, task, node))
+            elif outcomes.get(task.id) == PlannedTask.OUTCOME_AWAY:
+                findings += _about(service, data.replaced_in_place(task))
+            await asyncio.sleep(0)
     return by_severity(findings)
 
 

@@ -93,7 +93,8 @@ def _fits_one_node(service: Service, tx: Transaction) -> bool:
     if _competes(service) or _task_count(service) > maximum:
         return False
     active = (node for node in tx.nodes if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE)
-    return any(node.status.state == NodeState.NODE_STATE_READY and service_fits(service.spec, node) for node in active)
+    ready = (node for node in active if node.status.state == NodeState.NODE_STATE_READY)
+    return any(not node.description.pressures and service_fits(service.spec, node) for node in ready)
 
 
 async def _place_service(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +16,7 @@ from flota.cli.session import Session, talks
 if TYPE_CHECKING:
     from flota.v1.problems_pb2 import Problem
 
-# Maximum lines per list, chosen so that the output fits one screen.
+# Maximum lines per list, chosen so that the output fits one screen. Advice is limited for each code.
 _MAX_STACKS, _MAX_BACKUPS, _MAX_PROBLEMS, _MAX_CONSEQUENCES, _MAX_ADVICE = 8, 4, 10, 3, 3
 
 
@@ -90,10 +91,22 @@ def _summary(shape: dict[str, Any], everything: bool) -> list[str]:
 def _problems(problems: Sequence[Problem], advice: Sequence[Problem], everything: bool) -> list[str]:
     from flota.cli.output.colours import painted
 
-    lines = ["", "Advice:", *_listing(advice, None if everything else _MAX_ADVICE)] if advice else []
+    shown = advice if everything else _first_of_each_code(advice)
+    lines = ["", "Advice:", *_listing(shown, None), *_more(advice, shown)] if advice else []
     if not problems:
         return ["", painted("✓", "green", " Nothing needs attention."), *lines]
     return ["", "Needs attention:", *_listing(problems, None if everything else _MAX_PROBLEMS), *lines]
+
+
+def _first_of_each_code(advice: Sequence[Problem]) -> list[Problem]:
+    """Omit only repetitions. Advice raises no alarm, so a code that is not listed would go unnoticed."""
+    counts = Counter[str]()
+    shown = []
+    for problem in advice:
+        counts[problem.code] += 1
+        if counts[problem.code] <= _MAX_ADVICE:
+            shown.append(problem)
+    return shown
 
 
 def _listing(problems: Sequence[Problem], limit: int | None) -> list[str]:

@@ -36,8 +36,8 @@ async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool, f
         (node, await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=drain)))
         for node in nodes
     ]
-    for _, plan in plans if drain else ():
-        report(plan, session.warn, "the drain on data")
+    for _, plan in plans:
+        report(plan, session.warn, f"the {'drain' if drain else 'reboot'} on data")
     if form:
         print_data([_plan_data(node, plan) for node, plan in plans], form)
     else:

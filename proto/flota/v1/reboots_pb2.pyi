@@ -374,7 +374,7 @@ class MaintenancePlan(_message.Message):
 
     @_builtins.property
     def findings(self) -> _findings_pb2.Findings:
-        """Only for a drain."""
+        """For a reboot, only those about data."""
 
     def __init__(
         self,

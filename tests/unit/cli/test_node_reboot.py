@@ -150,3 +150,14 @@ def test_plans_name_each_tasks_outcome(machines, flota):
     assert "--plan goes with" in flota("node", "update", "--availability", "pause", "--plan", "w1").err
     flota("node", "update", "--availability", "pause", "w1")
     assert "it is paused, so pinned.1 would not start again" in flota("node", "reboot", "w1").err
+
+
+def test_the_plan_of_a_reboot_names_the_data_that_it_loses(machines, flota):
+    for name, constraint in (("web", "node.role==worker"), ("pinned", "node.hostname==w1")):
+        flota("service", "create", "-d", "--name", name, "--constraint", constraint, "--mount", "dst=/data", "busybox")
+        machines.daemon.run(machines.cluster.add_task(name, 1, "w1"))
+    ran = flota("node", "reboot", "--dry-run", "w1")
+    assert ran.status == 0
+    assert "service web: the anonymous volume at /data does not move" in ran.err
+    assert "service pinned: the replacement task gets a new anonymous volume at /data" in ran.err
+    assert flota("node", "reboot", "--dry-run", "w2").err == ""

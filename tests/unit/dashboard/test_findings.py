@@ -30,7 +30,7 @@ from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.control_pb2 import UpdateNodeRequest, UpdateNodeResponse, UpdateServiceResponse
 from flota.v1.objects_pb2 import Service
 from flota.v1.task_states import is_wanted
-from flota.v1.types_pb2 import NodeAvailability
+from flota.v1.types_pb2 import NodeAvailability, NodePressure
 from tests.simulation.orchestration.followed import Servers
 from tests.unit.dashboard.conftest import Site
 
@@ -297,6 +297,20 @@ async def test_a_preview_names_a_dropped_mount_an_outage_and_a_new_network_that_
     assert "shop_a is no longer mounted" in shown
     assert "all 9 tasks stop before their replacements start" in shown
     assert "network n has 5 of 5 addresses" in shown
+
+
+async def test_a_preview_names_storage_that_another_mount_replaces(clients: Clients) -> None:
+    await clients.deploy(file())
+    for mount in ("/srv/db:/data", "{type: tmpfs, target: /data}"):
+        assert "shop_a is no longer mounted" in await clients.deploy(file(mount), "--dry-run")
+    assert "no longer mounted" not in await clients.deploy(file("b:/data"), "--dry-run")
+
+
+async def test_a_node_with_a_full_disk_does_not_count_for_placement(clients: Clients) -> None:
+    node = copy.deepcopy(clients.daemon.cluster.node("m1"))
+    node.description.pressures.append(NodePressure.NODE_PRESSURE_DISK)
+    clients.daemon.run(clients.daemon.cluster.put(node))
+    assert "cannot be placed" in await clients.cli(f"service create -d --constraint node.hostname==m1 {IMAGE}")
 
 
 async def test_a_scaling_counts_the_tasks_on_paused_nodes_and_a_follower_needs_its_service(clients: Clients) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.cli.commands.status import _listing
+from flota.cli.commands.status import _listing, _problems
 from flota.manager.problems import causes
 from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.model import CRITICAL, WARNING, Subject
@@ -44,3 +44,15 @@ def test_one_of_two_problems_that_cause_each_other_remains_a_root_cause():
     both = [outage, problem("service-crashing", cause=outage.id)]
     causes.link(both)
     assert sum(not one.cause for one in both) == 1
+
+
+def test_advice_of_one_code_does_not_hide_another_code():
+    advice = [problem("volume-unprotected", f"db{number}") for number in range(5)]
+    advice = by_urgency([*advice, problem("service-repeating"), problem("volume-anonymous")])
+    assert [line.partition(":")[0] for line in _problems([], advice, everything=False)[4:]] == [
+        *["i advice volume-unprotected"] * 3,
+        "i advice volume-anonymous",
+        "i advice service-repeating",
+        "… and 2 more (--all)",
+    ]
+    assert len(_problems([], advice, everything=True)[4:]) == len(advice)
