@@ -21,7 +21,7 @@ from flota.specs.rules.task import unknown_keys
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
 from flota.specs.volumes.writers import is_global
-from flota.v1.objects_pb2 import Service
+from flota.v1.objects_pb2 import Node, Service
 from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodeState, PortConfig, TaskState
 
@@ -94,7 +94,15 @@ def _fits_one_node(service: Service, tx: Transaction) -> bool:
         return False
     active = (node for node in tx.nodes if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE)
     ready = (node for node in active if node.status.state == NodeState.NODE_STATE_READY)
-    return any(not node.description.pressures and service_fits(service.spec, node) for node in ready)
+    return any(service_fits(service.spec, node) and not _is_full_for(service, node, tx) for node in ready)
+
+
+def _is_full_for(service: Service, node: Node, tx: Transaction) -> bool:
+    """A node under pressure takes only the replacements of its own tasks."""
+    if not node.description.pressures:
+        return False
+    slots = {task.slot for task in tx.tasks.by("service", service.id) if task.node_id == node.id and is_wanted(task)}
+    return len(slots) < _task_count(service)
 
 
 async def _place_service(

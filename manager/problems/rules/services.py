@@ -308,5 +308,8 @@ def image_on_one_node(view: View, service: Service) -> Findings:
         name = image.partition("@")[0]
         fix = f"on {node}: flota image tag {name} REGISTRY/NAME && flota image push REGISTRY/NAME"
         fix += f"; then on a manager: flota service update --image REGISTRY/NAME {service.spec.annotations.name}"
+        if any(mount.source == image for mount in service.spec.task.container.mounts):
+            # --image would replace the service's program with the mounted files.
+            fix = "make a second node available that the service may run on, or add a manager"
         yield IMAGE_ON_ONE_NODE.problem(service, text, fix)
         return

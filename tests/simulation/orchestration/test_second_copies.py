@@ -49,6 +49,12 @@ async def test_an_image_that_no_other_node_may_copy_is_reported() -> None:
         await asyncio.sleep(120)
         assert (asked, world.service("web").meta.version.index) == ([], version), "a new leader changes nothing"
 
+        mount = f'mounts {{ type: TYPE_IMAGE source: "app:1@{IMAGE}" target: "/files" }}'
+        await world.edit(f'task {{ container {{ image: "other" {mount} }} }}', "web")
+        await asyncio.sleep(60)
+        (problem,) = await found(world.store, 0, "image-on-one-node")
+        assert "--image" not in problem.fix
+
         await world.edit(f'task {{ container {{ image: "app:1@{IMAGE}" }} }}', "web", clear="task")
         await asyncio.sleep(60)
         assert (asked, await told()) == ([second.id], [])

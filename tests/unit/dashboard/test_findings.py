@@ -306,11 +306,13 @@ async def test_a_preview_names_storage_that_another_mount_replaces(clients: Clie
     assert "no longer mounted" not in await clients.deploy(file("b:/data"), "--dry-run")
 
 
-async def test_a_node_with_a_full_disk_does_not_count_for_placement(clients: Clients) -> None:
+async def test_a_node_with_a_full_disk_takes_only_replacement_tasks(clients: Clients) -> None:
+    await clients.cli(f"service create -q --name web --update-monitor 1ms --constraint node.hostname==m1 {IMAGE}")
     node = copy.deepcopy(clients.daemon.cluster.node("m1"))
     node.description.pressures.append(NodePressure.NODE_PRESSURE_DISK)
     clients.daemon.run(clients.daemon.cluster.put(node))
     assert "cannot be placed" in await clients.cli(f"service create -d --constraint node.hostname==m1 {IMAGE}")
+    assert "cannot be placed" not in await clients.cli("service update --dry-run --publish-add 81:80 web")
 
 
 async def test_a_scaling_counts_the_tasks_on_paused_nodes_and_a_follower_needs_its_service(clients: Clients) -> None:
