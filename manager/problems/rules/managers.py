@@ -15,7 +15,7 @@ from flota.manager.problems.rules.nodes import is_lost
 from flota.specs.node_names import node_name
 from flota.specs.problems import NO_LEADER_CODE, RESTORE_QUORUM
 from flota.specs.reboots import is_expected_back
-from flota.v1.types_pb2 import NodeRole
+from flota.v1.types_pb2 import NodeRole, NodeState
 
 # No rule yields this code: managers and clients add it to their answers (`flota.specs.problems.no_leader`).
 NO_LEADER = Code(
@@ -120,6 +120,7 @@ def manager_count(view: View) -> Findings:
         text, missing = f"the swarm has {count} managers, which tolerate no more failures than {count - 1}", 1
     else:
         return
-    workers = sorted(map(node_name, nodes.by("role", NodeRole.NODE_ROLE_WORKER)))[:missing]
+    candidates = nodes.by("role", NodeRole.NODE_ROLE_WORKER)
+    workers = sorted(node_name(node) for node in candidates if node.status.state != NodeState.NODE_STATE_DOWN)[:missing]
     fix = f"flota node promote {' '.join(workers)}" if len(workers) == missing else "flota node add --manager HOST"
     yield COUNT.problem(SWARM, text, fix)

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from itertools import islice
 
 from flota.manager.availability import may_be_paused
 from flota.manager.clock import seconds
@@ -128,10 +129,11 @@ def replicas(view: View, service: Service) -> Findings:
     is_expected |= bool(ready) and ready + _new_replicas(view, service, tasks, wanted) >= wanted
     lost = _lost_nodes(view, tasks)
     is_expected |= ready + sum(may_be_paused(node, view.now) for node in lost) >= wanted
+    command = "explain" if Phase.UNSCHEDULABLE in phases and not lost else "ps"
     yield REPLICAS.problem(
         service,
         text,
-        f"flota service ps {name}",
+        f"flota service {command} {name}",
         severity=WARNING if ready else CRITICAL,
         pending=is_expected,
         planned=not (unready or lost or status.given_up_tasks or any(_follows_failure(view, task) for task in tasks)),
@@ -311,5 +313,14 @@ def image_on_one_node(view: View, service: Service) -> Findings:
         if any(mount.source == image for mount in service.spec.task.container.mounts):
             # --image would replace the service's program with the mounted files.
             fix = "make a second node available that the service may run on, or add a manager"
-        yield IMAGE_ON_ONE_NODE.problem(service, text, fix)
+        yield IMAGE_ON_ONE_NODE.problem(service, text, fix, cause=_cause_of_only_node(view))
         return
+
+
+def _cause_of_only_node(view: View) -> str:
+    """If all nodes but one are down, return the ID of one of their problems."""
+    nodes = view.store.nodes
+    up = (node for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN)
+    if len(list(islice(up, 2))) > 1:
+        return ""
+    return next((DOWN.id_of(node) for node in nodes if node.status.state == NodeState.NODE_STATE_DOWN), "")

@@ -94,6 +94,29 @@ async def test_an_old_failure_of_a_running_replica_does_not_explain_a_missing_on
     assert await swarm.said("service-replicas") == ["warning: service web has 1 of 2 replicas → flota service ps web"]
 
 
+async def test_a_replica_without_a_node_points_to_the_explanation(swarm):
+    [task] = await swarm.add(running=1)
+    await swarm.change(task, 'node_id: "" status { state: TASK_STATE_PENDING error: "no suitable node" }')
+    assert (await swarm.said("service-replicas"))[0].endswith("→ flota service explain web")
+
+
+@pytest.mark.parametrize(("state", "is_down"), [("NODE_STATE_READY", False), ("NODE_STATE_DOWN", True)])
+async def test_an_only_copy_is_a_consequence_if_the_other_node_is_down(swarm, state, is_down):
+    await swarm.add('task { container { image: "app" } }')
+    await swarm.change(swarm.store.services.get("s1"), 'only_copies { key: "app" value: "m1" }')
+    await swarm.add_node("w1")
+    await swarm.change(swarm.node("w1"), f"status {{ state: {state} }}")
+    problems = await found(swarm.store, time.time(), "image-on-one-node", "node-down")
+    assert [bool(problem.cause) for problem in problems if problem.code == "image-on-one-node"] == [is_down]
+
+
+async def test_a_worker_that_is_down_is_not_proposed_as_a_manager(swarm):
+    for name in ("w1", "w2", "w3"):
+        await swarm.add_node(name)
+    await swarm.change(swarm.node("w1"), "status { state: NODE_STATE_DOWN }")
+    assert (await swarm.said("manager-count"))[0].endswith("→ flota node promote w2 w3")
+
+
 async def test_a_replica_on_a_node_that_is_down_names_the_node(swarm):
     await swarm.add(running=1)
     await swarm.change(swarm.node("m1"), "status { state: NODE_STATE_DOWN }")
