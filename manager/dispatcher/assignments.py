@@ -197,7 +197,10 @@ class Assignments:
         if not is_replica(task) or task.HasField("job_iteration") or self._tables.services.get(task.service_id) is None:
             return False
         slot = self._tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
-        return not any(other.status.state < running == other.desired_state for other in slot)
+        # If the slot has a ready task, a starting one replaces that task, and not this one.
+        return any(map(is_ready, slot)) or not any(
+            other.status.state < running == other.desired_state for other in slot
+        )
 
     def _task_change(self, task: Task) -> AssignmentChange:
         node = self._tables.nodes.get(task.node_id)

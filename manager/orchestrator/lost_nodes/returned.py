@@ -114,6 +114,10 @@ def _choose(
 def _is_reported(task: Task, node: Node, world: World, decision: Decision) -> bool:
     if not is_node_ready(node):
         return False
+    has_new_status = seconds(task.status.applied_at) > seconds(node.status.since)
+    if has_new_status and task.status.state < TaskState.TASK_STATE_STARTING:
+        # The task has no program whose end could be unknown. Its progress may have displaced its confirmation.
+        return True
     is_old = not features.supports(node, features.TASK_CONFIRMATIONS)
     at = seconds(node.status.since) + (_CHANGES_TIMEOUT if is_old else _REPORT_TIMEOUT)
     return _is_confirmed(task, node) or decision.has_passed(at, world)

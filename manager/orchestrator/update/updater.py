@@ -50,7 +50,7 @@ from flota.manager.orchestrator.update.verdicts import (
     proof_of,
 )
 from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable, was_assigned
-from flota.specs.rollout.monitoring import ran_since, stopped_at
+from flota.specs.rollout.monitoring import is_crash_looping, ran_since, stopped_at
 from flota.specs.rollout.updates import is_open
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import ended_as_expected
@@ -290,7 +290,10 @@ class _Step:
             return update_status.without_tasks(service, world.now)
         if self.dirty:
             return self._fail_by(self.verdicts[self.dirty[0].key])
-        current = (task for slot in self.live for task in slot.live)
+        # A slot in a crash loop proves nothing. Among several such slots, one is always within its monitor time.
+        current = (
+            task for slot in self.live for task in slot.live if not is_crash_looping(task, slot.tasks, world.now)
+        )
         lost = [verdict for verdict in self.verdicts.values() if verdict.outcome in (Outcome.AWAY, Outcome.LOST)]
         ran = len(bad) + len(lost) < len(self.verdicts)
         if (bad or lost) and not ran:

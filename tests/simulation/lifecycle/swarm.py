@@ -12,6 +12,7 @@ from math import inf
 from flota.manager.clock import seconds
 from flota.manager.control.servicer import Control
 from flota.manager.controllers.reboots.loop import Reboots
+from flota.specs.rollout.status import is_about
 from flota.specs.services.replicas import replicas_of
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.rollouts_pb2 import Rollout
@@ -199,7 +200,7 @@ class ClaimRecorder:
         if service is None:
             return Claim("", 0, "", False, "", "", now())
         rollout = self._store.rollouts.get(service.id)
-        if rollout is None or rollout.spec_version != service.spec_version:
+        if rollout is None or not is_about(rollout, service):
             rollout = Rollout()
         replicas = None if service.spec.HasField("global") else replicas_of(service)
         state = service.update_status.state

@@ -30,6 +30,9 @@ HISTORIES = [
     "create quick --replicas=3 --volume-per-slot --on-failure=continue; sleep 1; update crashes",
     "create helper-first --publish --volume-per-slot; update quick; sleep 3; rollback",
     "create helper-first --replicas=2 --route; power-off n2 20 &; sleep 8; scale 4",
+    "create slow --global --route --health --start-first; disconnect n1 60 &; sleep 0.1; update slow &; sleep 1",
+    "create very-slow --replicas=2 --dnsrr --start-first; update quick; failover; drain n1",
+    "create quick --publish --health --volume --on-failure=continue; scale 5; update crashes &; sleep 0.1",
     "create crashes; update quick; rollback",
     "create crashes --on-failure=rollback; stop; start; update exits",
 ]
