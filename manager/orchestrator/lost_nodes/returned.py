@@ -11,7 +11,7 @@ from flota.manager.availability import is_flapping, is_restarting
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, short
-from flota.manager.orchestrator.lost_nodes.replacing import has_several_replicas
+from flota.manager.orchestrator.lost_nodes.replacing import has_several_replicas, may_have_started
 from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.orchestrator.tasks import is_gone, is_node_ready, must_leave, with_desired_state
@@ -104,6 +104,8 @@ def _choose(
                 decision.wake(world.now + _RECHECK_INTERVAL)
                 return []
             return [_release(task, world, f"{short(serving.id)} serves in its place and stays: {why}")]
+    elif task.status.state < TaskState.TASK_STATE_STARTING and any(map(may_have_started, others)):
+        return [_release(task, world, "its node is back, and a replacement task has started before it")]
     elif has_several_replicas(service) and is_flapping(node, world.now) and any(map(_is_starting, others)):
         until = seconds(node.status.since) + _START_TIMEOUT
         if not decision.has_passed(until, world):

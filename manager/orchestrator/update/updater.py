@@ -135,7 +135,7 @@ class _Step:
             stall = stall_of(self.service, self.live, to_do, plan, self.world)
             if stall is None and not to_do:
                 self._record_proofs()
-                return self._finish(bad)
+                return None if any(map(self._is_moving, self.live)) else self._finish(bad)
             if stall is not None and is_overdue(self.service, stall.since, stall.limit, self.world, self.decision):
                 return self._fail(stall.reason, cause=stall.cause)
         self._advance(to_do, self.busy | self.filled | self._first_batch())
@@ -151,6 +151,13 @@ class _Step:
         if verdict.outcome is Outcome.STARTING or classify(task) is Phase.ON_TRIAL:
             return True
         return not self.decision.has_passed(ran_since(task) + self.plan.delay, self.world)
+
+    def _is_moving(self, slot: Slot) -> bool:
+        """Whether a move has stopped the slot's task, and the next one may still start within the deadline."""
+        task = slot.live[0]
+        if not task.moves or task.HasField("not_before") or classify(task) is not Phase.STARTING:
+            return False
+        return not self.decision.has_passed(seconds(task.meta.created_at) + self.plan.deadline, self.world)
 
     def _first_batch(self) -> set[Key]:
         """Return the first batch's slots. They count against parallelism until the batch passes the monitor time."""

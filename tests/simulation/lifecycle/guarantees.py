@@ -347,7 +347,8 @@ def _seems_ready(record: Record, run: Run, time: float) -> bool:
 
 
 def _seems_to_serve(record: Record, run: Run, time: float) -> bool:
-    if run.signalled == inf and run.started <= time < run.ended + _SOON and _is_disturbed(record, run.ended):
+    is_unreported = bool(record.during(run.ended - _RECOVERY_TIME, run.ended + _LATENCY, *_FAULTS))
+    if run.signalled == inf and run.started <= time < run.ended + _SOON and is_unreported:
         return True
     return _seems_ready(record, run, time) and (
         run.failed < inf or time < min(_withdrawn_at(record, run), run.signalled)

@@ -33,6 +33,9 @@ HISTORIES = [
     "create slow --global --route --health --start-first; disconnect n1 60 &; sleep 0.1; update slow &; sleep 1",
     "create very-slow --replicas=2 --dnsrr --start-first; update quick; failover; drain n1",
     "create quick --publish --health --volume --on-failure=continue; scale 5; update crashes &; sleep 0.1",
+    "create quick --publish; update never-listens &; sleep 7; power-off n1 20 &; sleep 1; scale 4 &; sleep 0.1",
+    """create ignores-sigterm --replicas=2 --publish; drain n3; update crashes-late; update ignores-sigterm &; sleep 7
+    job; drain n2""",
     "create crashes; update quick; rollback",
     "create crashes --on-failure=rollback; stop; start; update exits",
 ]
