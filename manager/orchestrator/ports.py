@@ -59,13 +59,13 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
     current = [other for other in running if should_run(other) and not is_down(tables.nodes.get(other.node_id))]
     # Of the tasks that have ended, the one that ran longest has had the most time to open its ports.
     ended = (other for other in candidates if other.spec == candidates[-1].spec)
-    samples = current or running or sorted(ended, key=lambda other: ran_for(other) or 0.0)[-1:]
+    samples = current or running or sorted(ended, key=_observed_for)[-1:]
     if samples:
         # Versions with different target ports may have no port in common.
         samples = [other for other in samples if exposed_ports(other) == exposed_ports(samples[-1])]
         common = _common_ports(samples) | _late_ports(own, started)
-        if not running and (ran_for(samples[0]) or 0.0) < _STARTED_AFTER:
-            common |= targets & _common_ports(list(filter(serves, started)))
+        if not running and _observed_for(samples[0]) < _STARTED_AFTER:
+            common |= targets & _common_ports(list(filter(serves, started)) or started[-1:])
         choice.predecessor_ports[:] = tcp_ports(common)
         fixed = common - _ephemeral_ports(started)
     elif tasks and not tasks[-1].HasField("running_since"):
@@ -80,6 +80,11 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
     if choice.must_listen and (service := tables.services.get(task.service_id)) is not None:
         choice.listen_deadline = max(service.spec.update.deadline.seconds, service.spec.rollback.deadline.seconds, 0)
     return choice
+
+
+def _observed_for(task: Task) -> float:
+    """Seconds for which an ended task is known to have run. A lost task's end is recorded only after the next boot."""
+    return 0.0 if task.status.lost else ran_for(task) or 0.0
 
 
 def _common_ports(tasks: Sequence[Task]) -> set[int]:

@@ -36,6 +36,8 @@ HISTORIES = [
     "create quick --publish; update never-listens &; sleep 7; power-off n1 20 &; sleep 1; scale 4 &; sleep 0.1",
     """create ignores-sigterm --replicas=2 --publish; drain n3; update crashes-late; update ignores-sigterm &; sleep 7
     job; drain n2""",
+    "create helper-first --replicas=3 --route; drain n3; power-off n1 60 &; sleep 1; update very-slow; rollback",
+    "create helper-first --publish; update very-slow; crash 1 &; sleep 0.1; rollback",
     "create crashes; update quick; rollback",
     "create crashes --on-failure=rollback; stop; start; update exits",
 ]
