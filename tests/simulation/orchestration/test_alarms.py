@@ -138,7 +138,7 @@ async def test_every_notifier_gets_an_escalation_with_severity_and_fix(url):
         first, second = (message.body.splitlines() for message in receiver.messages)
         assert first[1:] == ["  Severity: warning. Fix: flota service explain web"]
         assert second[0].startswith("Escalated: service web has 0 of 3 replicas")
-        assert second[1:] == ["  Severity: critical. Fix: flota service ps web"]
+        assert second[1:] == ["  Severity: critical. Fix: flota service explain web"]
 
 
 @on_virtual_time
