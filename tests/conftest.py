@@ -12,6 +12,7 @@ from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from flota.manager.raft import disk_reserve
 from tests import needs, suites
@@ -45,6 +46,9 @@ settings.register_profile(
     "explore", deadline=None, database=None, max_examples=max(1, EXPLORED), suppress_health_check=_IGNORED_CHECKS
 )
 settings.load_profile("explore" if EXPLORED else "steady")
+if not EXPLORED:
+    # Hypothesis draws constants from the imported modules. Examples would then depend on the tests that ran before.
+    providers.is_local_module_file = lambda path: False
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

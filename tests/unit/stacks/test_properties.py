@@ -125,7 +125,7 @@ def test_merging_a_file_with_itself_changes_nothing(tree: Any) -> None:
         # Merging removes duplicate entries, so skip files that have any.
         assume(len({one["spread"] for one in preferences}) == len(preferences))
     for network in project.tree.get("networks", {}).values():
-        subnets = [to_yaml(one) for one in ((network or {}).get("ipam") or {}).get("config", [])]
+        subnets = [pool.get("subnet") for pool in ((network or {}).get("ipam") or {}).get("config", [])]
         assume(len(set(subnets)) == len(subnets))
     twice = load([Source("c.yml", text)] * 2, "/nowhere", ENVIRONMENT, name="s")
     assert to_yaml(twice.tree) == to_yaml(project.tree)
