@@ -28,7 +28,7 @@ from tests.simulation.lifecycle.swarm import SERVICE, Swarm, now
 
 # Seconds after which the operator goes on to the next line, and for which the swarm may work after the last line.
 _COMMAND_TIMEOUT, _SETTLE_TIMEOUT = 90, 1500
-# A history also ends after this many failures of programs since its last line.
+# A history also ends after this many failures of the wanted version since its last line.
 _MAX_FAILURES = 20
 # Seconds for which a task may wait for a port, without any write.
 _PORT_TIMEOUT = 305
@@ -88,7 +88,8 @@ class Operator:
     def _is_settled(self) -> bool:
         record = self._record
         claim = record.claims[-1]
-        if sum(record.commands[-1].start < run.failed < inf for run in record.runs) > _MAX_FAILURES:
+        wanted = (run for run in record.runs if run.image == claim.image)
+        if sum(record.commands[-1].start < run.failed < inf for run in wanted) > _MAX_FAILURES:
             return True
         if claim.update_state in ("updating", "rollback_started"):
             return False
