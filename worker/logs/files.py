@@ -172,8 +172,8 @@ class LogFile:
         except FileNotFoundError:
             return False
         inode = os.fstat(file.fileno()).st_ino
-        if inode == self._inode:
-            # Rotation has given the file that was opened last a numbered name.
+        if inode == self._inode or self._is_copy_of_open_file(file):
+            # Rotation has given the file that was opened last a numbered name, and may have compressed it.
             file.close()
             self._number = max(self._number, number)
             return False
@@ -182,6 +182,14 @@ class LogFile:
         # A file without a number sorts after all numbered files.
         self._number = number or max((one for one, _ in chain.full(self.path)), default=self._number)
         return True
+
+    def _is_copy_of_open_file(self, file: BinaryIO) -> bool:
+        """Lines have timestamps, so the size and the first chunk identify a file that is not empty."""
+        if self._file is None:
+            return False
+        ours, other = self._file.fileno(), file.fileno()
+        has_same_size = os.fstat(ours).st_size == os.fstat(other).st_size > 0
+        return has_same_size and os.pread(ours, CHUNK, 0) == os.pread(other, CHUNK, 0)
 
     def _was_replaced(self, file: BinaryIO) -> bool:
         try:

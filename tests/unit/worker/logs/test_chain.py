@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from flota.worker.logs import chain, files
@@ -158,6 +158,7 @@ def test_a_log_stays_bounded_across_container_restarts(conmon: Conmon) -> None:
 
 @pytest.mark.slow
 @settings(max_examples=200)
+@example(steps=["rotate", "rotate", "read", "write", "rotate", "compress"], chunk=64, tail=0, since=0)
 @given(
     steps=st.lists(st.sampled_from(["write", "write", "rotate", "arrange", "compress", "read"]), max_size=40),
     chunk=st.integers(64, 300),
