@@ -101,7 +101,7 @@ class FollowOptions(NamedTuple):
             return (slot.task.service_id, slot.task.slot) not in earlier
 
         ids = [service.id for service in grown]
-        if messages := await shortfalls(session, ids, is_added, stall_timeout=self.stall_timeout):
+        if messages := await shortfalls(session, ids, is_added, stall_timeout=self.stall_timeout, warns_of_ports=True):
             raise NotConverged(multiline([*messages, *(line for service in grown for line in updates.advice(service))]))
 
     async def history(self, session: Session, *service_ids: str) -> list[Task]:

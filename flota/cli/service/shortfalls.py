@@ -6,12 +6,14 @@ from collections import defaultdict
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
+from flota.cli.output.screen import echo
 from flota.cli.session import Session
 from flota.client.watch import Selector, View, watch_until
 from flota.specs.rollout.shortfalls import shortfall_of
-from flota.specs.rollout.slots import Slot
+from flota.specs.rollout.slots import Slot, survey
 from flota.specs.rollout.status import evaluate, monitor_time
 from flota.specs.services.service_tasks import is_job
+from flota.specs.services.task_warnings import about_closed_ports
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 
@@ -27,6 +29,7 @@ async def shortfalls(
     waits_if_blocked: bool = True,
     limit: float | None = None,
     stall_timeout: float | None = None,
+    warns_of_ports: bool = False,
 ) -> list[str]:
     """Wait until the awaited slots are stable or have failed. Return a message for each unready service.
 
@@ -34,6 +37,7 @@ async def shortfalls(
     """
     ids, messages = sorted(service_ids), list[str]()
     final_phases = {Rollout.PHASE_FAILED} if waits_if_blocked else {Rollout.PHASE_FAILED, Rollout.PHASE_BLOCKED}
+    warnings: list[str] = []
     ready_since: dict[str, float] = {}
     progress_seen_at: dict[tuple[str, int], float] = {}
 
@@ -47,6 +51,7 @@ async def shortfalls(
     def is_decided(view: View) -> bool:
         now, is_open = time.monotonic(), False
         messages.clear()
+        warnings.clear()
         tasks = defaultdict[str, list[Task]](list)
         for task in view.tasks.values():
             tasks[task.service_id].append(task)
@@ -57,6 +62,9 @@ async def shortfalls(
                 is_open |= shortfall.phase not in final_phases and not is_stalled(service, tasks[id], view, now)
             else:
                 is_open |= now < ready_since.setdefault(id, now) + min(monitor_time(service), _MAX_MONITOR_TIME)
+                if warns_of_ports:
+                    awaited = filter(is_awaited, survey(service, tasks[id], view.nodes).slots)
+                    warnings.extend(about_closed_ports(service, awaited, view.nodes))
         return not is_open
 
     selectors = [Selector(kind="service", ids=ids), Selector(kind="task", service_ids=ids), Selector(kind="node")]
@@ -64,4 +72,6 @@ async def shortfalls(
         with suppress(TimeoutError):
             async with asyncio.timeout(limit):
                 await watch_until(session, selectors, is_decided, lambda: _POLL_INTERVAL)
+    for warning in warnings:
+        echo(f"Warning: {warning}", err=True)
     return messages

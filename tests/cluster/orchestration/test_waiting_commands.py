@@ -114,6 +114,16 @@ def test_a_paused_node_is_skipped(user):
     assert user.versions("agent") == [("w1", "1")]
 
 
+def test_a_scale_in_a_paused_update_warns_of_a_closed_port(user):
+    user.create("web", "--replicas 2 -p 8080:80")
+    user.flota("service update -d --update-monitor 2s --update-delay 1h --env-add V=2 web")
+    wait_until(lambda: any(version == "2" for _, version in user.versions("web")), "the update has begun")
+    user.flota("service pause web")
+    output = user.flota("service scale web=3")
+    assert "stays paused" in output
+    assert "does not listen on the published or routed port 80" in output
+
+
 def test_a_drained_node_holds_up_no_command(user):
     user.flota("node update --availability drain --wait w2")
     user.flota(f"service create --name migrate --mode replicated-job {ON_WORKERS} busybox true")
