@@ -57,6 +57,17 @@ def machine(_machine):
     assert _machine.swarm.runs("bank_web", 1)
 
 
+def test_a_layer_is_evicted_from_a_disk_that_mostly_has_other_data(machine) -> None:
+    """This comes first: while the worker finishes an eviction, it would not measure the other data before the layer."""
+    other = machine.disk / "other"
+    other.write_bytes(bytes(55 << 20))
+    try:
+        machine.run("late", "cat /dev/zero >/export; exec sleep 1d")
+        wait_until(lambda: "evicted" in machine.errors("late"), "the eviction", step=0.3)
+    finally:
+        other.unlink()
+
+
 @pytest.mark.parametrize(
     ("name", "script", "unit"),
     [
@@ -69,14 +80,6 @@ def test_the_task_that_fills_the_disk_is_evicted(machine, name, script, unit) ->
     machine.run(name, f"{script}; exec sleep 1d")
     wait_until(lambda: "evicted: the node's disk was nearly full" in machine.errors(name), "the eviction", step=0.3)
     assert unit in machine.errors(name)
-
-
-def test_a_layer_is_evicted_from_a_disk_that_mostly_has_other_data(machine) -> None:
-    other = machine.disk / "other"
-    other.write_bytes(bytes(55 << 20))
-    machine.run("late", "cat /dev/zero >/export; exec sleep 1d")
-    wait_until(lambda: "evicted" in machine.errors("late"), "the eviction", step=0.3)
-    other.unlink()
 
 
 def test_a_volume_that_fills_the_disk_is_named_and_its_stack_can_be_removed(machine) -> None:
