@@ -8,7 +8,7 @@ import pytest
 from flota.lab import Lab
 from tests.cluster.waiting import wait_until
 
-REFUSED = (("CreateService bound", "a bind mount"), ("RemoveNode m1", "RemoveNode"))
+REFUSED = (("CreateService bound", "a bind mount"), ("RemoveNode m1", "removing a node"))
 
 
 def test_every_manager_enforces_and_audits_a_users_role(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
