@@ -3,7 +3,7 @@
 The loop updates a `NodeSet` from events and reacts at once. Events that arrive during a commit are handled together in
 the next iteration, so bursts coalesce without a delay (Swarm waits 50 ms). Decisions are committed in transactions of
 at most 200 tasks, which succeed only if the tasks and nodes are unchanged. A task without a suitable node waits until a
-node changes or resources are freed. Decisions are never revisited.
+node changes, resources are freed, or its storage may be elsewhere. Decisions are never revisited.
 """
 
 import asyncio
@@ -36,6 +36,7 @@ from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.node_names import node_name
 from flota.specs.ownership import queue_owner
+from flota.specs.rollout.lifecycle import was_assigned
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
@@ -58,7 +59,7 @@ class Scheduler(WatchLoop):
     """The scheduler's control loop. Runs on the leader."""
 
     name = "scheduler"
-    kinds = ("task", "node", "service", "cluster", "volume_home")
+    kinds = ("task", "node", "service", "cluster", "volume_home", "bind_home", "backup_target", "stack")
 
     def __init__(self, store: Store, clock: Clock, rng: Random, trial: Transaction | None = None) -> None:
         """Pass `trial` for a dry run that plans as if that transaction were committed.
@@ -83,6 +84,7 @@ class Scheduler(WatchLoop):
         self._waiting: dict[str, Task] = {}
         self._stuck: dict[str, Task] = {}
         self._capacity_seen = 0
+        self._bindings_changed = False
         self._forget_at = 0.0
 
     def _begin(self) -> Iterator[None]:
@@ -118,7 +120,7 @@ class Scheduler(WatchLoop):
         for event in events:
             removed = event.kind == StoreAction.KIND_REMOVE
             if self._stuck and _may_change_bindings(event):
-                self._nodes.room += 1
+                self._bindings_changed = True
             if isinstance(event.object, Task):
                 if removed:
                     self._forget_task(event.object.id)
@@ -202,6 +204,10 @@ class Scheduler(WatchLoop):
         if self._stuck and self._nodes.room != self._capacity_seen:
             self._waiting |= self._stuck
             self._stuck.clear()
+        elif self._bindings_changed:
+            for task in [task for task in self._stuck.values() if task.spec.container.mounts]:
+                self._waiting[task.id] = self._stuck.pop(task.id)
+        self._bindings_changed = False
         return bool(self._waiting)
 
     async def _reconcile(self) -> float:
@@ -219,6 +225,8 @@ class Scheduler(WatchLoop):
             del self._waiting[task_id]
         self._capacity_seen = self._nodes.room
         outcome = self.decide(tasks.values(), now)
+        # Before the first `await`, so that no event can arrive for a task that is in neither collection.
+        self._stuck |= {task_id: tasks[task_id] for task_id, _ in outcome.unplaced}
         PASS.observe(time.perf_counter() - began)
         placed = round_robin(outcome.placed, lambda one: queue_owner(tasks[one[0]].service_annotations))
         packs = list(_packed(placed, tasks))
@@ -257,7 +265,7 @@ class Scheduler(WatchLoop):
         nodes: dict[str, Node] = {}
         # Skip tasks that are tied to their volumes. They must go through `_commit`, which records each volume's node.
         plain = [task for task in tasks.values() if not homes.follows_volumes(task, self._store)]
-        if self._waiting or (self._stuck and self._nodes.room != self._capacity_seen):
+        if self._is_due():
             # Older tasks may have a better right to the capacity, so the loop decides for all of them together.
             plain = [task for task in plain if not reserves_resources(task)]
         for placed in self.decide(plain, now).placed:
@@ -347,8 +355,6 @@ class Scheduler(WatchLoop):
 
     async def _explain(self, unplaced: list[tuple[str, str]], tasks: dict[str, Task], turn: asyncio.Semaphore) -> bool:
         """Store in each unplaced task why it waits. An unchanged message is not written again."""
-        for task_id, _ in unplaced:
-            self._stuck[task_id] = tasks[task_id]
         DECISIONS.labels("no_node").inc(len(unplaced))
         news = []
         for task_id, why in sorted(unplaced, key=lambda one: not tasks[one[0]].room_after):
@@ -384,16 +390,13 @@ class Scheduler(WatchLoop):
 
 
 def _may_change_bindings(event: Event) -> bool:
-    match event.object:
-        case Task() as task:
-            old = event.old
-            if not task.spec.container.mounts or not isinstance(old, Task):
-                return False
-            return _binding_inputs(old) != _binding_inputs(task)
-        case Service() as service:
-            return bool(service.spec.task.container.mounts)
-        case Node():
-            return event.kind == StoreAction.KIND_REMOVE
+    """Whether the event may change which nodes have the storage of a pending task."""
+    match event.object, event.old:
+        case Task() as task, _ if was_assigned(task):
+            return bool(task.spec.container.mounts)
+        case Task() as task, old:
+            # The scheduler's own explanation must not cause another attempt.
+            return isinstance(old, Task) and _binding_inputs(old) != _binding_inputs(task)
     return True
 
 

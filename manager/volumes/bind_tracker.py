@@ -78,7 +78,9 @@ class BindTracker(KeyedController[str]):
         if not bind_homes.left_homes(task, volumes, store):
             if task.HasField("bind_search"):
                 await store.update(partial(_record, task_id=key, search=None))
-            return None
+            # The homes also depend on other tasks, whose events are too many to follow for each pending task.
+            mounts = task.spec.container.mounts
+            return _INTERVAL if placing_binds(mounts) or required_sources(mounts) else None
         nodes, checked = bind_homes.candidates(task, volumes, store), bind_homes.without_creation(task, store)
         self._pending[key], found = bool(nodes), list[str]()
         for start in range(0, len(nodes), _NODES_AT_ONCE):
