@@ -119,17 +119,19 @@ def test_a_pending_task_is_placed_once_its_obstacle_is_gone(state, others, needs
 
 
 @pytest.mark.parametrize(
-    ("change", "is_retried"),
+    ("mounts", "change", "is_retried"),
     [
-        (("nodes", "a", {"spec__annotations__labels": {"disk": "ssd"}}), True),
-        (("nodes", "a", {}), False),
-        (("tasks", "new", {"desired_state": "TASK_STATE_READY"}), False),
-        (("tasks", "db", {"status__message": "running"}), False),
-        (("tasks", "db", {"bind_search": {}}), True),
-        (("services", "db", {"spec__annotations__labels": {"team": "shop"}}), False),
+        ({}, ("nodes", "a", {"spec__annotations__labels": {"disk": "ssd"}}), True),
+        ({}, ("nodes", "a", {}), False),
+        ({}, ("tasks", "new", {"desired_state": "TASK_STATE_READY"}), False),
+        ({}, ("tasks", "db", {"status__message": "running"}), False),
+        ({}, ("services", "db", {"spec__annotations__labels": {"team": "shop"}}), False),
+        (MOUNTS, ("tasks", "db", {"status__container__container_id": "c"}), True),
+        (MOUNTS, ("tasks", "new", {"bind_search": {}}), True),
+        (MOUNTS, ("tasks", "new", {}), False),
     ],
 )
-def test_a_pending_task_is_retried_only_with_a_reason_and_is_not_written_again(change, is_retried):
+def test_a_pending_task_is_retried_only_with_a_reason_and_is_not_written_again(mounts, change, is_retried):
     def attempts():
         return sum(
             sample.value
@@ -146,7 +148,7 @@ def test_a_pending_task_is_retried_only_with_a_reason_and_is_not_written_again(c
         assert status.message == status.error == "no suitable node (insufficient resources on 1 node)"
         assert (attempts() - before, leader.store.index) == (is_retried, index)
 
-    lead(story, node("a"), service("db"), changed(DB, **MOUNTS), task("new", cpus=1))
+    lead(story, node("a"), service("db"), changed(DB, **MOUNTS), task("new", cpus=1, **mounts))
 
 
 @pytest.mark.parametrize("cpus", [1, 5], ids=["assignment", "explanation"])
