@@ -591,7 +591,7 @@ def _concerns_peers(old: Task, new: Task) -> bool:
         (is_presumed_lost(old) and not is_presumed_lost(new))
         or old.target_ports != new.target_ports
         or old.status.boot_id != new.status.boot_id
-        or old.status.container.served_ports_closed != new.status.container.served_ports_closed
+        or (is_presumed_lost(new) and classify(as_sent(old)) is not classify(as_sent(new)))
     )
 
 

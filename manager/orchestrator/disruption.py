@@ -158,9 +158,9 @@ class Budget:
         """Return the Unix time until which other slots wait for this task."""
         world, node = self._world, self._world.node(task.node_id)
         match classify(task, node):
-            case Phase.READY if is_at_work(task, node):
-                return ran_since(task) + self._plan.delay
             case Phase.READY:
+                return ran_since(task) + self._plan.delay
+            case Phase.PORTS_CLOSED:
                 is_coming = True
             case Phase.PENDING | Phase.STANDBY | Phase.STARTING | Phase.ON_TRIAL:
                 if task.moves:

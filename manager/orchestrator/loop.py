@@ -324,7 +324,6 @@ class Orchestrator(WatchLoop):
         has_news = (
             moved
             or old.status.error != task.status.error
-            or old.status.container.served_ports_closed != task.status.container.served_ports_closed
             or old.status.boot_id != task.status.boot_id
             or old.recovered_at != task.recovered_at
             or classify(old) is not classify(task)

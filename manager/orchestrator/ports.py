@@ -14,12 +14,7 @@ from flota.manager.store import ReadTables, tasks_of
 from flota.specs.rollout.lifecycle import is_down, should_run
 from flota.specs.rollout.monitoring import ran_for
 from flota.specs.sort_keys import slot_order
-from flota.v1.listening_ports import (
-    EPHEMERAL_PORTS,
-    exposed_ports,
-    reported_ports,
-    tcp_ports,
-)
+from flota.v1.listening_ports import EPHEMERAL_PORTS, exposed_ports, reported_ports, tcp_ports
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
@@ -65,7 +60,7 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
         samples = [other for other in samples if exposed_ports(other) == exposed_ports(samples[-1])]
         common = _common_ports(samples) | _late_ports(own, started)
         if not running and _observed_for(samples[0]) < _STARTED_AFTER:
-            common |= targets & _common_ports(list(filter(serves, started)) or started[-1:])
+            common |= _unopened_ports(samples[0], started, targets)
         choice.predecessor_ports[:] = tcp_ports(common)
         fixed = common - _ephemeral_ports(started)
     elif tasks and not tasks[-1].HasField("running_since"):
@@ -98,6 +93,14 @@ def _late_ports(own: Sequence[Task], started: Sequence[Task]) -> set[int]:
     older = (task for task in started[: started.index(own[0])] if serves(task))
     ports = _common_ports([task for task in older if exposed_ports(task) == exposed_ports(own[0])])
     return ports.difference(*([*task.predecessor_ports, *task.awaited_ports] for task in own))
+
+
+def _unopened_ports(ended: Task, started: Sequence[Task], targets: set[int]) -> set[int]:
+    """The ports that clients may use now, and that a task which ended early may have been about to open."""
+    others = list(filter(serves, started)) or started[-1:]
+    if targets:
+        return _common_ports(others) & targets
+    return _common_ports(others).difference(ended.awaited_ports, *map(exposed_ports, others))
 
 
 def _source_of_targets(task: Task, tasks: Sequence[Task], tables: ReadTables) -> Task:

@@ -40,10 +40,9 @@ def slot_of(task: Task) -> SlotKey:
 
 def limit_for(cluster: Cluster | None, service: Service | None) -> int:
     """Return the number of tasks that a slot keeps. A negative number means no limit."""
-    orchestration = cluster.spec.orchestration if cluster is not None else None
     limit = DEFAULT_LIMIT
-    if orchestration is not None and orchestration.HasField("task_history_retention_limit"):
-        limit = orchestration.task_history_retention_limit
+    if cluster is not None and cluster.spec.orchestration.HasField("task_history_retention_limit"):
+        limit = cluster.spec.orchestration.task_history_retention_limit
     attempts = service.spec.task.restart.max_attempts if service is not None else 0
     return attempts + 1 if attempts and limit >= 0 else limit
 

@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from itertools import chain
 
-from flota.manager.availability import availability, awaits_reboot
+from flota.manager.availability import awaits_reboot
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
-from flota.manager.orchestrator.tasks import is_active, serves
+from flota.manager.orchestrator.tasks import is_active, must_leave, serves
 from flota.manager.scheduler.demand import followed_volumes, host_ports
 from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import binding_homes, bindings
@@ -18,11 +18,6 @@ from flota.v1.platforms import platform_fits
 from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy
 from flota.v1.volume_moves import outlasts_drain
-
-
-def is_draining(node: Node | None) -> bool:
-    """Whether the node is being drained and is not down, so that its tasks can keep running until they move."""
-    return node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN and not is_down(node)
 
 
 def starts_first(service: Service) -> bool:
@@ -41,7 +36,7 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
     node = tables.nodes.get(task.node_id)
     if node is None or is_down(node):
         return False
-    if not (task.evicted or is_draining(node)):
+    if not (task.evicted or must_leave(node)):
         return awaits_reboot(node) and not is_away(node) and moves_before_reboot(service, task, node, tables)
     if not _gets_successor(service, task):
         return False
@@ -88,7 +83,7 @@ def leaves_with_its_volume(task: Task, tables: ReadTables) -> bool:
     if node is None or is_down(node) or node.description.shutting_down:
         return False
     here = [home for home in binding_homes(task, tables) if home.node_id == node.id]
-    if not is_draining(node):
+    if not must_leave(node):
         # A volume moves only with its writers, not with its readers.
         here = [home for home in here if task.service_annotations.name in home.writers]
     if not here or task.HasField("job_iteration"):

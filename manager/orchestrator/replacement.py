@@ -16,7 +16,7 @@ from flota.manager.orchestrator.restart import link_replacement
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, new_slot_task
 from flota.manager.orchestrator.tasks import is_gone, is_shutting_down, serves, with_desired_state, with_traffic
 from flota.manager.store import ReadTables
-from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable, should_run, was_assigned
+from flota.specs.rollout.lifecycle import is_unschedulable, may_get_traffic, should_run, was_assigned
 from flota.specs.rollout.monitoring import ran_since, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
@@ -42,7 +42,7 @@ def begin(new: Task, old: Task, live: Iterable[Task], world: World, why: str, *,
     is_restarting = old.desired_state == _READY and not old.standby and not is_terminal(old)
     is_useful = (old.desired_state == _RUNNING or is_restarting) and was_assigned(old)
     is_kept = is_useful and (start_first or supports_standby(world.tables))
-    new.on_trial = start_first and (new.moves or classify(old) is Phase.READY)
+    new.on_trial = start_first and (new.moves or may_get_traffic(old))
     new.standby = is_kept and new.desired_state == _READY
     stopped = (task for task in live if task is not old or not is_kept)
     return Group(new.service_id, create=[new], update=[*_shut_down(stopped, new, world, why)])
@@ -61,7 +61,7 @@ def hand_over(new: Task, others: Iterable[Task], world: World, why: str) -> list
         released.released_at.CopyFrom(timestamp(world.now))
     writes = [released] if released != new else []
     writes += _shut_down(others, new, world, why)
-    return [Group(new.service_id, update=[*writes])] if writes else []
+    return [Group(new.service_id, update=[*writes])]
 
 
 def _shut_down(tasks: Iterable[Task], new: Task, world: World, why: str) -> list[Task]:

@@ -16,7 +16,6 @@ from flota.manager.volumes.homes import local_volumes, own_home
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.restart_policy import STABLE_AFTER
-from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
 
 # Task ranks, from most to least useful.
@@ -55,7 +54,7 @@ class _RemovalOrder:
             do_at_once(view.read(world.tables, world.tables.tasks.by("service", service.id)))
         self._view = view
         self._service_id = service.id
-        self._outdated = {task.id for task in tasks if is_outdated(service, task, world.node(task.node_id))}
+        self._outdated = {task.id for task in tasks if world.is_outdated(service, task)}
         model = next((task for task in tasks if task.id not in self._outdated), tasks[0])
         # The score for binpacking does not count the replicas on a node.
         self._scorer = view.placement.scorer(replace(view.demand_of(model), binpack=False), world.now)
@@ -111,7 +110,7 @@ def _use(task: Task, world: World) -> int:
         return _NO_NODE
     if not serves(task):
         return _ENDED if has_ended(task, world) or task.restarts.short_runs else _STARTS
-    if classify(task, node) is Phase.UNHEALTHY or not is_node_ready(node):
+    if classify(task, node) in (Phase.UNHEALTHY, Phase.PORTS_CLOSED) or not is_node_ready(node):
         return _UNREACHABLE
     if task.restarts.short_runs and world.now - ran_since(task) < STABLE_AFTER:
         return _CRASHES

@@ -249,7 +249,9 @@ def _is_tried_again(service: Service, task: Task) -> bool:
 def _serves_beside(slot: Slot, task: Task, world: World) -> bool:
     """Whether another task holds the slot. One that fails its health check may recover, and keeps it."""
     others = ((other, world.node(other.node_id)) for other in slot.live if other is not task and not other.on_trial)
-    return any(node and classify(other, node) in (Phase.READY, Phase.UNHEALTHY) for other, node in others)
+    return any(
+        node and classify(other, node) in (Phase.READY, Phase.PORTS_CLOSED, Phase.UNHEALTHY) for other, node in others
+    )
 
 
 def end_trials(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
@@ -259,9 +261,6 @@ def end_trials(service: Service, slot: Slot, world: World, decision: Decision) -
     """
     alone = [task for task in slot.live if task.on_trial and not task.standby and not _serves_beside(slot, task, world)]
     decision.groups += [Group(service.id, update=[with_traffic(task, world.now)]) for task in alone]
-    if alone:
-        # The predecessor may still need a replacement, and ending a trial does not trigger another decision.
-        decision.wake(world.now)
     return bool(alone)
 
 

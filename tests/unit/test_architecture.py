@@ -242,6 +242,7 @@ def test_readers_of_rollouts_do_not_interpret_the_state_of_an_update() -> None:
 _REPLACING = "tasks slots restart relocation replacement update.updater"
 LIFECYCLE_FLAGS = {
     "status.unready": "",
+    "served_ports_closed": "",
     "container.unhealthy": "rollout.status",
     "unhealthy_at_on_node": "task_status",
     "recovered_at": "task_status loop",

@@ -31,8 +31,10 @@ class Phase(Enum):
     STARTING = auto()
     # The task runs beside the task that it replaces, and gets no traffic.
     ON_TRIAL = auto()
-    # The task gets traffic. No other phase does.
+    # The task gets traffic.
     READY = auto()
+    # The task would be ready or on trial, but listens on none of the published or routed ports that were served.
+    PORTS_CLOSED = auto()
     # The program runs, but fails its health check, or has not opened its ports in time.
     UNHEALTHY = auto()
     # The task may still run, but its node cannot say so.
@@ -49,7 +51,7 @@ class Phase(Enum):
 
 
 _RULES: tuple[tuple[Phase, Callable[[Task, Node | None], bool]], ...] = (
-    (Phase.READY, lambda task, node: task_states.is_ready(task) and not _is_stale(task, node)),
+    (Phase.READY, lambda task, node: may_get_traffic(task, node) and not task.status.container.served_ports_closed),
     (Phase.LOST, lambda task, _: is_terminal(task) and task.status.lost),
     (Phase.LOST, lambda task, _: task.status.state == TaskState.TASK_STATE_ORPHANED),
     (Phase.STOPPED, lambda task, _: is_terminal(task) and (task.interrupted or task.status.state not in _EXITED)),
@@ -62,6 +64,7 @@ _RULES: tuple[tuple[Phase, Callable[[Task, Node | None], bool]], ...] = (
     (Phase.STANDBY, lambda task, _: task.standby),
     (Phase.UNHEALTHY, lambda task, _: task_states.is_unhealthy(task) or task_states.failed_to_listen(task)),
     (Phase.STARTING, lambda task, _: task.status.state < _RUNNING),
+    (Phase.PORTS_CLOSED, lambda task, _: task.status.container.served_ports_closed),
 )
 
 
@@ -73,16 +76,20 @@ def classify(task: Task, node: Node | None = None) -> Phase:
     return Phase.ON_TRIAL
 
 
-def is_ready(task: Task, node: Node | None) -> bool:
-    """Whether the task gets traffic."""
-    return classify(task, node) is Phase.READY
+def may_get_traffic(task: Task, node: Node | None = None) -> bool:
+    """Whether the task is ready, or only has its ports closed and is its service's last resort."""
+    return task_states.is_ready(task) and not _is_stale(task, node)
+
+
+def is_up(task: Task) -> bool:
+    """Whether the task has started and passes its health check, with or without traffic."""
+    return classify(task) in (Phase.ON_TRIAL, Phase.READY, Phase.PORTS_CLOSED)
 
 
 def is_at_work(task: Task, node: Node | None) -> bool:
-    """Whether a stop would cost something: the task answers, or is a job's, which runs before it is reported."""
+    """Whether a stop would cost something: the task is ready, or is a job's, which runs before it is reported."""
     phase = classify(task, node)
-    answers = phase is Phase.READY and not task.status.container.served_ports_closed
-    return answers or (phase is Phase.STARTING and task.desired_state == _COMPLETE)
+    return phase is Phase.READY or (phase is Phase.STARTING and task.desired_state == _COMPLETE)
 
 
 def is_unschedulable(task: Task) -> bool:

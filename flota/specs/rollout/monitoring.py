@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, has_crashed
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, has_crashed, is_up
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 
@@ -54,7 +54,7 @@ def monitor(task: Task, period: float, now: float, *, strict: bool = False, sinc
         has_lasted = task.proven or _time_to_fault(task) >= period
         is_clean_exit = phase is Phase.COMPLETED and not has_crashed(task)
         return Observation(Result.PASSED if has_lasted and (is_clean_exit or not strict) else Result.FAILED)
-    if phase not in (Phase.READY, Phase.ON_TRIAL):
+    if not is_up(task):
         return Observation(Result.PASSED if task.proven else Result.UNKNOWN)
     until = ready_since(task) + period
     return Observation(Result.PASSED if task.proven or until <= now else Result.WATCHING, until)
@@ -74,6 +74,9 @@ def _time_to_fault(task: Task) -> float:
     # A node that never confirmed the task may have recorded its exit too late.
     if run is None or (is_terminal(task) and task.HasField("confirmation_asked_at")):
         return -math.inf
+    if task.status.container.served_ports_closed:
+        # The ports closed before the fault, at an unknown time.
+        return 0.0
     return min([run, *(seconds_of(fault) - seconds_of(task.running_since_on_node) for fault in _faults(task))])
 
 
@@ -82,10 +85,9 @@ def started_at(task: Task, period: float) -> float:
 
     A program that is about to fail also runs briefly, so a task without a health check must pass the monitor time.
     """
-    container = task.status.container
-    if container.healthy or not period:
+    if task.status.container.healthy or not period:
         return monitor(task, 0.0, now=0.0).until
-    return math.inf if container.served_ports_closed else monitor(task, period, now=0.0).until
+    return math.inf if classify(task) is Phase.PORTS_CLOSED else monitor(task, period, now=0.0).until
 
 
 def is_crash_looping(task: Task, history: Iterable[Task], now: float = 0.0, long_run: float = _LONG_RUN) -> bool:

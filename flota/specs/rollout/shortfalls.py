@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from flota.specs.rollout.lifecycle import Phase, classify, is_ready, should_run
+from flota.specs.rollout.lifecycle import Phase, classify, may_get_traffic, should_run
 from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.rollout.slots import Nodes, Slot, describe, survey
 from flota.specs.services.service_tasks import has_done_its_work, reason
@@ -44,7 +44,7 @@ def shortfall_of(
 
 
 def _is_filled(service: Service, slot: Slot, nodes: Nodes) -> bool:
-    is_served = any(is_ready(task, nodes.get(task.node_id)) for task in slot.history)
+    is_served = any(may_get_traffic(task, nodes.get(task.node_id)) for task in slot.history)
     return is_served or has_done_its_work(service, slot.task)
 
 

@@ -12,7 +12,7 @@ from flota.specs.incremental import Steps, at_once
 from flota.specs.node_availability import availability
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_down, is_ready, should_run
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_down, may_get_traffic, should_run
 from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
@@ -170,7 +170,7 @@ def _judge(service: Service, job: bool, tasks: list[Task], nodes: Nodes) -> Slot
     node = nodes.get(task.node_id)
     slot = Slot(task, tasks, node, job or not is_outdated(service, task, node))
     is_done = has_done_its_work(service, task) and (job or not was_stopped_with_its_service(task))
-    if slot.is_updated and (is_done or (not job and is_ready(task, node))):
+    if slot.is_updated and (is_done or (not job and may_get_traffic(task, node))):
         slot.phase = Rollout.PHASE_SUCCEEDED
         return slot
     if slot.is_updated:
@@ -192,7 +192,7 @@ def _representative(service: Service, job: bool, tasks: list[Task], nodes: Nodes
     def rank(task: Task) -> tuple[bool, bool, bool]:
         node = nodes.get(task.node_id)
         # A task that is being moved represents its slot until the replacement task is ready.
-        is_coming = task.moves and not is_ready(task, node)
+        is_coming = task.moves and not may_get_traffic(task, node)
         return not is_terminal(task), not is_outdated(service, task, node), not is_coming
 
     return max(wanted or tasks, key=lambda other: (bool(wanted) and rank(other), task_order(other)))
@@ -319,7 +319,7 @@ def _meets(service: Service, slot: Slot, goal: Goal) -> bool:
     if goal is Goal.COMPLETED:
         completed = (other for other in slot.history if other.status.state == _COMPLETE)
         return any(is_job(service) or not is_outdated(service, other, None) for other in completed)
-    if slot.phase == Rollout.PHASE_SUCCEEDED or (slot.is_updated and is_ready(task, slot.node)):
+    if slot.phase == Rollout.PHASE_SUCCEEDED or (slot.is_updated and may_get_traffic(task, slot.node)):
         return True
     # With a health check a task is STARTING until it is healthy, although its container already runs.
     is_starting = task.status.state == TaskState.TASK_STATE_STARTING and is_checked(task.spec.container.healthcheck)

@@ -80,7 +80,7 @@ def may_run_on(spec: TaskSpec, node: Node) -> bool:
 def platform_warnings(spec: ServiceSpec, nodes: Iterable[Node]) -> list[str]:
     """Return a warning if a global service or job skips some nodes only because of its platforms."""
     placement = spec.task.placement
-    if not placement.platforms or spec.WhichOneof("mode") not in ("global", "global_job"):
+    if spec.WhichOneof("mode") not in ("global", "global_job"):
         return []
     skipped = (node for node in nodes if node_fits(placement.constraints, node) and not may_run_on(spec.task, node))
     if not (others := sorted(set(map(architecture_of, skipped)) - {""})):

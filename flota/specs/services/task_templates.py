@@ -49,7 +49,7 @@ def template_data(task: Task, node: NodeFacts, slot: str = "") -> Row:
 def slice_ends_in(service: Service, slot: int, node_id: str) -> bool:
     """Whether N is the end in `{{slice X N}}` for a new task of the service (slice_meaning.py)."""
     recorded = service.slice_ends
-    return bool(recorded) and recorded.get(str(slot or node_id), recorded.get("", False))
+    return recorded.get(str(slot or node_id), recorded.get("", False))
 
 
 def example_task(service: Service, slot: int = 0, node_id: str = "", spec: ServiceSpec | None = None) -> Task:

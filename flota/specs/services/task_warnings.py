@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from flota.specs.ownership import STACK
 from flota.specs.rollout import status
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.slots import Nodes, Slot, name_of
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
@@ -67,8 +68,7 @@ def about_image_volumes(service: Service, slots: Iterable[Slot]) -> Iterator[str
 
 
 def _open_ports(task: Task) -> set[int]:
-    container = task.status.container
-    return set() if container.served_ports_closed else set(container.listening_ports)
+    return set() if classify(task) is Phase.PORTS_CLOSED else set(task.status.container.listening_ports)
 
 
 def _has_known_ports(slot: Slot) -> bool:

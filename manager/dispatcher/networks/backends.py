@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from flota.manager.dispatcher.networks.peers import as_sent
 from flota.manager.store import ReadTables
-from flota.specs.rollout.lifecycle import is_down, is_ready, predates_boot
+from flota.specs.rollout.lifecycle import Phase, classify, is_down, may_get_traffic, predates_boot
 from flota.specs.services.service_tasks import place_of
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node, Task
@@ -34,7 +34,7 @@ class Backends:
         """A task that is presumed lost gets traffic again when its node returns, unless a replacement is serving."""
         if task.id in self._doubtful.get(task.service_id, ()):
             return not self.is_served(task.service_id) and not self._was_superseded(task)
-        if not self._is_ready(as_sent(task)):
+        if not may_get_traffic(as_sent(task), self._nodes.get(task.node_id)):
             return False
         return not is_presumed_lost(task) or not any(map(self._is_ready, self._in_slot(task)))
 
@@ -50,15 +50,15 @@ class Backends:
         node, was_served = self._nodes.get(task.node_id), self.is_served(task.service_id)
         is_alive = node is not None and (not is_down(node) or node.status.may_serve)
         may_serve = ready and is_alive and is_replica(task) and not predates_boot(task, node)
-        is_doubtful = is_down(node) or task.status.container.served_ports_closed
+        is_doubtful = may_serve and classify(as_sent(task), node) is not Phase.READY
         _set_member(self._serving, task, may_serve and not is_doubtful)
-        _set_member(self._doubtful, task, may_serve and is_doubtful)
+        _set_member(self._doubtful, task, is_doubtful)
         if was_served == self.is_served(task.service_id):
             return ()
         return sorted(self._doubtful.get(task.service_id, set()) - {task.id})
 
     def _is_ready(self, task: Task) -> bool:
-        return is_ready(task, self._nodes.get(task.node_id))
+        return classify(task, self._nodes.get(task.node_id)) is Phase.READY
 
     def _in_slot(self, task: Task) -> list[Task]:
         return self._tables.tasks.by("slot", (task.service_id, place_of(task)))

@@ -9,19 +9,20 @@ from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.specs.networks.packet_filters import can_filter
 from flota.specs.networks.policy import enforced_allow_from
 from flota.specs.ownership import STACK
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import expand
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_canary, is_presumed_lost, is_ready, is_replica, task_name
+from flota.v1.task_states import is_canary, is_presumed_lost, is_replica, task_name
 from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
 
 
 def is_starting(task: Task) -> bool:
     """Whether the task should run but is not ready. Clustered applications need such peers to become healthy."""
     is_to_run = TaskState.TASK_STATE_READY < task.desired_state <= TaskState.TASK_STATE_COMPLETE
-    return is_to_run and is_replica(task) and (not is_ready(task) or task.status.container.served_ports_closed)
+    return is_to_run and is_replica(task) and classify(task) is not Phase.READY
 
 
 def as_sent(task: Task) -> Task:

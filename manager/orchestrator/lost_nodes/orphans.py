@@ -86,10 +86,8 @@ class Orphans(WatchLoop):
     def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             node, old = event.object, event.old
-            if isinstance(node, Node) and (
-                event.kind == StoreAction.KIND_REMOVE
-                or (isinstance(old, Node) and old.status.state != node.status.state)
-            ):
+            has_new_state = isinstance(node, Node) and isinstance(old, Node) and old.status.state != node.status.state
+            if has_new_state or event.kind == StoreAction.KIND_REMOVE:
                 self._dirty.add(node.id)
 
     def _is_due(self) -> bool:

@@ -33,11 +33,12 @@ from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.constraints import affinities_of
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_ready, is_wanted
+from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import RebalancePolicy, TaskState
 
 # Seconds between two polls.
@@ -45,15 +46,13 @@ GAP = 1.0
 # Seconds between checks of services with the policy always or an affinity, which need no request.
 ALWAYS_GAP = 5.0
 
-_Policy = RebalancePolicy
-
 
 def policy_of(service: Service, cluster: Cluster | None) -> "RebalancePolicy.ValueType":
     """Return the service's rebalance policy. It defaults to the cluster's policy, and then to off."""
     own = service.spec.rebalance
-    if own == _Policy.REBALANCE_POLICY_UNSPECIFIED and cluster is not None:
+    if own == RebalancePolicy.REBALANCE_POLICY_UNSPECIFIED and cluster is not None:
         own = cluster.spec.rebalance
-    return own or _Policy.REBALANCE_POLICY_OFF
+    return own or RebalancePolicy.REBALANCE_POLICY_OFF
 
 
 class Rebalancer(WatchLoop):
@@ -85,7 +84,7 @@ class Rebalancer(WatchLoop):
                 if not isinstance(old, Task) or old.status.state != obj.status.state >= TaskState.TASK_STATE_RUNNING:
                     self._dirty = True
                 else:
-                    self._dirty |= is_ready(old) != is_ready(obj) or old.spec.placement != obj.spec.placement
+                    self._dirty |= _is_ready(old) != _is_ready(obj) or old.spec.placement != obj.spec.placement
                 continue
             self._dirty = True
             if isinstance(obj, Node) and event.kind == StoreAction.KIND_REMOVE:
@@ -123,7 +122,7 @@ class Rebalancer(WatchLoop):
         return [
             _asked(service, self._clock.now())
             for service in self._store.services
-            if policy_of(service, self._store.cluster) == _Policy.REBALANCE_POLICY_ON_JOIN
+            if policy_of(service, self._store.cluster) == RebalancePolicy.REBALANCE_POLICY_ON_JOIN
             and not service.HasField("rebalance_asked")
         ]
 
@@ -134,7 +133,7 @@ class Rebalancer(WatchLoop):
         rebooted = filter(restores_spread, store.nodes)
         due = {request.service.id: request for node in rebooted for request in requests_after_reboot(node, store)}
         for service in store.services:
-            always = policy_of(service, store.cluster) == _Policy.REBALANCE_POLICY_ALWAYS
+            always = policy_of(service, store.cluster) == RebalancePolicy.REBALANCE_POLICY_ALWAYS
             if service.HasField("rebalance_asked") or (always and check_all):
                 due[service.id] = Request(service)
             elif check_all and broken_affinities(service, store):
@@ -196,6 +195,10 @@ class Rebalancer(WatchLoop):
         name = node_name(move.target.node)
         why = f"rebalance: moves {decision_log.short(old.id)} to {name}, as {move.why}"
         return begin(service, old, world, move.target.id, why)
+
+
+def _is_ready(task: Task) -> bool:
+    return classify(task) is Phase.READY
 
 
 def _batch_size(service: Service) -> int:

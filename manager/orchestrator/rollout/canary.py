@@ -21,7 +21,7 @@ from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue, why_failed
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
-from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.rollout.lifecycle import may_get_traffic
 from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.slots import name_of
 from flota.specs.services.replicas import replicas_of
@@ -88,7 +88,7 @@ def _is_of_use(service: Service, task: Task, world: World) -> bool:
 
 
 def _is_ready(task: Task, world: World) -> bool:
-    return classify(task) is Phase.READY and is_node_ready(world.node(task.node_id))
+    return may_get_traffic(task) and is_node_ready(world.node(task.node_id))
 
 
 def _start(service: Service, live: list[Task], needed: int, world: World, decision: Decision) -> None:

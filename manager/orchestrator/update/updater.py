@@ -49,7 +49,7 @@ from flota.manager.orchestrator.update.verdicts import (
     judge,
     proof_of,
 )
-from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable, was_assigned
+from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable, is_up, may_get_traffic, was_assigned
 from flota.specs.rollout.monitoring import is_crash_looping, ran_since, stopped_at
 from flota.specs.rollout.updates import is_open
 from flota.specs.services.restart_policy import STABLE_AFTER
@@ -135,7 +135,7 @@ class _Step:
             stall = stall_of(self.service, self.live, to_do, plan, self.world)
             if stall is None and not to_do:
                 self._record_proofs()
-                return None if any(map(self._is_moving, self.live)) else self._finish(bad)
+                return None if any(map(self._is_starting, self.live)) else self._finish(bad)
             if stall is not None and is_overdue(self.service, stall.since, stall.limit, self.world, self.decision):
                 return self._fail(stall.reason, cause=stall.cause)
         self._advance(to_do, self.busy | self.filled | self._first_batch())
@@ -148,14 +148,14 @@ class _Step:
         if verdict is None or verdict.outcome in (Outcome.LATE, Outcome.AWAY, Outcome.LOST):
             return False
         task = verdict.task
-        if verdict.outcome is Outcome.STARTING or classify(task) is Phase.ON_TRIAL:
+        if verdict.outcome is Outcome.STARTING or (task.on_trial and is_up(task)):
             return True
         return not self.decision.has_passed(ran_since(task) + self.plan.delay, self.world)
 
-    def _is_moving(self, slot: Slot) -> bool:
-        """Whether a move has stopped the slot's task, and the next one may still start within the deadline."""
+    def _is_starting(self, slot: Slot) -> bool:
+        """Whether the slot's task is no restart, and may still become ready within the deadline."""
         task = slot.live[0]
-        if not task.moves or task.HasField("not_before") or classify(task) is not Phase.STARTING:
+        if task.HasField("not_before") or classify(task) not in (Phase.PENDING, Phase.STARTING):
             return False
         return not self.decision.has_passed(seconds(task.meta.created_at) + self.plan.deadline, self.world)
 
@@ -233,7 +233,7 @@ class _Step:
 
     def _stop_old_task(self, slot: Slot, clean: Task, writes: list[Group]) -> None:
         """Add `writes`, unless another replica has failed since the slot got its turn. It then begins again later."""
-        if classify(clean) not in (Phase.ON_TRIAL, Phase.READY) and not self.budget.acquire(slot):
+        if not is_up(clean) and not self.budget.acquire(slot):
             writes = replacement.withdraw(self.service, slot, self.world, "the service cannot spare the old task now")
         self.decision.groups += writes
 
@@ -255,7 +255,7 @@ class _Step:
             # The failure is tolerated, so the update continues once the trial time has passed.
             return self.decision.has_passed(ran_since(verdict.task) + self.plan.trial, self.world)
         # In a rollback, the original task may never have stopped serving.
-        return classify(clean) is Phase.READY or self.decision.has_started(clean, self.plan.trial, self.world)
+        return may_get_traffic(clean) or self.decision.has_started(clean, self.plan.trial, self.world)
 
     def _retire(self, slots: list[Slot], reserved: set[Key]) -> None:
         """Stop a global service's tasks on the nodes that its new constraints exclude.
@@ -355,7 +355,8 @@ def _turn(slot: Slot, plan: Plan, world: World) -> tuple[bool, ...]:
     is_paused = node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE
     running = list(filter(serves, slot.live))
     recent = [other for other in running if is_unproven(other, max(plan.monitor, STABLE_AFTER), world.now)]
-    is_failing = Phase.UNHEALTHY in map(classify, running) or any(other.restarts.attempts for other in recent)
+    has_fault = any(classify(other) in (Phase.UNHEALTHY, Phase.PORTS_CLOSED) for other in running)
+    is_failing = has_fault or any(other.restarts.attempts for other in recent)
     return _serves(slot), not has_ended(task, world), not is_failing, is_paused, not recent
 
 

@@ -16,12 +16,12 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.lost_nodes.replacing import lost_after
 from flota.manager.orchestrator.restart import STOP_TIMEOUT, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World
-from flota.manager.orchestrator.tasks import is_node_ready, must_leave, serves
+from flota.manager.orchestrator.tasks import is_node_ready, must_leave
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.volumes.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable, was_assigned
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable, is_up, was_assigned
 from flota.specs.rollout.monitoring import Observation, Result, monitor, ran_for, stopped_at
 from flota.specs.rollout.slots import RUN_ONCE, name_of
 from flota.specs.rollout.updates import is_open, is_rolling_back
@@ -213,7 +213,7 @@ def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: D
             return Outcome.FAILED
         case Result.UNKNOWN:
             return None
-        case _ if _is_closed(task) and plan.monitor and (plan.strict or not task.proven):
+        case _ if classify(task) is Phase.PORTS_CLOSED and plan.monitor and (plan.strict or not task.proven):
             limit = max(task.listen_deadline, _CLOSED_TIMEOUT + task.spec.container.stop_grace_period.seconds)
             is_known = is_node_ready(world.node(task.node_id))
             has_failed = is_known and is_overdue(service, seconds(task.status.applied_at), limit, world, decision)
@@ -233,10 +233,6 @@ def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: D
     return Outcome.LATE if is_late else Outcome.WATCHED
 
 
-def _is_closed(task: Task) -> bool:
-    return serves(task) and task.status.container.served_ports_closed
-
-
 def is_overdue(service: Service, since: float, limit: float, world: World, decision: Decision) -> bool:
     """Whether `limit` seconds have passed since `since` or the last resume. If not, schedule a decision for then."""
     since = max(since, seconds(service.update_status.resumed_at), world.tables.waits_restart_at)
@@ -254,7 +250,7 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
         is_terminal(task) or node is None or is_node_ready(node) or is_given_up(node)
     ):
         return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
-    if _is_closed(task):
+    if classify(task) is Phase.PORTS_CLOSED:
         return f"{name} listens on none of the published or routed ports that were served"
     if verdict.outcome is Outcome.FAILED:
         if task.status.state == TaskState.TASK_STATE_COMPLETE:
@@ -268,7 +264,7 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
         return f"{name} {why_failed(task, node)}"
     if was_assigned(task) and not is_node_ready(node):
         return f"{name} is on a node that does not answer"
-    if classify(task) in (Phase.READY, Phase.ON_TRIAL):
+    if is_up(task):
         return f"{name} was not confirmed as running by its node"
     note = task.status.error or task.status.message
     if not was_assigned(task):

@@ -93,9 +93,10 @@ def replicas(view: View, service: Service) -> Findings:
     status = status_of(service, tasks, view.store.nodes.get, view.now)
     phases = [classify(task, view.store.nodes.get(task.node_id)) for task in tasks if is_replica(task)]
     ready = phases.count(Phase.READY)
+    closed = phases.count(Phase.PORTS_CLOSED)
     # Tasks in an unknown state may still be serving. `node-disconnected` reports them.
     unready, wanted = (
-        status.running_tasks + status.unknown_tasks - ready - phases.count(Phase.ON_TRIAL),
+        status.running_tasks + status.unknown_tasks - ready - closed - phases.count(Phase.ON_TRIAL),
         status.desired_tasks,
     )
     name = service.spec.annotations.name
@@ -121,6 +122,8 @@ def replicas(view: View, service: Service) -> Findings:
         text = f"service {name} has {ready} of {wanted} replicas: {starting} in the health check's start period"
     elif unready:
         text = f"service {name} has {ready} of {wanted} replicas ready: the health check fails in {unready}"
+    elif closed:
+        text = f"service {name} has {ready} of {wanted} replicas ready: the served ports are closed in {closed}"
     else:
         why = _why_short(view, service, tasks)
         text = f"service {name} has {ready} of {wanted} replicas" + (f": {why}" if why else "")

@@ -309,11 +309,6 @@ def _can_know_readiness(record: Record, run: Run) -> bool:
         # Nothing says that the new version of an internal service has to listen.
         return False
     time = run.created
-    earlier = [other for other in record.runs if other.image == run.image and other.started < time]
-    has_never_listened = bool(earlier) and all(other.answers_until < other.answers_from for other in earlier)
-    if has_never_listened and run.behaviour.other_port and not record.is_exposed:
-        # Nothing tells this from the return to a version whose only port is the other one.
-        return False
     replicas = [other for other in record.runs if other.is_alive(time - _LATENCY) and record.routings_to(other)]
     have_listened = all(other.answers_from < time - _POLL_TIME for other in replicas)
     # A replica that was cut off before it listened looks like a passive one, until the leader notices its loss.

@@ -32,6 +32,14 @@ def test_an_update_ends_with_the_reason():
         web=updating task=closed n1=unknown                                 | update in progress
         web=updating,spec.update.monitor:{} task=closed                     | update completed
         web=updating,spec.update.monitor.seconds:9 task=closed,proven       | update completed
+        web=updating,spec.update.monitor.seconds:9 task=unhealthy           | update completed
+        web=updating,spec.update.monitor.seconds:9 task=closed,unhealthy    | task web.1 on n1 failed: *
+        web=updating,spec.update.monitor.seconds:9 task=closed,failed       | task web.1 on n1 failed: *
+        web=updating task=proven,stopped task2=moves,starting               | update in progress
+        web=updating task=proven,stopped task2=moves,pending                | update in progress
+        web=updating task=proven,stopped task2=starting                     | update in progress
+        web=updating task=proven,stopped task2=starting,not_before:{}       | update completed
+        web=updating,short-deadline task=proven,stopped task2=starting      | update completed
         web=updating,no-restart task=lost,unwanted                          | * its restart policy allows no other
         web=updating,no-restart task=presumed-lost n1=down                  | update in progress
         web=updating,no-restart task=presumed-lost n1=down,drained          | * its restart policy allows no other

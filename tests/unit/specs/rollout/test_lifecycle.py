@@ -12,6 +12,7 @@ from flota.v1.types_pb2 import NodeState, TaskState
 
 DOWN = Node(status={"state": NodeState.NODE_STATE_DOWN})
 UNHEALTHY = "status { container { unhealthy: true } }"
+CLOSED = "status { container { served_ports_closed: true } }"
 UNREADY = "status { unready: true }"
 
 
@@ -38,6 +39,10 @@ def task_in(state: str, desired: str, fields: str = "") -> Task:
         ("RUNNING", "COMPLETE", "", Phase.READY),
         ("RUNNING", "RUNNING", UNHEALTHY, Phase.UNHEALTHY),
         ("RUNNING", "RUNNING", f"on_trial: true {UNREADY}", Phase.UNHEALTHY),
+        ("RUNNING", "RUNNING", CLOSED, Phase.PORTS_CLOSED),
+        ("RUNNING", "RUNNING", f"on_trial: true {CLOSED}", Phase.PORTS_CLOSED),
+        ("STARTING", "RUNNING", CLOSED, Phase.STARTING),
+        ("RUNNING", "SHUTDOWN", CLOSED, Phase.STOPPING),
         ("RUNNING", "SHUTDOWN", "set_aside {}", Phase.UNREACHABLE),
         ("RUNNING", "SHUTDOWN", UNHEALTHY, Phase.STOPPING),
         ("PREPARING", "REMOVE", "", Phase.STOPPING),
