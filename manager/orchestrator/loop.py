@@ -17,6 +17,7 @@ from flota.manager.clock import Clock, timestamp
 from flota.manager.orchestrator import dependencies, global_services, jobs, one_offs, replicated, runs
 from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.lost_nodes import returned
+from flota.manager.orchestrator.relocation_policy import has_leaving_task
 from flota.manager.orchestrator.rollout import gate
 from flota.manager.orchestrator.slots import Decision, World, drop
 from flota.manager.orchestrator.task_version import updated_in_place
@@ -194,8 +195,8 @@ class Orchestrator(WatchLoop):
         self._waiting: dict[str, set[str]] = {}
         # The services in which a planned stop waits for other tasks.
         self._paced: set[str] = set()
-        # Maps the ids of unscheduled move tasks to their service ids. A change to any node can affect these tasks.
-        self._unplaced_moves: dict[str, str] = {}
+        # The services with a task that has to leave its node. Whether it runs on depends on all other nodes.
+        self._leaving: set[str] = set()
 
     def _begin(self) -> Iterator[None]:
         if self._began is None:
@@ -206,8 +207,6 @@ class Orchestrator(WatchLoop):
         for task in self._store.tasks:
             yield
             self._enqueue(task.service_id)
-            if task.moves:
-                self._note_move(task)
 
     def _enqueue(self, service_id: str) -> None:
         if service_id:
@@ -262,12 +261,15 @@ class Orchestrator(WatchLoop):
         """Record the time and the events that call for the service's next decision."""
         self._waiting.pop(service_id, None)
         self._paced.discard(service_id)
+        self._leaving.discard(service_id)
         if decision.wake_at is not None:
             self._timers.set(service_id, decision.wake_at)
         if decision.waits and (service := self._store.services.get(service_id)) is not None:
             self._waiting[service_id] = {dependency.service for dependency in service.spec.depends_on}
         if decision.is_paced:
             self._paced.add(service_id)
+        if has_leaving_task(service_id, self._store):
+            self._leaving.add(service_id)
 
     def _tasks_to_read(self, service_id: str) -> int:
         """Count the tasks that a decision for the service reads, including those of dependencies it waits for."""
@@ -313,8 +315,6 @@ class Orchestrator(WatchLoop):
 
     def _note_task(self, task: Task, event: Event) -> None:
         old = event.old
-        if task.moves:
-            self._note_move(task)
         if event.kind == StoreAction.KIND_REMOVE or not isinstance(old, Task):
             self._enqueue(task.service_id)
             return
@@ -341,12 +341,6 @@ class Orchestrator(WatchLoop):
         if ended or awaited or contested or decided or not is_replica(task):
             self._enqueue(task.service_id)
 
-    def _note_move(self, task: Task) -> None:
-        if task.node_id or is_terminal(task):
-            self._unplaced_moves.pop(task.id, None)
-        else:
-            self._unplaced_moves[task.id] = task.service_id
-
     def _is_contested(self, task: Task) -> bool:
         in_slot = self._store.tasks.by("slot", (task.service_id, task.slot or task.node_id))
         return any(
@@ -367,7 +361,7 @@ class Orchestrator(WatchLoop):
                 self._enqueue(task.service_id)
         if matters:
             # A dependency's slots on a node that is down or paused no longer hold up its dependents.
-            for service_id in (*self._unplaced_moves.values(), *sorted(self._waiting)):
+            for service_id in sorted(self._leaving.union(self._waiting)):
                 self._enqueue(service_id)
             for service in self._store.services:
                 if is_global(service):

@@ -11,7 +11,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import binding_homes, bindings
 from flota.specs.constraints import affinities_of, task_fits
 from flota.specs.defaults import mode_of
-from flota.specs.rollout.lifecycle import is_down
+from flota.specs.rollout.lifecycle import is_down, should_run
 from flota.specs.volumes import writers
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.platforms import platform_fits
@@ -23,6 +23,15 @@ from flota.v1.volume_moves import outlasts_drain
 def starts_first(service: Service) -> bool:
     """Whether a move of one of the service's tasks starts the new task before the old one stops."""
     return writers.starts_first(service.spec, service.spec.update)
+
+
+def has_leaving_task(service_id: str, tables: ReadTables) -> bool:
+    """Whether a task of the service is evicted, or is on a reachable node that is drained or about to be rebooted."""
+    tasks = list(filter(should_run, tables.tasks.by("service", service_id)))
+    if any(task.evicted for task in tasks):
+        return True
+    nodes = filter(None, map(tables.nodes.get, {task.node_id for task in tasks}))
+    return any(must_leave(node) or awaits_reboot(node) for node in nodes if not is_down(node))
 
 
 def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:

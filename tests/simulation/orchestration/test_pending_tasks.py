@@ -60,7 +60,7 @@ async def change_something(world, rng, settings, service_ids):
             await (world.kill if world.agents[node_id].alive else world.revive)(node_id)
 
 
-@pytest.mark.parametrize("seed", [*range(4), *slow(range(4, 18)), *soak(range(18, EXPLORED))])
+@pytest.mark.parametrize("seed", [*range(4), *slow(range(4, 40)), *soak(range(18, EXPLORED))])
 @on_virtual_time
 async def test_a_new_leader_decides_nothing_new_for_pending_tasks(seed, monkeypatch):
     rng, service_ids = Random(seed), {}

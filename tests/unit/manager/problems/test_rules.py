@@ -80,6 +80,7 @@ async def test_unready_tasks_do_not_count_as_replicas(swarm):
     assert await swarm.said("service-replicas") == []
     await swarm.change(first, "status { container { served_ports_closed: true } }")
     assert "1 of 2 replicas ready: the served ports are closed in 1" in (await swarm.said("service-replicas"))[0]
+    first = swarm.store.tasks.get(first.id)
     await swarm.change(first, "status { unready: true }")
     assert await swarm.said("service-replicas") == [
         "warning: service web has 1 of 2 replicas ready: the health check fails in 1 → flota service ps web"
