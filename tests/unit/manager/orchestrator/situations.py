@@ -2,7 +2,8 @@
 
 A situation lists how its objects differ from the normal one, as in `web=job task=failed,unwanted n1=down`. Normally the
 service `web` has one replica, whose `task` has run on `n1` from the time 900 until now, which is 1000. These objects
-exist only if they are named: `n2`, the later tasks `task2` and `task3`, and the service `db` with its `db-task`.
+exist only if they are named: `n2`, the later tasks `task2` and `task3`, the service `db` with its `db-task`, and the
+`home` of the volume `data` on `n1`.
 """
 
 import re
@@ -14,7 +15,7 @@ from google.protobuf import text_format
 from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.slots import World
 from flota.v1.features import LEVEL
-from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.task_states import CANARY_SLOTS, RELEASE_SLOT, RUN_SLOTS, short_name
 from flota.v1.types_pb2 import UpdateStatus
 from tests.unit.manager.orchestrator.tables import RUNNING, Tables
@@ -28,6 +29,7 @@ _TASK_SPEC = {
     "share": "container.mounts={type:TYPE_VOLUME,source:'data',volume_driver:{options:{key:'type',value:'nfs'}}}",
     "step": "container.pre_start={}",
     "read-only": "container.mounts={type:TYPE_VOLUME,source:'data',read_only:true}",
+    "reader": "container.mounts={type:TYPE_VOLUME,source:'data',read_only:true,volume_on_loss:ON_LOSS_WAIT}",
     "tmpfs": "container.mounts={type:TYPE_TMPFS}",
     "checked": "container.healthcheck={test:'CMD',start_period:{seconds:40}}",
     "grace": "container.stop_grace_period.seconds=30",
@@ -37,6 +39,11 @@ _TASK_SPEC = {
     "needs-n1": "placement.constraints='node.id==n1'",
     "needs-n2": "placement.constraints='node.id==n2'",
     "needs-arm": "placement.platforms={architecture:'arm64'}",
+    "beside-db": "placement.constraints='service.db==same-node'",
+    "alone": "placement.constraints='service.web!=same-node'",
+    "cpu": "resources.reservations.nano_cpus=1000000000",
+    "memory": "resources.reservations.memory_bytes=1024",
+    "slot-volume": "container.mounts={type:TYPE_VOLUME,source:'data{{.Task.Slot}}'}",
     "one-per-node": "placement.max_replicas=1",
 }
 _SERVICE = {name: f"spec.task.{trait}" for name, trait in _TASK_SPEC.items()} | {
@@ -51,9 +58,11 @@ _SERVICE = {name: f"spec.task.{trait}" for name, trait in _TASK_SPEC.items()} | 
     "stopped": "spec.stopped=true",
     "asleep": "asleep_since={}",
     "start-first": "spec.update.order=ORDER_START_FIRST",
+    "published": "spec.endpoint.ports={target_port:80}",
     "short-deadline": "spec.update.deadline.seconds=10",
     "never-lost": "spec.lost_after.never=true",
     "updating": "update_status={state:STATE_UPDATING,started_at:{seconds:800}}",
+    "retried": "update_status.retried_at.seconds=990",
     "long-updating": "update_status.state=STATE_UPDATING",
     "rolling-back": "update_status={state:STATE_ROLLBACK_STARTED,started_at:{seconds:800}}",
     "failed": "update_status={state:STATE_PAUSED,failure:'crash'}",
@@ -77,6 +86,7 @@ _TASK = (
         "pending": "status.state=TASK_STATE_PENDING node_id=''",
         "unschedulable": "status={state:TASK_STATE_PENDING,error:'full'} node_id=''",
         "held": "status.state=TASK_STATE_READY desired_state=TASK_STATE_READY",
+        "delayed": "status.state=TASK_STATE_READY desired_state=TASK_STATE_READY not_before.seconds=1005",
         "unwanted": "desired_state=TASK_STATE_SHUTDOWN",
         "removed": "desired_state=TASK_STATE_REMOVE",
         "stopped": "status.state=TASK_STATE_SHUTDOWN desired_state=TASK_STATE_SHUTDOWN",
@@ -106,6 +116,7 @@ _TASK = (
     | {flag: f"{flag}=true" for flag in ("moves", "failed_move", "standby", "on_trial", "proven", "replaces_running")}
 )
 _NODE = {
+    "has-data": "description.volumes={name:'data'}",
     "left": "status.state=NODE_STATE_DOWN",
     "down": "status={state:NODE_STATE_DOWN,since:{seconds:995},silent_since:{seconds:990}}",
     "unknown": "status.state=NODE_STATE_UNKNOWN",
@@ -117,7 +128,12 @@ _NODE = {
     "shutting-down": "description.shutting_down=true",
     "rebooting": "reboot.phase=PHASE_MOVING",
 }
-_TRAITS = {Service: _SERVICE, Task: _TASK, Node: _NODE, Cluster: {}}
+_HOME = {
+    "of-web": "writers='web'",
+    "moving": "move={phase:PHASE_COPYING,source_id:'n1',target_id:'n2'}",
+    "arrived": "move={phase:PHASE_ARRIVED,since:{seconds:999}}",
+}
+_TRAITS = {Service: _SERVICE, Task: _TASK, Node: _NODE, Cluster: {}, VolumeHome: _HOME}
 
 
 class Situation:
@@ -129,6 +145,8 @@ class Situation:
         self.tables = tables = Tables()
         self.world = World(tables, tables.now, Random(0))
         self.cluster = self._add(tables.clusters, Cluster(id="cluster", feature_level=LEVEL))
+        tables.cluster = self.cluster
+        self._add(tables.volume_homes, VolumeHome(id="home", name="data", node_id="n1", epoch=1, used_in_epoch=1))
         self.n1, self.n2 = map(self._node, ("n1", "n2"))
         self.web, self.db = map(self._service, ("web", "db"))
         self.task, self.task2, _ = (self._task(id, self.web) for id in ("task", "task2", "task3"))
@@ -199,12 +217,12 @@ class Situation:
         return obj
 
 
-def check(table: str, rule: Callable[[Situation], object]) -> None:
-    """Assert that the rule gives the result of each row."""
+def check(table: str, rule: Callable[..., object]) -> None:
+    """Assert that the rule gives the result of each row. With `BEFORE -> AFTER`, the rule gets both situations."""
     wrong = []
     for row in table.strip().splitlines():
         text, expected = map(str.strip, row.split("|"))
-        result = str(rule(Situation(text))).strip()
+        result = str(rule(*map(Situation, text.split("->")))).strip()
         if not re.fullmatch(re.escape(expected).replace(r"\*", "[^()]*"), result):
             wrong.append(f"{text} | {result}")
     if wrong:

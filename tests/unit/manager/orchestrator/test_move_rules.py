@@ -2,6 +2,7 @@
 
 from flota.manager.orchestrator import relocation_policy, restart, task_version
 from flota.manager.orchestrator.rebalance import movable
+from flota.manager.orchestrator.rollout import results
 from tests.unit.manager.orchestrator.situations import Situation, check
 
 
@@ -38,6 +39,11 @@ def test_a_task_runs_on_only_if_it_can_be_moved():
         n2 n1=rebooting,restarting                         | False
         n2 n1=rebooting web=no-restart                     | False
         n2 n1=rebooting task=canary                        | False
+        n2 n1=rebooting web=beside-db                           | False
+        n2 n1=rebooting task=bind_search.suitable_node_ids:'n1' | False
+        n2 n1=rebooting task=bind_search.suitable_node_ids:'n2' | True
+        n2 n1=drained web=alone task2=n2,slot2                  | False
+        n2 n1=drained,has-data web=volume home=of-web           | False
     """
     check(table, lambda case: relocation_policy.is_moved(case.web, case.task, case.tables))
 
@@ -122,3 +128,49 @@ def test_a_task_says_why_it_is_replaced():
         n1=drained                                                  | is on n1, which is drained
     """
     check(table, lambda case: restart.why_ended(case.task, case.n1))
+
+
+def test_a_task_leaves_with_its_volume_if_another_node_suits_it():
+    table = """
+        web=volume home=of-web n2 n1=has-data,drained       | True
+        web=volume home=of-web n2 n1=has-data               | True
+        web=volume home=of-web n2 n1=has-data,down          | False
+        web=volume home=of-web n2 n1=has-data,shutting-down | False
+        web=volume home=of-web n1=has-data,drained          | False
+        web=volume home=of-web,moving n1=has-data,drained   | True
+        web=volume,job home=of-web n2 n1=has-data,drained   | False
+        web=volume home=of-web n2 n1=has-data task=n2       | False
+        web=read-only home n2 n1=has-data                   | False
+        web=read-only home n2 n1=has-data,drained           | True
+    """
+    check(table, lambda case: relocation_policy.leaves_with_its_volume(case.task, case.tables))
+
+
+def test_a_task_awaits_a_volume_that_moves():
+    table = """
+        web=volume n1=has-data home=of-web        | False
+        web=volume n1=has-data home=of-web,moving | True
+    """
+    check(table, lambda case: results.awaits_volume(case.tables, case.task))
+
+
+def test_data_and_addresses_tie_a_task_to_its_node():
+    table = """
+        web=tmpfs                                            | False
+        web=volume                                           | True
+        task=spec.networks.addresses:'10.0.0.9'              | True
+        task=spec.container.mounts.volume_node_affinity:true | True
+    """
+    check(table, lambda case: movable.is_tied(case.task, case.tables))
+
+
+def test_a_service_with_a_leaving_task_depends_on_the_other_nodes():
+    table = """
+        n1=drained              | True
+        n1=rebooting            | True
+        task=evicted            | True
+        n1=paused               | False
+        n1=down                 | False
+        n1=drained task=stopped | False
+    """
+    check(table, lambda case: relocation_policy.has_leaving_task("web", case.tables))

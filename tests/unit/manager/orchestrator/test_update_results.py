@@ -53,5 +53,8 @@ def test_an_update_ends_with_the_reason():
         web=updating,two task=old,failed,unwanted task2=unplaced task3=slot2,proven | * found no node
         web=updating,two task=old,lost,unwanted task2=unplaced task3=slot2,proven | * found no node
         web=updating,two task=old,lost,unwanted,n2 task2=unplaced task3=slot2,proven | update in progress
+        web=updating,short-deadline,volume task=starting n1=has-data home=of-web | * did not start within 10s*
+        web=updating,short-deadline,volume task=starting n1=has-data home=of-web,moving | update in progress
+        web=updating,short-deadline,volume task=starting n1=has-data home=of-web,arrived | update in progress
     """
     check(table, Situation.update_result)

@@ -1,7 +1,8 @@
 """What a rollout and a drain say about a service, as tables of situations."""
 
-from flota.specs.rollout import slots, status
+from flota.specs.rollout import slots, status, updates
 from flota.specs.rollout.drains import drain_of
+from flota.specs.rollout.shortfalls import shortfall_of
 from flota.v1.rollouts_pb2 import Rollout
 from tests.unit.manager.orchestrator.situations import Situation, check
 
@@ -16,6 +17,11 @@ def outcome(case: Situation) -> str:
         "converged" if status.is_converged(result) else Rollout.Phase.Name(result.phase).removeprefix("PHASE_").lower()
     )
     return "; ".join(filter(None, (phase, result.message, *result.skipped)))
+
+
+def shortfall(case: Situation) -> str:
+    result = shortfall_of(case.web, case.tasks, case.nodes, lambda _: True)
+    return f"{Rollout.Phase.Name(result.phase).removeprefix('PHASE_')} {result.message}" if result else ""
 
 
 def drain(case: Situation) -> str:
@@ -220,3 +226,34 @@ def test_a_drain_says_why_a_task_is_left():
         task2=n2,slot2,failed_move,failed,unwanted task3=n2,slot2  | it waits for its turn
     """
     check(table, drain)
+
+
+def test_what_a_service_lacks():
+    table = """
+        task=old                                             |
+        task=complete web=no-restart                         |
+        task=none                                            | PROGRESSING service web has no ready task
+        task=none web=release                                | FAILED *
+        web=two                                              | PROGRESSING service web has 1 of 2 tasks
+        task=starting,status.error:'slow'                    | PROGRESSING * is starting: slow
+        task=preparing,status.error:'denied'                 | BLOCKED *
+        task=starting,restarts.short_runs:1                  | BLOCKED *
+        task=unhealthy,old                                   | BLOCKED *
+        n1=down                                              | BLOCKED *
+        task=failed,unwanted                                 | FAILED * is failed
+        task=starting,looping                                | FAILED *
+        task=starting,status.container.listen_timed_out:true | FAILED *
+        task=failed,unwanted task2=starting                  | PROGRESSING *; the last one failed: *
+        task=failed,unwanted task2=unschedulable             | BLOCKED * has no node: full
+    """
+    check(table, shortfall)
+
+
+def test_the_advice_after_an_update():
+    table = """
+        web=failed                  | To try again
+        web=paused,previous_spec:{} | To go on, To go back
+        web=failed,canary           | To update anyway, To try again
+        web=completed               |
+    """
+    check(table, lambda case: ", ".join(line.partition(":")[0] for line in updates.advice(case.web)))
