@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 from aiohttp import web
 
 from flota.base.wall_time import wall_time
+from flota.client.audit_sentences import change_sentence, sentence
 from flota.client.errors import ClientError
 from flota.client.formatting import seconds_of
 from flota.client.invitations import Invitation
 from flota.dashboard.actions import done, field_of
-from flota.dashboard.audit_sentences import change_sentence, sentence
 from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, session_of, show
 from flota.dashboard.problems import problems_of

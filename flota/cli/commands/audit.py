@@ -9,6 +9,7 @@ from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
+from flota.cli.output.screen import is_for_people
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 
@@ -21,6 +22,8 @@ _COLUMNS = (
     Column("Result", "RESULT"),
     Column("Changes", "CHANGES"),
 )
+# In a terminal, one phrase replaces the call and its subject.
+_TERMINAL_COLUMNS = (*_COLUMNS[:3], Column("Action", "ACTION"), *_COLUMNS[5:])
 
 
 @click.command(
@@ -46,6 +49,7 @@ async def audit(
     """
     from flota.cli.arguments.times import parse_since
     from flota.cli.service.scalars import read_flag
+    from flota.client.audit_sentences import action
     from flota.client.formatting import change_text
     from flota.v1.audit_pb2 import ListAuditRequest
 
@@ -53,6 +57,7 @@ async def audit(
     if since is not None:
         now = wall_time()
         request.since.CopyFrom(read_flag("since", lambda text: parse_since(text, now), since))
+    in_words = is_for_people()
     rows = [
         {
             "Time": f"{record.at.ToDatetime():%Y-%m-%dT%H:%M:%SZ}",
@@ -62,7 +67,8 @@ async def audit(
             "Subject": record.subject,
             "Result": record.error or "done",
             "Changes": "; ".join(map(change_text, record.changes)),
+            **({"Action": action(record)} if in_words else {}),
         }
         for record in (await session.audit.ListAudit(request)).records
     ]
-    print_rows(_COLUMNS, filters.rows(rows), form, quiet, key="Subject")
+    print_rows(_TERMINAL_COLUMNS if in_words else _COLUMNS, filters.rows(rows), form, quiet, key="Subject")

@@ -8,6 +8,7 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import RemoveNodeRequest
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
+from tests.unit.cli.terminal import screen_of
 
 
 def test_audit_lists_calls_and_filters_by_user(daemon: Daemon, flota: Flota) -> None:
@@ -25,3 +26,9 @@ def test_audit_lists_calls_and_filters_by_user(daemon: Daemon, flota: Flota) -> 
     told = json.loads(line)
     assert (told["Who"], told["Call"], told["Subject"], told["Result"]) == ("user ann", "RemoveNode", "w1", "refused")
     assert flota("audit", "--user", "bob", "--format", "json").out == ""
+    assert list(told) == ["Address", "Call", "Changes", "Result", "Subject", "Time", "Who"]
+    assert "RemoveNode   w1" in flota("audit").out
+    assert "RemoveNode   w1" in screen_of("audit", "--format", "table")
+    screen = screen_of("audit", "--filter", "call=RemoveNode")
+    assert "tried to remove node w1" in screen
+    assert "RemoveNode" not in screen

@@ -77,6 +77,11 @@ _VERBS = re.compile(r"^\w+|(?<= or )\w+")
 def sentence(record: AuditRecord) -> str:
     """Describe who made the call and what it did, or tried to do if it failed."""
     who = "The leader" if record.who == "leader" else record.who.removeprefix("user ")
+    return f"{who} {action(record)}."
+
+
+def action(record: AuditRecord) -> str:
+    """The sentence's predicate, such as "updated service web" or "tried to remove node w1"."""
     words = re.sub(r"(?<=.)(?=[A-Z])", " ", record.call).lower()
     phrase = _PHRASES.get(record.call, f"{words} {{}}")
     if phrase.partition(" ")[0] not in _PAST:
@@ -84,7 +89,7 @@ def sentence(record: AuditRecord) -> str:
         phrase = f"{'call' if record.error else 'called'} {record.call}{' on {}' if record.subject else ''}"
     elif not record.error:
         phrase = _VERBS.sub(lambda verb: _PAST[verb[0]], phrase)
-    return f"{who} {'tried to ' if record.error else ''}{phrase.replace('{}', record.subject).rstrip()}."
+    return f"{'tried to ' if record.error else ''}{phrase.replace('{}', record.subject).rstrip()}"
 
 
 def change_sentence(change: AuditChange) -> str:
