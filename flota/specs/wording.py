@@ -6,6 +6,8 @@ The stored texts stay as they are, because programs read them through the APIs.
 import re
 
 _EXIT = r"(?:task: )?non-zero exit \((\d+)\)(?:: (SIG[A-Z0-9]+))?"
+# The leader puts the exit code before a task's error, which may have it too.
+_REPEATED_CODE = r"exit code (\d+), (?=[^;,]*non-zero exit \(\1\))"
 # Docker's message of a failed update. The update's `failure` names the task and the cause.
 _FAILED_TASK = r"(?<=failure or early termination of )task [0-9a-z]+"
 # The names that image_ownership.py gives to images.
@@ -16,7 +18,7 @@ _VERSION_LENGTH = 12
 def readable(text: str) -> str:
     """Reword the task errors and the names of built images in a text, which may also be just an error or a name."""
     if "non-zero exit" in text:
-        text = re.sub(_EXIT, _exit, text)
+        text = re.sub(_EXIT, _exit, re.sub(_REPEATED_CODE, "", text))
     if "early termination" in text:
         text = re.sub(_FAILED_TASK, "a task", text)
     if "built.invalid/" in text:

@@ -24,7 +24,6 @@ from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER, backoff_after, delay_after, delay_of, short_runs_after
 from flota.specs.services.service_tasks import has_done_its_work, is_job
 from flota.specs.volumes.writers import is_written_storage
-from flota.specs.wording import readable
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_wanted, short_name
 from flota.v1.types_pb2 import RestartPolicy, TaskState
@@ -131,8 +130,8 @@ def why_ended(task: Task, node: Node | None) -> str:
         case TaskState.TASK_STATE_COMPLETE:
             return "exited with status 0"
         case state if state > TaskState.TASK_STATE_RUNNING:
-            reason = readable(status.error or status.message)
-            if status.container.exit_code and f"exit code {status.container.exit_code}" not in reason:
+            reason = status.error or status.message
+            if status.container.exit_code:
                 reason = f"exit code {status.container.exit_code}" + (f", {reason}" if reason else "")
             return f"{short_name(state).lower()}: {reason or 'no reason given'}"
     if task.evicted:

@@ -70,7 +70,7 @@ async def load(session: Session, path: str, quiet: bool, form: str | None) -> No
             print_object(_shape(image), form)
         elif image.references:
             for reference in image.references:
-                echo(f"Loaded image: {reference}")
+                echo(f"Loaded image: {reference}", exact=True)
         else:
             echo(f"Loaded image ID: {image.id}")
 

@@ -83,7 +83,7 @@ async def prune(
     for node, answer in answers.given:
         where = f"{node}: " if node else ""
         for name in answer.untagged:
-            echo(f"{where}untagged: {name}")
+            echo(f"{where}untagged: {name}", exact=True)
         for image_id in answer.deleted:
             echo(f"{where}deleted: {image_id}")
         if answer.note:

@@ -11,8 +11,8 @@ from flota.cli.failures import CommandFailed
 from flota.cli.interrupts import continue_in_background, wait_limit
 from flota.cli.output.progress_bar import ProgressBar
 from flota.cli.output.screen import echo
+from flota.cli.output.sizes import listed_size
 from flota.client.reconnect import until_true
-from flota.specs.syntax.units import format_size
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.volume_moves import is_unfinished
 from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest, VolumeMoveStatus
@@ -68,7 +68,7 @@ def activity(status: VolumeMoveStatus) -> str:
         return f"copying what has changed (pass {status.pass_number})"
     if status.move.phase == VolumeMove.PHASE_COPYING:
         places = f"from {status.source_hostname} to {status.target_hostname}"
-        return f"copying {', '.join(status.volumes)} ({format_size(status.move.size_bytes)}) {places}"
+        return f"copying {', '.join(status.volumes)} ({listed_size(status.move.size_bytes)}) {places}"
     is_last = status.move.phase == VolumeMove.PHASE_STOPPING
     return "copying the rest, and verifying" if is_last else f"the home is {status.target_hostname}"
 
@@ -90,7 +90,7 @@ def report(session: Session, status: VolumeMoveStatus) -> str:
     if move.HasField("stopped_at") and not move.error:
         ready_at = move.ready_at if move.HasField("ready_at") else move.since
         away = f", tasks away for {(ready_at.ToNanoseconds() - move.stopped_at.ToNanoseconds()) / 1e9:.1f} s"
-    echo(f"Volume {names} is on {status.target_hostname} ({format_size(status.sent_bytes)} sent{away}).")
+    echo(f"Volume {names} is on {status.target_hostname} ({listed_size(status.sent_bytes)} sent{away}).")
     return ""
 
 

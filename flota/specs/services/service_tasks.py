@@ -8,7 +8,6 @@ from collections.abc import Collection
 from flota.specs.constraints import service_fits
 from flota.specs.rollout.lifecycle import should_run
 from flota.specs.sort_keys import slot_order
-from flota.specs.wording import readable
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.task_states import is_replica
@@ -205,7 +204,7 @@ def awaits_restart(task: Task) -> bool:
 def reason(task: Task) -> str:
     """Why a task has ended, in one line."""
     status = task.status
-    text = readable(status.error or status.message)
+    text = status.error or status.message
     if not text and status.container.exit_code:
         text = f"exit code {status.container.exit_code}"
     return " ".join(text.split()) or "no reason given"

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from flota.base.backoff import doubled
 from flota.manager.clock import seconds, timestamp
 from flota.specs.notifications import is_heartbeat, is_pager, topics_text
+from flota.specs.wording import readable
 from flota.v1.notifications_pb2 import Notice, Notifier
 
 # Seconds that a notice waits for others with the same cause.
@@ -142,7 +143,7 @@ def _entry(notice: Notice) -> str:
     lines = [("Resolved: " if notice.over else "Escalated: " if notice.escalated else "") + notice.text]
     if notice.fix:
         lines.append(f"Severity: {'warning' if notice.warning else 'critical'}. Fix: {notice.fix}")
-    return "\n  ".join([*lines, *(f"Consequence: {text}" for text in notice.consequences)])
+    return readable("\n  ".join([*lines, *(f"Consequence: {text}" for text in notice.consequences)]))
 
 
 def _title(notice: Notice) -> str:

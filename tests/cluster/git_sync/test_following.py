@@ -91,7 +91,7 @@ def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., La
         shop.runs(shop.repository.commit({".env": "VERSION=2\n"}, "--amend"))
         assert (shop.variables(), shop.tasks("built")) == (["VERSION=2"], built)
 
-        assert "exit code 1" in shop.fails(shop.repository.commit({".env": "VERSION=3\nCOMMAND=false\n"}))
+        assert "non-zero exit" in shop.fails(shop.repository.commit({".env": "VERSION=3\nCOMMAND=false\n"}))
         assert (shop.variables(), shop.tasks("built")) == (["VERSION=2"], built)
         web = shop.tasks("web")
         privileged = {

@@ -81,6 +81,13 @@ def test_load_streams_the_archive(daemon: Daemon, flota: Flota, tmp_path: Path) 
     assert flota("image", "load", "-i", str(archive), "--format", "{{.References}}").lines == ["[shop/web:1.1]", "[]"]
 
 
+def test_a_pipe_gets_the_real_name_of_a_built_image(daemon: Daemon, flota: Flota, tmp_path: Path) -> None:
+    name = "built.invalid/0123abcd/web:latest"
+    daemon.agent.images = [Image(id="sha256:c3", references=[name])]
+    (tmp_path / "web.tar").write_bytes(b"tar")
+    assert flota("image", "load", "-i", str(tmp_path / "web.tar")).lines == [f"Loaded image: {name}"]
+
+
 def test_load_reports_unreadable_and_invalid_archives(
     daemon: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

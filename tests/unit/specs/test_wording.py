@@ -11,6 +11,7 @@ from flota.worker.runtime.container import Exit
     ("stored", "shown"),
     [
         (f"failed: {Exit(1).describe()}", "failed: exit code 1"),
+        (f"failed: exit code 3, {Exit(3).describe()}", "failed: exit code 3"),
         (Exit(137).describe(), "exit code 137 (SIGKILL)"),
         (Exit(137, oom_killed=True).describe(), "exit code 137: out of memory: its own limit"),
         ("due to failure or early termination of task x1c5e6u2", "due to failure or early termination of a task"),

@@ -316,7 +316,7 @@ def test_reason_prefers_the_error_then_the_message_then_the_exit_code() -> None:
     task.status.message = "started"
     assert reason(task) == "started"
     task.status.error = "task: non-zero exit (137)"
-    assert reason(task) == "exit code 137"
+    assert reason(task) == "task: non-zero exit (137)"
 
 
 @pytest.mark.parametrize(
