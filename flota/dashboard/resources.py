@@ -22,7 +22,6 @@ from flota.v1.control_pb2 import GetConfigRequest, ListUsesResponse
 from flota.v1.objects_pb2 import Network, Service
 from flota.v1.reverse_proxy import PAGE, PURPOSE, USERS
 from flota.v1.stack_records import is_record
-from flota.v1.types_pb2 import Mount
 
 routes = web.RouteTableDef()
 
@@ -114,10 +113,10 @@ def tabs(cluster: Watched) -> list[tuple[str, int]]:
     ]
 
 
-def referring_services(services: Iterable[Service], kind: str) -> defaultdict[str, list[str]]:
-    """Map each secret, config or volume to the services whose current spec names it.
+def _services_to_rotate(services: Iterable[Service], kind: str) -> defaultdict[str, list[str]]:
+    """Map each secret or config to the services whose current spec names it.
 
-    Objects are keyed by id. Volumes, and the secrets and configs that routes refer to, are keyed by name.
+    Objects are keyed by id. Those that routes refer to are keyed by name.
     """
     users: defaultdict[str, list[str]] = defaultdict(list)
     for service in services:
@@ -125,7 +124,6 @@ def referring_services(services: Iterable[Service], kind: str) -> defaultdict[st
         keys = {
             "secrets": [each.secret_id for each in container.secrets] + [each.users_secret for each in routes],
             "configs": [each.config_id for each in container.configs] + [each.error_page for each in routes],
-            "volumes": [each.source for each in container.mounts if each.type == Mount.TYPE_VOLUME],
         }[kind]
         for key in dict.fromkeys(keys):
             users[key].append(service.spec.annotations.name)
@@ -156,7 +154,7 @@ def _row(obj: Any, uses: UsesById) -> Resource:
 def _files(kind: str, cluster: Watched, uses: UsesById) -> list[Resource]:
     """Return the rows for secrets or configs."""
     files = _objects(kind, cluster)
-    users = referring_services(cluster.tables.services.values(), kind)
+    users = _services_to_rotate(cluster.tables.services.values(), kind)
     named = _named_in_labels(cluster) if kind == "secrets" else {}
     rows = {}
     for file in files:

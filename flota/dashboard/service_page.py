@@ -30,8 +30,9 @@ from flota.dashboard.services import (
     task_listing,
     unreachable_waits,
 )
+from flota.dashboard.uses import Uses
 from flota.dashboard.view_models import FRESH_SECONDS, task_renamer
-from flota.dashboard.volumes import volume_rows
+from flota.dashboard.volumes import rows_with_users
 from flota.specs.schedules import schedule_facts
 from flota.specs.services.service_tasks import may_end
 
@@ -50,6 +51,7 @@ async def service(request: web.Request) -> web.StreamResponse:
     # The crashed task's last log lines, fetched once and reused for the page's updates.
     lines: dict[str, list[str]] = {}
     editable = Editable(request)
+    uses = Uses(request, "volumes", _TIMEOUT)
 
     async def make() -> Mapping[str, Any]:
         await app[ADDRESSES].refresh()
@@ -70,7 +72,8 @@ async def service(request: web.Request) -> web.StreamResponse:
                     lines[crash.task_id] = newest
         addresses = app[ADDRESSES].of(stored)
         from_git = cluster.storage.followed.get(found.stack)
-        volumes = [row for row in volume_rows(cluster) if found.name in row.users] if spec.task.container.mounts else []
+        rows = await rows_with_users(cluster, uses) if spec.task.container.mounts else []
+        volumes = [row for row in rows if found.name in (row.users or ())]
         objects = {
             ("service", found.name),
             *(("volume", volume.name) for volume in volumes),

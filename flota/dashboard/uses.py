@@ -1,4 +1,4 @@
-"""Asks the leader what uses secrets, configs and networks (manager/control/uses.py)."""
+"""Asks the leader what uses secrets, configs, networks and volumes (manager/control/uses.py)."""
 
 from __future__ import annotations
 
@@ -24,13 +24,14 @@ _MAX_AGE = 10.0
 class Uses:
     """The uses of one kind of object, as the request's user may see them. Cached for the page's updates."""
 
-    def __init__(self, request: web.Request, kind: str) -> None:
-        """`kind` is secrets, configs or networks."""
+    def __init__(self, request: web.Request, kind: str, timeout: float = _TIMEOUT) -> None:
+        """`kind` is secrets, configs, networks or volumes. The id of a volume is its name."""
         self._request = request
         self._kind = kind.removesuffix("s")
         self._uses: dict[str, Sequence[ListUsesResponse.Use]] = {}
         self._versions: list[int] = []
         self._expiry = 0.0
+        self._timeout = timeout
 
     async def of(self, ids: Sequence[str]) -> UsesById:
         """Return the uses by id. An id is missing if the leader does not answer, or is too old to have this call."""
@@ -40,11 +41,24 @@ class Uses:
             self._versions = versions
             self._expiry = time.monotonic() + _MAX_AGE
         missing = [id for id in ids if id not in self._uses]
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_TIMEOUT):
-                for start in range(0, len(missing), _BATCH_SIZE):
-                    await asyncio.gather(*map(self._read, missing[start : start + _BATCH_SIZE]))
+        read = self._read_volumes if self._kind == "volume" else self._read_each
+        if missing:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._timeout):
+                    await read(missing)
         return self._uses
+
+    async def _read_volumes(self, names: Sequence[str]) -> None:
+        uses: dict[str, list[ListUsesResponse.Use]] = {name: [] for name in names}
+        with suppress(grpc.aio.AioRpcError):
+            request = ListUsesRequest(kind=self._kind, references=list(uses))
+            for use in (await session_of(self._request).control.ListUses(request)).uses:
+                uses[use.volume].append(use)
+            self._uses.update(uses)
+
+    async def _read_each(self, ids: Sequence[str]) -> None:
+        for start in range(0, len(ids), _BATCH_SIZE):
+            await asyncio.gather(*map(self._read, ids[start : start + _BATCH_SIZE]))
 
     async def _read(self, id: str) -> None:
         with suppress(grpc.aio.AioRpcError):

@@ -10,7 +10,8 @@ from aiohttp import web
 from flota.client.errors import ClientError
 from flota.dashboard.actions import JOBS, Job, done, field_of
 from flota.dashboard.pages import CLUSTER, browser_session_of, require, session_of, show
-from flota.dashboard.volumes import RECOVERY_JOB, find_backups, location_of, volume_rows
+from flota.dashboard.uses import Uses
+from flota.dashboard.volumes import RECOVERY_JOB, find_backups, location_of
 from flota.v1.backups_pb2 import RestoreVolumeRequest
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest, PromoteVolumeResponse
 
@@ -50,7 +51,8 @@ async def offer_restore(request: web.Request) -> web.StreamResponse:
         if snapshot is None or not status.volume:
             raise web.HTTPNotFound(text="There is no such backup of a volume.")
         names = [status.volume, *snapshot.other_volumes]
-        users = {user for row in volume_rows(request.app[CLUSTER]) if row.name in names for user in row.users}
+        uses = await Uses(request, "volumes").of(names)
+        users = {use.name for found in uses.values() for use in found}
         return {"status": status, "snapshot": snapshot, "names": names, "users": sorted(users)}
 
     return await show(request, "restore.html", make, live=False)

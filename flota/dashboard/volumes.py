@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from aiohttp import web
@@ -16,8 +16,9 @@ from flota.dashboard.cluster import Watched
 from flota.dashboard.listing import Listing, Status
 from flota.dashboard.pages import CLUSTER, browser_session_of, session_of, show
 from flota.dashboard.problems import problems_of
-from flota.dashboard.resources import referring_services, tabs
+from flota.dashboard.resources import tabs
 from flota.dashboard.tones import status_with, tone_of
+from flota.dashboard.uses import Uses
 from flota.dashboard.volume_sizes import SIZES
 from flota.specs.volumes.backup_status import remark, state, subject, time_taken
 from flota.stacks.translation.names import NAMESPACE
@@ -65,16 +66,20 @@ class VolumeRow(NamedTuple):
     note: str
     copies: list[tuple[str, float]]
     backups: list[BackupRow]
-    users: list[str]
+    # Whether another node is the volume's home, so that no task mounts this directory.
+    is_stray: bool
     node_id: str
     # True if the volume's node is down or removed, and the volume has a copy.
     can_promote: bool
+    # The services that use the volume. None unless the leader has answered.
+    users: list[str] | None = None
 
 
 @routes.get("/resources/volumes")
 async def volumes(request: web.Request) -> web.StreamResponse:
     """All volumes of all nodes."""
     cluster, sizes, rights = request.app[CLUSTER], request.app[SIZES], browser_session_of(request).rights
+    uses = Uses(request, "volumes")
 
     async def make() -> Mapping[str, Any]:
         # As with `flota system df`, viewers get no sizes.
@@ -82,12 +87,12 @@ async def volumes(request: web.Request) -> web.StreamResponse:
             sizes.refresh()
         listing = Listing(
             request.query,
-            volume_rows(cluster),
+            await rows_with_users(cluster, uses),
             {
                 "Name": lambda volume: volume.name,
                 "State": lambda volume: Status(volume.tone, volume.words),
                 "Node": lambda volume: volume.node,
-                "Used by": lambda volume: " ".join(volume.users),
+                "Used by": lambda volume: " ".join(volume.users or ()),
                 "Stack": lambda volume: volume.stack,
             },
         )
@@ -190,7 +195,6 @@ def volume_rows(cluster: Watched) -> list[VolumeRow]:
 
     Copies are listed in their volume's row. A volume keeps its row even if its home node was removed.
     """
-    users = referring_services(cluster.tables.services.values(), "volumes")
     statuses: defaultdict[str, list[BackupStatus]] = defaultdict(list)
     for status in cluster.storage.backups:
         statuses[status.volume].append(status)
@@ -219,7 +223,7 @@ def volume_rows(cluster: Watched) -> list[VolumeRow]:
                 note,
                 [(copy.hostname, seconds_of(copy.taken_at)) for copy in home.copies] if home is not None else [],
                 [_backup_row(status, cluster) for status in own],
-                [] if is_stray else sorted({*users[name], *_writers(home, cluster)}),
+                is_stray,
                 node_id,
                 home is not None and bool(home.copies) and _is_lost(node_id, cluster),
             )
@@ -227,12 +231,12 @@ def volume_rows(cluster: Watched) -> list[VolumeRow]:
     return sorted(rows, key=lambda row: (natural(row.name), not row.is_home, natural(row.node)))
 
 
-def _writers(home: VolumeHome | None, cluster: Watched) -> Iterator[str]:
-    """Yield the services that write to the volume, including those whose spec has a templated volume name."""
-    if home is not None:
-        for task in cluster.tables.on_node.get(home.node_id, {}).values():
-            if task.service_annotations.name in home.writers and task.service_id in cluster.tables.services:
-                yield task.service_annotations.name
+async def rows_with_users(cluster: Watched, uses: Uses) -> list[VolumeRow]:
+    """Return `volume_rows` with the services that the leader names."""
+    rows = volume_rows(cluster)
+    known = await uses.of([row.name for row in rows])
+    users = {name: [use.name for use in found] for name, found in known.items()}
+    return [row._replace(users=[] if row.is_stray else users.get(row.name)) for row in rows]
 
 
 def _placed(cluster: Watched) -> dict[tuple[str, str], Volume]:

@@ -1,27 +1,35 @@
-"""The RPC that lists the users of a secret, config, network or image."""
+"""The RPC that lists the users of a secret, config, network, image or volume."""
 
+import asyncio
 from typing import Any
 
 from flota.manager.access.permissions import is_admin
 from flota.manager.control.base import ControlBase
 from flota.manager.operations.in_use import NOTIFIER, uses_of, uses_of_image
 from flota.manager.operations.lookup import find
+from flota.manager.volumes.users import uses_on_any_node
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
 from flota.v1.control_pb2 import ListUsesRequest, ListUsesResponse
 
 
 class Uses(ControlBase):
-    """Implements ListUses with the store's index of references between objects."""
+    """Implements ListUses with the store's index of references, and for volumes with the rule of `volume rm`."""
 
     async def ListUses(self, request: ListUsesRequest, context: Any) -> ListUsesResponse:
         """Raises NotFound, InvalidArgument."""
         tx = (await self._fresh()).trial()
+        if request.kind == "volume":
+            # Stored messages never change, so a thread may read them.
+            pairs = await asyncio.to_thread(uses_on_any_node, set(request.references), [*tx.services], [*tx.nodes])
+            return ListUsesResponse(
+                uses=[ListUsesResponse.Use(kind="service", name=service, volume=volume) for volume, service in pairs]
+            )
         views: dict[str, Any] = {"secret": tx.secrets, "config": tx.configs, "network": tx.networks}
         if request.kind == "image":
             uses = uses_of_image(tx, request.references)
         elif request.kind not in views:
-            raise InvalidArgument.of("kind", request.kind, "allowed are secret, config, network and image")
+            raise InvalidArgument.of("kind", request.kind, "allowed are secret, config, network, image and volume")
         elif len(request.references) != 1:
             raise InvalidArgument.of("number of references", len(request.references), f"one {request.kind} is needed")
         else:

@@ -24,6 +24,19 @@ def services_naming(names: Collection[str], services: Iterable[Service], node: N
     return found
 
 
+def uses_on_any_node(names: set[str], services: Iterable[Service], nodes: Iterable[Node]) -> list[tuple[str, str]]:
+    """Return the sorted pairs of a volume and a service that would mount it."""
+    held = [(node, names & {volume.name for volume in node.description.volumes}) for node in nodes]
+    uses: set[tuple[str, str]] = set()
+    for service in services:
+        mounts = (*service.spec.task.container.mounts, *service.previous_spec.task.container.mounts)
+        # Only a template can depend on the node.
+        has_template = any("{{" in mount.source for mount in mounts)
+        for node, candidates in ((None, names), *(held if has_template else ())):
+            uses.update((name, service.spec.annotations.name) for name in _named_by(service, candidates, node))
+    return sorted(uses)
+
+
 def is_written_alone(name: str, service: Service) -> bool:
     """Whether a task of the service, in any slot, is the volume's only writer."""
     return any(_mounted_by(written_alone(service.spec), service, service.spec, {name}, None))

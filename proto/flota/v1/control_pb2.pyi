@@ -2217,10 +2217,10 @@ class ListUsesRequest(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     REFERENCES_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """secret, config, network or image."""
+    """secret, config, network, image or volume."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The object's id or name; for an image, its id and all its names."""
+        """The object's id or name; for an image, its id and all its names; for volumes, any number of names."""
 
     def __init__(
         self,
@@ -2246,19 +2246,23 @@ class ListUsesResponse(_message.Message):
 
         KIND_FIELD_NUMBER: _builtins.int
         NAME_FIELD_NUMBER: _builtins.int
+        VOLUME_FIELD_NUMBER: _builtins.int
         kind: _builtins.str
         """service, followed stack, backup target, notifier, route, …"""
         name: _builtins.str
         """Empty if there is only one of its kind, or the caller may not list that kind."""
+        volume: _builtins.str
+        """The used volume, if the request names volumes."""
         def __init__(
             self,
             *,
             kind: _builtins.str = ...,
             name: _builtins.str = ...,
+            volume: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name", "volume", b"volume"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

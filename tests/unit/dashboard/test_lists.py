@@ -5,6 +5,7 @@ import re
 
 from flota.dashboard.listing import Listing
 from flota.v1.backups_pb2 import BackupTarget
+from flota.v1.objects_pb2 import Node
 from tests.unit.cli.stacks import QUICK
 from tests.unit.dashboard.conftest import Site
 
@@ -62,3 +63,17 @@ async def test_the_content_of_a_config_is_shown_but_not_that_of_a_secret_or_webh
     assert "&lt;b&gt;hello&lt;/b&gt;</pre>" in await site.get(f"/resources/configs?show={config}")
     for other in {*tables.configs, *tables.secrets} - {config}:
         await site.get(f"/resources/configs?show={other}", 404)
+
+
+async def test_volumes_are_used_by_services_without_tasks_and_through_templates(site: Site):
+    names = ("plain", "slot-2", "on-w7", "spare")
+    node = Node(id="w7", description={"hostname": "w7", "volumes": [{"name": name} for name in names]})
+    site.daemon.run(site.daemon.cluster.put(node))
+    await site.deploy("""
+services: {db: {image: "web:1", volumes: ["a:/a", "b:/b", "c:/c"], deploy: {replicas: 0}}}
+volumes: {a: {name: plain}, b: {name: "slot-{{.Task.Slot}}"}, c: {name: "on-{{.Node.Hostname}}"}}
+""")
+    for name in names[:3]:
+        await site.shows(f"/resources/volumes?q={name}", '"Used by"><a href="/services/shop_db"')
+    await site.shows("/resources/volumes?q=spare", ">no service<")
+    assert ">spare<" not in await site.shows("/services/shop_db", ">slot-2</a>")

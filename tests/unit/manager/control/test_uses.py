@@ -115,6 +115,6 @@ async def test_uses_of_an_image_are_matched_by_id_for_pinned_services_and_else_b
     await swarm.create("", "mounts", "task { container { mounts { type: TYPE_IMAGE source: 'app:1' target: '/a' } } }")
     assert await uses(swarm, "image", id) == ["service pinned"]
     assert await uses(swarm, "image", "docker.io/library/app:1") == ["service mounts"]
-    for request in (("volume", "a"), ("secret",)):
+    for request in (("node", "a"), ("secret",)):
         with pytest.raises(InvalidArgument):
             await uses(swarm, *request)
