@@ -11,7 +11,7 @@ from flota.cli.output.objects import print_data
 from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
 from flota.client.errors import status_of
-from flota.client.findings import report
+from flota.client.findings import findings_of
 from flota.client.watch import Selector, View, watch_until
 from flota.specs.node_names import node_name
 from flota.specs.reboots import is_pending, phase_word
@@ -30,14 +30,21 @@ _OUTCOMES = {
 }
 
 
-async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool, form: str | None) -> None:
-    """Print each node's plan, assuming that the others are up. Raises CommandFailed if a plan cannot run now."""
+async def plan_and_warn(session: Session, nodes: Sequence[Node], *, drain: bool) -> list[tuple[Node, MaintenancePlan]]:
+    """Return the leader's plan for each node, and print each finding once."""
     plans = [
         (node, await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=drain)))
         for node in nodes
     ]
-    for _, plan in plans:
-        report(plan, session.warn, f"the {'drain' if drain else 'reboot'} on data")
+    change = f"the {'drain' if drain else 'reboot'} on data"
+    for finding in dict.fromkeys(finding for _, plan in plans for finding in findings_of(plan, change)):
+        session.warn(finding)
+    return plans
+
+
+async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool, form: str | None) -> None:
+    """Print each node's plan, assuming that the others are up. Raises CommandFailed if a plan cannot run now."""
+    plans = await plan_and_warn(session, nodes, drain=drain)
     if form:
         print_data([_plan_data(node, plan) for node, plan in plans], form)
     else:

@@ -152,7 +152,7 @@ def test_plans_name_each_tasks_outcome(machines, flota):
     assert "it is paused, so pinned.1 would not start again" in flota("node", "reboot", "w1").err
 
 
-def test_the_plan_of_a_reboot_names_the_data_that_it_loses(machines, flota):
+def test_a_reboot_and_its_plan_name_the_data_that_it_loses(machines, flota):
     for name, constraint in (("web", "node.role==worker"), ("pinned", "node.hostname==w1")):
         flota("service", "create", "-d", "--name", name, "--constraint", constraint, "--mount", "dst=/data", "busybox")
         machines.daemon.run(machines.cluster.add_task(name, 1, "w1"))
@@ -161,3 +161,5 @@ def test_the_plan_of_a_reboot_names_the_data_that_it_loses(machines, flota):
     assert "service web: the anonymous volume at /data does not move" in ran.err
     assert "service pinned: the replacement task gets a new anonymous volume at /data" in ran.err
     assert flota("node", "reboot", "--dry-run", "w2").err == ""
+    queued = flota("node", "reboot", "--detach", "w1")
+    assert (queued.status, queued.lines, queued.err) == (0, ["w1"], ran.err)
