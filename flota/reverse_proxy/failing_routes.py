@@ -119,12 +119,13 @@ class FailureRates:
         self, process: int, statistics: str, table: str, targets: Iterable[Target], now: float
     ) -> list[tuple[Target, str]]:
         """Process one result of `read_counters`, and return each failing route with the cause of its failures."""
+        targets = list(targets)
         judged = {one.backend: one for one in targets if _should_answer(one)}
         if process != self._process:
             self._process, self._counters, self._errors = process, {}, Counter()
         to_clients, from_tasks = self._increases(statistics)
         errors = self._new_errors(table)
-        self._is_prompt = {backend: self._answers_promptly(backend) for backend in judged}
+        self._is_prompt = {target.backend: self._answers_promptly(target.backend) for target in targets}
         waiting_before, self._waiting_since = self._waiting_since, {}
         failed: dict[str, Counter[str]] = {}
         for backend in judged.keys() & to_clients.keys():
@@ -154,7 +155,7 @@ class FailureRates:
         return [(judged[backend], cause) for backend, cause in causes.items()]
 
     def _answers_promptly(self, backend: str) -> bool:
-        """Whether the route's responses are too quick for long polls. The verdict outlasts a reload of HAProxy."""
+        """Whether the route's responses are too quick for long polls. The verdict outlasts its tasks, and reloads."""
         row = self._counters.get((backend, _BACKEND))
         if row is None or row["hrsp_2xx"] < _MIN_RESPONSES:
             return self._is_prompt.get(backend, False)

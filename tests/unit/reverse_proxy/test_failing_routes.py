@@ -67,6 +67,16 @@ def test_requests_that_no_task_answers_count_before_they_time_out():
     assert "still wait" in route.after(5, waiting=5)
 
 
+def test_a_replacement_that_hangs_from_its_start_is_judged_by_the_earlier_responses():
+    route = Route()
+    route.after(10, ok=5)
+    route.target = replace(route.target, tasks={})
+    route.after(5)
+    route.reload()
+    route.target = replace(route.target, tasks={"replacement": "10.0.0.3"})
+    assert "still wait" in route.after(40, waiting=5)
+
+
 @pytest.mark.parametrize(("responses", "milliseconds"), [(0, 0), (3, 2), (500, 25_000)])
 def test_a_route_with_only_long_polls_fails_only_when_they_time_out(responses, milliseconds):
     route = Route()
