@@ -144,6 +144,7 @@ async def _place_service(
 
 def _remedies(demand: Demand) -> Iterator[tuple[Demand, str, str]]:
     """Yield lesser demands to try, each with the advice that leads to it and with its Compose key."""
+    yield replace(demand, despite_pressure=True), "free some there: flota status shows how", "deploy"
     for constraint in demand.constraints:
         others = tuple(other for other in demand.constraints if other != constraint)
         yield replace(demand, constraints=others), f"they fit without the constraint {constraint}", "deploy.placement"

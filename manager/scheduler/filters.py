@@ -9,7 +9,7 @@ node affinity, not CSI volumes. The filters after it exist only in flota.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
@@ -18,6 +18,7 @@ from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.specs.constraints import RESERVED_FOR, is_admitted, node_fits
 from flota.specs.limits import ALL_OF_NODE, DEFAULT_REPLICAS_PER_NODE
+from flota.specs.node_names import node_name
 from flota.specs.syntax.units import format_size
 from flota.v1 import features
 from flota.v1.network_devices import has_device
@@ -27,6 +28,7 @@ from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeState
 from flota.v1.volume_moves import MOVES_TO
 
 _DEFAULT_MAXIMUM = f"{DEFAULT_REPLICAS_PER_NODE} of its replicas, the default of --replicas-max-per-node"
+_MAX_NAMED_NODES = 3
 _SHORT = {
     NodePressure.NODE_PRESSURE_DISK: "disk space",
     NodePressure.NODE_PRESSURE_MEMORY: "memory",
@@ -379,6 +381,7 @@ def fits_after(old: Task, demand: Demand, nodes: NodeSet, stops_first: bool) -> 
 
 def explain(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> str:
     """Why no node of `infos` can take the task: "no suitable node (X; Y)", most frequent reason first."""
+    infos = list(infos)
     refused = Counter(refusal.name for info in infos if (refusal := first_refusal(demand, info, nodes)) is not None)
     words = {one.name: one for one in FILTERS}
     order = {one.name: place for place, one in enumerate(FILTERS)}
@@ -387,7 +390,23 @@ def explain(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> str:
         (words[name].one if count == 1 else words[name].many).format(n=count, **details)
         for name, count in sorted(refused.items(), key=lambda item: (-item[1], order[item[0]]))
     ]
+    reasons += _pressures(demand, infos, nodes)
     told = f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
     if moving := next((home for home in demand.homes if home.moves_to), None):
         return f"waits for volume {moving.volume}, {MOVES_TO} {moving.moves_to}"
     return f"{_awaited_home(demand, nodes)}; {told}" if demand.homes else told
+
+
+def _pressures(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> Iterator[str]:
+    """Name the nodes that refuse the task only because they are short of a resource."""
+    short = [
+        info.node
+        for info in infos
+        if info.node.description.pressures
+        and first_refusal(demand, info, nodes)
+        and not first_refusal(replace(demand, despite_pressure=True), info, nodes)
+    ]
+    for pressure, resource in _SHORT.items():
+        if names := sorted(node_name(node) for node in short if pressure in node.description.pressures):
+            more = f" and {len(names) - _MAX_NAMED_NODES} more" if len(names) > _MAX_NAMED_NODES else ""
+            yield f"not enough {resource} on {', '.join(names[:_MAX_NAMED_NODES])}{more}"

@@ -125,3 +125,11 @@ def test_no_node_is_avoided_if_most_are_flapping_or_once_it_is_stable():
     assert not view_of(node("a", **FLAPPING), node("b", **FLAPPING), node("c")).nodes.flapping(0)
     assert not view_of(node("a", **FLAPPING)).nodes.flapping(1 << 33)
     assert view_of(node("a")).nodes.next_stable is None
+
+
+@pytest.mark.parametrize(("constraints", "names"), [((), "a, b, c and 1 more"), (("node.id==b",), "b")])
+def test_a_pending_task_names_the_full_disks_that_keep_it_waiting(constraints, names):
+    nodes = view_of(*(node(name, **PRESSURE) for name in "abcd"), node("e", **PRESSURE | DRAINED)).nodes
+    assert explain(Demand(constraints=constraints), nodes.nodes.values(), nodes) == (
+        f"no suitable node (5 nodes not available for new tasks; not enough disk space on {names})"
+    )
