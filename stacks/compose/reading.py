@@ -104,10 +104,12 @@ def _escaped_if_json(text: str) -> str:
 
 
 def _explained(problem: str) -> str:
+    if problem.startswith(r"found character '\t'"):
+        return "not YAML: found a tab (indent with spaces)"
     hints = {
         "mapping values are not allowed here": "quote the value, or check the indentation of this line",
         "found undefined alias": "an anchor (&name) must come before its alias (*name)",
-        "cannot start any token": "indent with spaces, and quote values that begin with @, ` or %",
+        "cannot start any token": "quote values that begin with @, ` or %",
         "but found another document": "one document per file: use several -c FILE instead of ---",
         "expected ',' or '}', but got '{'": 'within { } quote what has variables: {replicas: "${REPLICAS}"}',
         "could not find expected ':'": "check the indentation of the lines around it",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -11,6 +11,9 @@ from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.service.options import create_options
 from flota.cli.session import Session, talks
+
+if TYPE_CHECKING:
+    from flota.v1.specs_pb2 import ServiceSpec
 
 
 @click.command(
@@ -57,6 +60,7 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
         warnings += await pin(session, spec)
     answer = await session.control.CreateService(CreateServiceRequest(spec=spec))
     warnings += findings_of(answer)
+    warnings += _implied_stack(spec, answer.service.spec)
     if spec.routes:
         from flota.client import route_hosts
 
@@ -73,3 +77,15 @@ def _misplaced_options(arguments: tuple[str, ...], flags: dict[str, Any]) -> lis
     given = {argument.partition("=")[0] for argument in arguments}
     names = [name for name in ("name", "replicas", "publish", "constraint") if f"--{name}" in given and not flags[name]]
     return [f"--{name} goes to the container; if it is meant for flota, put it before the image" for name in names[:1]]
+
+
+def _implied_stack(sent: ServiceSpec, stored: ServiceSpec) -> list[str]:
+    """Note that the leader has put the service into its operator's stack, unless its name or a label asked for that."""
+    from flota.specs.findings import Finding, Severity
+    from flota.specs.ownership import STACK
+
+    name, stack = stored.annotations.name, stored.annotations.labels.get(STACK)
+    if not stack or STACK in sent.annotations.labels or name.startswith(f"{stack}_"):
+        return []
+    text = f"service {name} belongs to your stack {stack}, and is removed with it"
+    return [Finding(text, Severity.NOTE, remedy=f"to manage it in the stack's file later, name it {stack}_{name}")]

@@ -30,6 +30,11 @@ _STEPS = (
     (".*", r"invalid memory \w+ '?(\d{1,4})'?: at least .*", r"A number without a unit means bytes: write \1M"),
     (".*", r"invalid --mount.* must be key=value", "For example: source=data,target=/data"),
     (".*", r"invalid subnet '([\d.]+)': a prefix length .*", r"For example: \1/24"),
+    (
+        "service create",
+        r"\(copy it there with its content.*|waits for bind source \S+ on any node.*",
+        "If the service needs no existing files, create the directory on a node",
+    ),
     ("service create", r"service (\S+) does not converge: [^;]*", r"Correct it with: flota service update OPTIONS \1"),
     ("node rm", r"node (\S+) is \w+, not down: .* use force", r"That is: flota node rm --force \1"),
     ("node rm", r"node (\S+) is a manager .* demote it to worker first", r"That is: flota node demote \1"),

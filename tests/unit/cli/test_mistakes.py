@@ -8,6 +8,10 @@ import pytest
 
 from flota.cli.help import habits, sections
 from flota.cli.help.next_steps import with_next_step
+from flota.rpc.auth.callers import Caller
+from flota.specs.volumes.missing_source import remedy
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.users_pb2 import UserRole
 from tests.unit.cli.commands import ALL
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -143,3 +147,19 @@ def test_errors_of_exec_get_a_next_step() -> None:
         ("user ben may change only the stack shop: the service web is of no stack", "Ask an admin"),
     ):
         assert step in with_next_step(error, "exec")
+
+
+def test_only_a_new_service_is_told_to_create_its_bind_source() -> None:
+    error = f"there is no such path on this node ({remedy('/srv/db')})"
+    assert "create the directory" in with_next_step(error, "service create")
+    assert with_next_step(error, "service update") == with_next_step(error, "stack deploy") == error
+
+
+def test_an_operator_is_told_which_stack_a_service_has_joined(swarm, flota, monkeypatch) -> None:
+    ben = Caller(Kind.CALLER_USER, user="ben", user_role=UserRole.USER_ROLE_OPERATOR, stacks=frozenset({"shop"}))
+    monkeypatch.setattr("flota.manager.control.base.current_caller", lambda: ben)
+    monkeypatch.setattr("flota.manager.operations.operation.current_rights", lambda tx, caller: caller)
+    done = flota("service", "create", "-d", "--name", "cart", "busybox")
+    assert done.status == 0
+    assert re.fullmatch("Note: service cart belongs to your stack shop.* shop_cart\n", done.err)
+    assert flota("service", "create", "-d", "--name", "shop_web", "busybox").err == ""

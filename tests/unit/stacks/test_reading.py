@@ -99,7 +99,7 @@ def test_every_value_has_its_line_number() -> None:
         ("a: [\n", "c.yml:2: not YAML: expected the node content"),
         ("a: b: c\n", "c.yml:1: not YAML: mapping values are not allowed here (quote the value"),
         ("a: *nope\n", "c.yml:1: not YAML: found undefined alias 'nope' (an anchor"),
-        ("a:\n\tb: 1\n", "c.yml:2: not YAML: found character"),
+        ("a:\n\tb: 1\n", "c.yml:2: not YAML: found a tab"),
         ("a: 1\n---\nb: 2\n", "c.yml:2: not YAML: but found another document (one document per file"),
         ("a: !thing 1\n", "c.yml:1: the tag '!thing' is not known; !reset and !override are"),
         ("a: !!python/object:os.system x\n", "c.yml:1: the tag '!!python/object:os.system' is not known"),
@@ -151,7 +151,7 @@ def test_a_merge_key_bomb_is_refused() -> None:
 )
 def test_tabs_are_whitespace_but_not_indentation(text: str, value: object) -> None:
     assert read(text) == value
-    with pytest.raises(ComposeError, match="indent with spaces"):
+    with pytest.raises(ComposeError, match=r"a tab \(indent with spaces"):
         read("a:\n\tb: 1")
 
 
