@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 
 import click
 
-from flota.cli.output.screen import echo
+from flota.cli.output.repeats import echo_new
 from flota.cli.typed_values import as_typed
 from flota.client.errors import ClientError, InvalidInput
 from flota.client.lines import lines_of, multiline, prefixed
@@ -68,7 +68,7 @@ def report(error: BaseException, arguments: Sequence[str] = (), command: str = "
 
         # Other lines, such as a task's log, only add detail.
         lines = (with_next_step(line, command) if line.startswith("flota: ") else line for line in lines_of(message))
-        echo(*(as_typed(line, arguments) for line in lines), err=True)
+        echo_new(*(as_typed(line, arguments) for line in lines), err=True)
     return status
 
 

@@ -15,6 +15,7 @@ from flota.cli import completion
 from flota.cli.arguments.variables import COMPLETE_VARIABLE
 from flota.cli.failures import discard_output, report
 from flota.cli.groups import INVOKED, Group, Lazy
+from flota.cli.output import repeats
 from flota.cli.output.screen import guarded
 from flota.client.addresses import DEFAULT_HOST
 
@@ -126,6 +127,7 @@ def root(ctx: click.Context, host: str | None, context: str | None, consistency:
 
 def main(argv: list[str] | None = None) -> int:
     """Run a command line (default: the process's); return the exit status."""
+    repeats.forget()
     with guarded():
         return _run(sys.argv[1:] if argv is None else argv)
 

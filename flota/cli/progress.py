@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from flota.cli.interrupts import continue_in_background
+from flota.cli.output.repeats import echo_new
 from flota.cli.output.screen import echo, order, screen_lines
 from flota.client.session import Session
 from flota.client.waiting import REDRAW_SECONDS, Display, Waiter
@@ -57,7 +58,7 @@ class PlainDisplay(Display):
     def note(self, text: str) -> None:
         if text not in self._notes:
             self._notes.add(text)
-            echo(text)
+            echo_new(text)
 
     def _repeats_cause(self, name: str, message: str) -> bool:
         """Whether the message only names a task and a cause that was printed."""

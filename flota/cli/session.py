@@ -8,6 +8,7 @@ from typing import Any, Concatenate, ParamSpec
 
 import click
 
+from flota.cli.output import repeats
 from flota.cli.output.screen import echo
 from flota.client.errors import status_of
 from flota.client.names import explained
@@ -28,6 +29,7 @@ def warn(text: str) -> None:
     severity = Finding.of(text).severity
     label = "Warning:" if severity >= Severity.WARNING else "Note:"
     echo(f"{label} {text}", err=True)
+    repeats.remember(text, err=True)
 
 
 def _warn_stale(reason: str) -> None:

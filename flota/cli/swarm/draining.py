@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import grpc
 
 from flota.cli.failures import CommandFailed
+from flota.cli.output.repeats import echo_new
 from flota.cli.output.screen import echo
 from flota.cli.service.shortfalls import shortfalls
 from flota.client.compat.calls import unless_unimplemented
@@ -128,7 +129,7 @@ class _Tasks:
         for line in lasting:
             if line not in self._shown:
                 self._shown.add(line)
-                echo(line)
+                echo_new(line)
         return not left or bool(self.drain.crash_loops)
 
 

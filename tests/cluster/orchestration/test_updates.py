@@ -128,7 +128,8 @@ def deadline(service):
     before = service.running("large")
     done = service.attempt("update", "-q", "--reserve-memory", "4000G", "large")
     assert done.returncode == 1
-    assert "service rolled back: task large.1 found no node within 1s: no suitable node (insufficient" in done.stderr
+    assert "service rolled back: task large.1 found no node within 1s: " in done.stderr
+    assert "no suitable node (insufficient" in done.stderr
     assert service.running("large") == before
 
 

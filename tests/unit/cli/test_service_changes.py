@@ -2,15 +2,18 @@
 
 import asyncio
 import copy
+import io
 import json
 import re
 import signal
 import subprocess
 import sys
+from contextlib import redirect_stderr, redirect_stdout
 
 import pytest
 
 from flota.cli import progress
+from flota.cli.main import main
 from flota.client import lookup, services
 from flota.v1.control_pb2 import RemoveServiceRequest
 from flota.v1.objects_pb2 import Service
@@ -169,6 +172,17 @@ def test_a_wait_without_progress_times_out(working: Daemon, flota: Flota, comman
     done = flota("service", verb, "--timeout", "200ms", *rest)
     assert done.status == 1
     assert "nothing has moved for 200ms, so the wait is over: service web: " in done.err
+
+
+@pytest.mark.parametrize("need", ["--constraint=node.id==nope", "--reserve-memory=900G"])
+def test_a_log_of_both_streams_has_the_placement_cause_once(working: Daemon, flota: Flota, need: str) -> None:
+    flags = ("--name", "web", need, "busybox")
+    for verb, *arguments in (("create", *flags), ("restart", "web")):
+        with redirect_stdout(io.StringIO()) as log, redirect_stderr(log):
+            assert main(["service", verb, "--timeout", "200ms", *arguments]) == 1
+        assert log.getvalue().count("no suitable node (") == 1
+        assert log.getvalue().count("flota service explain web") == 1
+    assert flota("service", "restart", "--timeout", "200ms", "web").err.count("no suitable node (") == 1
 
 
 def test_a_service_that_crashes_does_not_converge(working: Daemon, flota: Flota) -> None:

@@ -1,0 +1,44 @@
+"""Prints once why tasks find no node, although a warning, the progress and the final error each have the cause.
+
+Standard output and standard error share one record only if they lead to the same file, so each file is complete.
+"""
+
+import os
+import re
+import sys
+from collections import defaultdict
+
+from flota.cli.output.screen import echo
+
+# The scheduler's explanation, and the line of `about_placement`.
+_CAUSE = r"no suitable node \([^()]*\)"
+_HINT = r"^.*To see why no node fits: .*"
+# By whether they went to standard error's file: the causes and hints that the command has printed.
+_printed = defaultdict[bool, set[str]](set)
+
+
+def forget() -> None:
+    """Begin a new command."""
+    _printed.clear()
+
+
+def remember(line: str, *, err: bool) -> None:
+    """Record a line that was printed."""
+    _printed_to(err).update(re.findall(f"{_HINT}|{_CAUSE}", line))
+
+
+def echo_new(*lines: str, err: bool = False) -> None:
+    """Print the lines without known hints, and with a reference in place of each known cause."""
+    printed = _printed_to(err)
+    for line in lines:
+        if line not in printed:
+            echo(re.sub(_CAUSE, lambda cause: "see above" if cause[0] in printed else cause[0], line), err=err)
+    for line in lines:
+        remember(line, err=err)
+
+
+def _printed_to(err: bool) -> set[str]:
+    try:
+        return _printed[err or os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())]
+    except (OSError, ValueError):
+        return _printed[sys.stdout is sys.stderr]
