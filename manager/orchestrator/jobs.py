@@ -77,7 +77,7 @@ def _slots(service: Service, world: World, decision: Decision, per_node: bool) -
             decision.groups += drop(service, [task], TaskState.TASK_STATE_REMOVE, world)
     slots = by_slot(service, current, per_node)
     for slot in slots.values():
-        if len(slot.tasks) > 1 and _is_complete(slot):
+        if _is_complete(slot):
             # A task that was presumed lost has completed after all, so stop its replacement.
             needless = [task for task in slot.live if not is_terminal(task)]
             decision.groups += drop(service, needless, TaskState.TASK_STATE_SHUTDOWN, world, "its work is done")

@@ -27,7 +27,7 @@ from flota.manager.store import Event, ReadTables, Store
 from flota.manager.timers import Timers
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
-from flota.specs.rollout.lifecycle import classify, should_run
+from flota.specs.rollout.lifecycle import classify
 from flota.specs.rollout.slots import is_global
 from flota.specs.services.service_tasks import (
     STOP,
@@ -86,9 +86,8 @@ def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decis
     if is_idle(service):
         if update_status.is_under_way(service):
             return Decision([Group(service.id, update=[update_status.without_tasks(service, world.now)])])
-        wanted = [task for task in tasks if should_run(task)]
         why = "no request came: the service sleeps" if is_asleep(service) else "the service was stopped"
-        return Decision(drop(service, wanted, TaskState.TASK_STATE_SHUTDOWN, world, why, STOP))
+        return Decision(drop(service, tasks, TaskState.TASK_STATE_SHUTDOWN, world, why, STOP))
     rests = is_scheduled(service) and not service.schedule_status.HasField("active")
     held = dependencies.waits_for(service, world.tables) if service.spec.depends_on and not rests else ""
     barred = service.recovery_hold.reason or one_offs.waits_for(world.tables.tasks.by("service", service.id))

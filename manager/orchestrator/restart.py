@@ -173,7 +173,7 @@ def may_start_at(task: Task, slot: Sequence[Task], node_of: NodeOf, waits_restar
     if task.standby and any(other.id != task.id and is_wanted(other) for other in slot):
         return math.inf
     earliest = seconds(task.not_before)
-    others = stopping(task.id, slot, node_of)
+    others = stopping(slot, node_of)
     return max([earliest, *(_gone_by(other, node_of(other.node_id), waits_restart_at) for other in others)])
 
 
@@ -192,13 +192,9 @@ def _gone_by(task: Task, node: Node | None, waits_restart_at: float) -> float:
     return max(requested_at, waits_restart_at) + grace + STOP_TIMEOUT
 
 
-def stopping(task_id: str, slot: Iterable[Task], node_of: NodeOf) -> list[Task]:
-    """The other tasks of a slot that are not wanted any longer and may still run."""
-    return [
-        other
-        for other in slot
-        if other.id != task_id and not should_run(other) and not is_gone(other, node_of(other.node_id))
-    ]
+def stopping(slot: Iterable[Task], node_of: NodeOf) -> list[Task]:
+    """The tasks of a slot that are not wanted any longer and may still run."""
+    return [task for task in slot if not should_run(task) and not is_gone(task, node_of(task.node_id))]
 
 
 def waits(task: Task, now: float) -> bool:

@@ -414,7 +414,7 @@ def fill(service: Service, key: Key, world: World, why: str) -> Group:
     """
     running = _running_state(service)
     at_once = service.spec.HasField("sleep_after") and not written_mounts(service.spec.task.container.mounts)
-    before = [] if at_once else stopping("", world.in_slot(service.id, key), world.node)
+    before = [] if at_once else stopping(world.in_slot(service.id, key), world.node)
     before += [other for other in world.in_slot(service.id, key) if _awaited_until(service, other, world) > world.now]
     task = new_slot_task(service, key, world, TaskState.TASK_STATE_READY if before else running, why)
     if before:

@@ -25,7 +25,7 @@ def settled_tasks(service: Service, tables: ReadTables) -> list[Task]:
     if is_under_way(service) or service.update_status.paused_by_user or service.gate.stage:
         return []
     tasks = tables.tasks.by("service", service.id)
-    if stopping("", tasks, tables.nodes.get):
+    if stopping(tasks, tables.nodes.get):
         return []
     slots = by_slot(service, tasks, per_node=False).values()
     if not all(len(slot.live) == 1 and _is_ready(slot.live[0], tables) for slot in slots):

@@ -247,7 +247,7 @@ class _Step:
         others = slot.others(clean)
         if not any(other.desired_state == _RUNNING and was_assigned(other) for other in others):
             # No old task is running, but one may start soon. Stop it only if the new task has a node.
-            return not others or replacement.has_place(clean)
+            return replacement.has_place(clean)
         if clean.standby or not self.plan.start_first:
             return replacement.may_stop_first(clean, others, self.world)
         verdict = self.verdicts.get(slot.key)

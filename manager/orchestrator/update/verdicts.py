@@ -177,7 +177,7 @@ def is_skippable(slot: Slot, verdict: Verdict, world: World) -> bool:
 
 def _has_lost_task(slot: Slot, task: Task, world: World) -> bool:
     """Whether the update stopped a predecessor of `task` that could otherwise have kept running on its node."""
-    if not task.former_node_id or must_leave(world.node(task.former_node_id)):
+    if must_leave(world.node(task.former_node_id)):
         return False
     former = [other for other in slot.tasks if other is not task and other.node_id == task.former_node_id]
     # If the predecessor is no longer stored, assume that the update stopped it.
