@@ -14,6 +14,7 @@ from google.protobuf import text_format
 
 from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.slots import World
+from flota.specs.ownership import STACK
 from flota.v1.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.task_states import CANARY_SLOTS, RELEASE_SLOT, RUN_SLOTS, short_name
@@ -58,6 +59,14 @@ _SERVICE = {name: f"spec.task.{trait}" for name, trait in _TASK_SPEC.items()} | 
     "stopped": "spec.stopped=true",
     "asleep": "asleep_since={}",
     "start-first": "spec.update.order=ORDER_START_FIRST",
+    "serial": "spec.update.parallelism=1",
+    "continues": "spec.update.failure_action=FAILURE_ACTION_CONTINUE",
+    "rolls-back": "spec.update.failure_action=FAILURE_ACTION_ROLLBACK",
+    "reopened": "update_status.completed_at.seconds=700",
+    "in-stack": f"spec.annotations.labels={{key:'{STACK}',value:'shop'}}",
+    "asked": "rebalance_asked={}",
+    "always": "spec.rebalance=REBALANCE_POLICY_ALWAYS",
+    "three": "spec.replicated.replicas=3",
     "published": "spec.endpoint.ports={target_port:80}",
     "short-deadline": "spec.update.deadline.seconds=10",
     "never-lost": "spec.lost_after.never=true",
@@ -107,6 +116,15 @@ _TASK = (
         "looping": "restarts={short_runs:3,attempts:3}",
         "evicted": "evicted='label'",
         "replacing": "replaces='task'",
+        "http": "status.container.listening_ports=80",
+        "metrics": "status.container.listening_ports=9100",
+        "pid": "status.container.pid=7",
+        "image-volume": "status.container.unmounted_volumes='/data'",
+        "excluded": r"status={state:TASK_STATE_PENDING,error:'scheduling\x20constraints'} node_id=''",
+        "too-large": r"status={state:TASK_STATE_PENDING,error:'insufficient\x20resources'} node_id=''",
+        "follows": "keeps_affinities=true",
+        "earlier": "meta.created_at.seconds=700",
+        "needs-room": "status={state:TASK_STATE_PENDING,error:'full'} node_id='' room_after='task'",
         "slot2": "slot=2",
         "n2": "node_id='n2'",
         "release": f"slot={RELEASE_SLOT} desired_state=TASK_STATE_COMPLETE",
@@ -116,6 +134,8 @@ _TASK = (
     | {flag: f"{flag}=true" for flag in ("moves", "failed_move", "standby", "on_trial", "proven", "replaces_running")}
 )
 _NODE = {
+    "rebooted": "reboot={phase:PHASE_RETURNING,restores_spread:true,ready_before:{key:'web',value:1}}",
+    "roomy": "description.resources.nano_cpus=8000000000",
     "has-data": "description.volumes={name:'data'}",
     "left": "status.state=NODE_STATE_DOWN",
     "down": "status={state:NODE_STATE_DOWN,since:{seconds:995},silent_since:{seconds:990}}",
@@ -163,6 +183,18 @@ class Situation:
             for obj in group.update:
                 state = f" {short_name(obj.desired_state)}" if isinstance(obj, Task) else ""
                 lines.append(obj.id + state + (f" ({obj.decisions[-1].text})" if obj.decisions else ""))
+        return ", ".join(lines)
+
+    def task_writes(self) -> str:
+        """Name the tasks that the next decision creates, or whose desired state it changes."""
+        # A new message would restart the deadlines.
+        self.web.update_status.message = "update in progress"
+        lines = []
+        for group in decide("web", self.world).groups:
+            lines += [f"create {task.spec.container.image}" for task in group.create]
+            for obj in group.update:
+                if isinstance(obj, Task) and obj.desired_state != self.tables.get(obj).desired_state:
+                    lines.append(f"{obj.id} {short_name(obj.desired_state)}" + " aside" * obj.HasField("set_aside"))
         return ", ".join(lines)
 
     def update_message(self) -> str:

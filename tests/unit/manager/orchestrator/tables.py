@@ -41,6 +41,8 @@ class Tables:
         self.stacks = Table(KINDS["stack"])
         self.volume_homes = Table(KINDS["volume_home"])
         self.backup_targets = Table(KINDS["backup_target"])
+        self.rollouts = Table(KINDS["rollout"])
+        self.stack_runs = Table(KINDS["stack_run"])
         self.now = 1000.0
         self.version = 1
         self._rng = Random(1)

@@ -1,7 +1,20 @@
 """Release commands, canaries, one-off tasks and scheduled runs, as tables of situations."""
 
 from flota.manager.orchestrator import one_offs, reaper
+from flota.manager.orchestrator.rollout import gate_status
+from flota.v1.releases_pb2 import Gate
 from tests.unit.manager.orchestrator.situations import Situation, check
+
+
+def closed_gate(case: Situation) -> str:
+    gate_status.close(case.web)
+    stage = Gate.Stage.Name(case.web.gate.stage)
+    return f"{stage} {case.web.gate.attempt} {gate_status.has_not_passed(case.web, case.web.spec)}"
+
+
+def release_task(case: Situation) -> str:
+    [task] = [task for group in case.tables.decide().groups for task in group.create]
+    return f"{len(task.spec.container.pre_start)} {len(task.spec.container.mounts)} {task.runs_only_steps}"
 
 
 def test_a_release_command_runs_once_and_within_its_limits():
@@ -53,6 +66,13 @@ def test_a_canary_step_starts_and_ends():
         web=canary,counting,updating,short-deadline task=old task2=canary      | * was not confirmed as running *
         web=canary,counting,updating task=old task2=canary,confirmed  | * too few requests to judge the canary: 0 of 100
         web=canary,counting,paused task=old task2=canary,confirmed             |
+        web=canary,updating task=old task2=canary,on_trial               | the canary: its tasks start
+        web=canary,counting,updating task=old task2=canary,starting      |
+        web=canary,counting,updating,gate.canary:{requests:9;errors:9} task=old | * the canary is worse: *
+        web=canary,updating,gate.canary:{requests:9;errors:9} task=old   | the canary: its tasks start
+        web=canary,counting,updating,gate.canary:{requests:4;errors:4} task=old task2=canary,confirmed | * is worse: *
+        web=canary,counting,updating,spec.canary.min_requests:0 task=old task2=canary,confirmed | the canary gets *
+        web=canary,updating,gate.counted_since.seconds:999 task=old task2=canary,confirmed | the canary gets *
     """
     check(table, Situation.update_message)
 
@@ -115,3 +135,42 @@ def test_history_that_a_decision_needs_is_kept():
         task=unwanted,failed,moves,status.timestamp.seconds:901 task2 |
     """
     check(table, lambda case: " ".join(task.id for task in reaper.surplus(case.tasks, 0, case.tables)))
+
+
+def test_a_new_version_closes_the_gate():
+    table = """
+        web                                                 | STAGE_OPEN 0 False
+        web=gate.unpassed:'other'                           | STAGE_OPEN 1 False
+        web=step                                            | STAGE_RELEASE 1 True
+        web=canary                                          | STAGE_CANARY 1 True
+        web=canary,previous_spec.task.container.image:'new' | STAGE_CANARY 1 False
+    """
+    check(table, closed_gate)
+
+
+def test_the_stage_after_a_release_command():
+    table = """
+        web=release                           | STAGE_OPEN
+        web=release,gate.barrier:STAGE_CANARY | STAGE_WAITING
+        web=canary,gate.barrier:STAGE_CANARY  | STAGE_CANARY
+    """
+    check(table, lambda case: Gate.Stage.Name(gate_status.at_step(case.web, 0, "", 1000).gate.stage))
+
+
+def test_a_canary_has_passed_after_its_last_step():
+    table = """
+        web                   | True
+        web=release           | False
+        web=at-barrier        | True
+        web=canary,at-barrier | False
+    """
+    check(table, lambda case: gate_status.has_passed_canary(case.web))
+
+
+def test_the_release_task_runs_the_steps_of_its_service():
+    table = """
+        task=none web=release,share                 | 0 0 False
+        task=none web=release,step,share,two        | 1 1 False
+        task=none web=gate.stage:STAGE_RELEASE,step | 1 0 True
+    """
+    check(table, release_task)

@@ -1,6 +1,7 @@
 """When `depends_on` holds back a service, as tables of situations."""
 
 from flota.manager.orchestrator import dependencies
+from flota.v1.stack_pb2 import Stack, StackRun
 from tests.unit.manager.orchestrator.situations import Situation, check
 
 
@@ -61,3 +62,19 @@ def test_an_update_that_waits_fails_at_its_deadline_unless_the_dependency_advanc
         web=after-db,paused,release task=old db                                         |
     """
     check(table, Situation.update_message)
+
+
+def waits_in_release(case: Situation) -> str:
+    case.tables.stacks.put(Stack(id="shop", name="shop", run_id="run"))
+    case.tables.stack_runs.put(StackRun(id="run", pending_services=["db"]))
+    return dependencies.waits_for(case.web, case.tables)
+
+
+def test_a_release_does_not_wait_for_a_service_that_it_updates_later():
+    table = """
+        web=after-db,in-stack,at-barrier db                   |
+        web=after-db,in-stack,release db                      | service db to start
+        web=after-db,in-stack,gate.barrier:STAGE_RELEASE db   | service db to start
+        web=after-db,in-stack,at-barrier db=stopped task=none | * it is stopped
+    """
+    check(table, waits_in_release)

@@ -1,16 +1,19 @@
 """Which changes in the store give each leader loop work. A missed one stalls it, and a needless one wastes time."""
 
+import asyncio
+from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.manager.orchestrator.enforcer import ConstraintEnforcer
-from flota.manager.orchestrator.loop import Orchestrator
+from flota.manager.orchestrator.loop import Orchestrator, decide
 from flota.manager.orchestrator.lost_nodes.orphans import Orphans
 from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.orchestrator.rebalance.loop import Rebalancer
 from flota.manager.orchestrator.rollout.results import RolloutRecorder
+from flota.manager.orchestrator.slots import World
 from flota.manager.store import Event
 from flota.manager.time_slicing import do_at_once
 from flota.v1.store_pb2 import StoreAction
@@ -37,6 +40,33 @@ def wakes(make_loop, *arguments):
         return loop._is_due() or loop._wake_at() is not None
 
     return has_work
+
+
+def after_decision(tables, clock) -> Orchestrator:
+    loop = Orchestrator(tables, clock, Random(0))
+    decision = decide("web", World(tables, clock.now(), Random(0)))
+    loop._follow_up("web", replace(decision, wake_at=None))
+    return loop
+
+
+def decides_again(before: Situation, after: Situation) -> bool:
+    loop = after_decision(before.tables, CLOCK)
+    loop._on_events(events(loop.kinds, before, after))
+    return "web" in loop._dirty
+
+
+async def second_rollout(before: Situation, after: Situation) -> str:
+    """Return what the recorder does about a change that follows its last write at once."""
+    first, changes = RolloutRecorder(before.tables, CLOCK), {}
+    await first._decide("web", changes)
+    changes["web"].meta.version.index = 1
+    after.tables.rollouts.put(changes.pop("web"))
+    second = RolloutRecorder(after.tables, CLOCK)
+    second._written_at = {"web": asyncio.get_running_loop().time() + 60}
+    await second._decide("web", changes)
+    if changes:
+        return "writes"
+    return "rests" if second._wake_at() is None else "looks again"
 
 
 def idle_rebalancer(tables, clock) -> Rebalancer:
@@ -158,3 +188,28 @@ async def test_the_rollout_recorder():
         cluster -> cluster=spec.lost_after.never:true      | False
     """
     check(table, wakes(RolloutRecorder))
+
+
+def test_a_decision_names_the_events_that_it_waits_for():
+    table = """
+        n1=drained n2 -> n1=drained                                      | True
+        n2 -> n1                                                         | False
+        web=after-db db task=none -> web=after-db db task=none db-task   | True
+        web=after-db db task=none -> web=after-db db task=none n2        | True
+        web=after-db db task=none -> web=after-db db task=none n1=unknown | False
+        web=after-db db -> web=after-db db db-task                       | False
+        web=two n1=drained n2 task2=slot2,n2,starting -> web=two n1=drained n2 task2=slot2,n2 | True
+        web=two task2=slot2,starting -> web=two task2=slot2              | False
+    """
+    check(table, decides_again)
+
+
+def test_only_a_new_phase_or_change_is_recorded_at_once():
+    table = """
+        task=starting -> task=starting                          | rests
+        task -> task                                            | looks again
+        task=preparing -> task=starting                         | looks again
+        task=starting -> task=unhealthy                         | writes
+        task=starting -> task=starting web=spec_version.index:3 | writes
+    """
+    check(table, lambda before, after: asyncio.run(second_rollout(before, after)))

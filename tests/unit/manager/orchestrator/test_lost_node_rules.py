@@ -90,6 +90,11 @@ def test_a_returned_task_runs_on_unless_its_replacement_is_the_better_one():
         task=returned n1=drained n2 task2=n2,starting             | task SHUTDOWN (*)
         task=returned n1=drained n2 task2=n2,starting web=start-first | task RUNNING (*), task2 SHUTDOWN (*)
         task=returned n1=drained n2 task2=n2 web=start-first      | task SHUTDOWN (*)
+        task=presumed-lost,preparing,young n1=just-back task2=pending | task RUNNING (*), task2 REMOVE (*)
+        task=presumed-lost,preparing n1=just-back task2=pending       | task2 READY
+        task=presumed-lost,young n1=just-back task2=pending           | task2 READY
+        task=presumed-lost n1=just-back task2=held,pending            |
+        task=returned task2=returned                                  | task RUNNING (*)
     """
     check(table, Situation.writes)
 

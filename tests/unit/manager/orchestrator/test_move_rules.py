@@ -2,6 +2,7 @@
 
 from flota.manager.orchestrator import relocation_policy, restart, task_version
 from flota.manager.orchestrator.rebalance import movable
+from flota.manager.orchestrator.rebalance.tied_followers import requests_to_return
 from flota.manager.orchestrator.rollout import results
 from tests.unit.manager.orchestrator.situations import Situation, check
 
@@ -174,3 +175,24 @@ def test_a_service_with_a_leaving_task_depends_on_the_other_nodes():
         n1=drained task=stopped | False
     """
     check(table, lambda case: relocation_policy.has_leaving_task("web", case.tables))
+
+
+def test_a_move_says_why_it_happens():
+    table = """
+        n2 n1=drained                   | n1 is drained: starts after task stops
+        n2 n1=rebooting web=start-first | n1 is about to be rebooted: starts before task stops
+        n2 task=evicted                 | on n1: label: *
+    """
+    check(table, lambda case: case.tables.decide().groups[0].create[0].decisions[0].text)
+
+
+def test_a_followed_service_returns_to_the_data_of_its_follower():
+    table = """
+        web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true db db-task=stopped | 1
+        web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true db db-task | 0
+        web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true | 0
+        web=volume,beside-db home=of-web n1=has-data db db-task=stopped  | 0
+        web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true,stopped db db-task=stopped | 0
+        web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true,canary db db-task=stopped | 0
+    """
+    check(table, lambda case: len(requests_to_return(case.tables)))

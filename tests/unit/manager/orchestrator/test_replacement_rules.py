@@ -26,6 +26,11 @@ def evictions(case: Situation) -> str:
     return ", ".join(f"{short_name(task.desired_state)} {task.evicted}" for task in changed)
 
 
+def changed_in_place(case: Situation) -> str:
+    task = task_version.updated_in_place(case.web, case.task, case.tables)
+    return f"{task.spec == case.web.spec.task} {task.measured} {task.evicted}" if task else ""
+
+
 def command_of(case: Situation) -> str:
     tasks.make_command(case.task, ["true"])
     return f"{len(case.task.spec.container.mounts)} mounts, {len(case.task.spec.placement.constraints)} constraints"
@@ -269,3 +274,49 @@ def test_a_task_whose_version_cannot_be_created_waits_for_the_gate():
         web=release task=scaled,needs-n1  | False
     """
     check(table, lambda case: task_version.awaits_gate(case.web, case.task, case.tables))
+
+
+def test_changes_that_need_no_restart_apply_in_place():
+    table = """
+        task=scaled,needs-n1                  | True False
+        task=scaled,needs-n1 web=one-per-node | True False
+        task=scaled,needs-n2,evicted          | True False
+        task=scaled,needs-n1,evicted          | True False label
+        task=scaled,needs-n1,unwanted         |
+        task=scaled,needs-n1 n1=none          |
+        task=old,needs-n1                     |
+        web=spec.autoscale.target_cpu:50      | True True
+    """
+    check(table, changed_in_place)
+
+
+def test_a_version_that_ended_early_awaits_the_ports_that_are_in_use():
+    table = """
+        task=stopped,metrics task2=old,http                              | [80, 9100]
+        task=stopped,metrics,awaited_ports:80 task2=old,http             | [9100]
+        task=stopped,metrics task2=old,http,routed_ports:80              | [9100]
+        task=stopped,metrics,status.timestamp.seconds:990 task2=old,http | [9100]
+        task=unwanted,lost,metrics,status.timestamp.seconds:990 task2=old,http | [80, 9100]
+        task=metrics,slot2 task2=old,http web=two                        | [9100]
+    """
+    check(table, lambda case: created(case).awaited_ports)
+
+
+def test_the_ports_of_a_service_are_those_of_its_current_replicas():
+    table = """
+        web=two task=http,metrics task2=metrics,unwanted                 | [80, 9100]
+        web=two task=http task2=metrics,starting,slot2,unwanted          | [80]
+        web=two,never-lost task=http,metrics task2=metrics,n2 n2=down    | [80, 9100]
+        task=old,http,stopped task2=stopped,status:{container:{listen_timed_out:true};timestamp:{seconds:990}} | []
+    """
+    check(table, lambda case: created(case).awaited_ports)
+
+
+def test_a_replacement_inherits_the_attempts_of_its_version():
+    table = """
+        task=lost,looping          | 3
+        task=failed,looping        | 4
+        task=failed,looping,scaled | 1
+        task=old,looping           | 0
+    """
+    check(table, lambda case: created(case).restarts.attempts)

@@ -56,5 +56,35 @@ def test_an_update_ends_with_the_reason():
         web=updating,short-deadline,volume task=starting n1=has-data home=of-web | * did not start within 10s*
         web=updating,short-deadline,volume task=starting n1=has-data home=of-web,moving | update in progress
         web=updating,short-deadline,volume task=starting n1=has-data home=of-web,arrived | update in progress
+        web=updating task=lost                                           | update in progress
+        web=updating task=stopped task2=confirmed                        | update completed
+        web=updating,retried task=failed,unwanted task2=confirmed        | update completed
+        web=updating task=earlier,replacing,exited-early,failed          | update in progress
+        web=updating,no-restart task=earlier,replacing,exited-early,failed,unwanted | * failed: no reason given
+        web=updating task=earlier,replacing,unschedulable                | update completed
+        web=updating,reopened task=earlier,replacing                     | update completed
+        web=updating,two task=proven                                     | update in progress
+        web=updating task=confirmed n1=unknown                           | update in progress
+        web=updating task=confirmed n1=status.since.seconds:999          | update in progress
+        web=updating,continues task=failed,unwanted task2=confirmed      | *, though 1 of 1 new tasks failed
+        web=updating,continues task=failed,unwanted task2=young          | update in progress
+        web=updating,continues task=failed,unwanted task2=young,looping  | * failed: no reason given
+        web=updating,no-restart,never-lost,short-deadline task=presumed-lost n1=down | * does not answer
+        web=paused task=failed                                           |
+        web=paused task=proven                                           |
     """
     check(table, Situation.update_result)
+
+
+def test_the_failure_action():
+    table = """
+        web=updating,rolls-back,previous_spec:{} task=failed             | update rolled back due to failure *
+        web=updating,rolls-back task=failed                              | update paused due to failure *
+        web=updating,rolls-back,reopened,previous_spec:{} task=failed    | update paused *
+        web=rolling-back,spec.rollback.failure_action:FAILURE_ACTION_ROLLBACK,previous_spec:{} task=failed | * paused *
+        web=updating,short-deadline task=starting                        | update paused at its deadline: *
+        web=updating,no-restart task=lost,unwanted                       | update paused because no task *
+        web=canary,paused task=old task2=canary,failed                   | update paused before any task *
+        web=rolled-back task=old                                         | rollback in progress
+    """
+    check(table, Situation.update_message)

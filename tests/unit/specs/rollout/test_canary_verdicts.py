@@ -9,7 +9,7 @@ import pytest
 from bench.canaries import CANARIES, rejected_share
 from flota.reverse_proxy.model import Target
 from flota.reverse_proxy.traffic import Traffic, counters
-from flota.specs.rollout.canaries import fault_of
+from flota.specs.rollout.canaries import add, comparison, fault_of
 from flota.v1.releases_pb2 import CanaryConfig, Gate, RequestCounts
 from flota.v1.routes_pb2 import HttpRoute
 
@@ -34,6 +34,36 @@ def gate(new, old) -> Gate:
 )
 def test_a_canary_fails_only_if_the_difference_is_significant_and_over_the_limit(new, old, fault):
     assert fault_of(gate(new, old), CanaryConfig(), at_end=True) == fault
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "limits", "faults"),
+    [
+        ((400, 40, 0), (4000, 0, 0), {}, (True, True)),
+        ((400, 40, 0), (4000, 0, 0), {"max_errors": 20}, (False, False)),
+        ((10, 4, 0), (1000, 0, 0), {}, (False, True)),
+        ((100, 8, 0), (100, 0, 0), {}, (False, True)),
+        ((200, 0, 1), (900, 0, 0.1), {}, (False, True)),
+        ((200, 0, 1), (900, 0, 0.1), {"min_requests": 20}, (True, True)),
+        ((200, 0, 1), (900, 0, 0.1), {"max_latency": 0}, (False, False)),
+        ((200, 0, 1), (0, 0, 0), {}, (False, False)),
+    ],
+)
+def test_an_early_verdict_needs_more_evidence(new, old, limits, faults):
+    config = CanaryConfig(**limits)
+    assert tuple(bool(fault_of(gate(new, old), config, at_end=at_end)) for at_end in (False, True)) == faults
+
+
+@pytest.mark.parametrize(("latencies", "is_warm", "seconds"), [({1: 1}, True, 2), ({1: 1}, False, 0), ({}, False, 2)])
+def test_a_histogram_counts_only_after_the_warm_up(latencies, is_warm, seconds):
+    total = RequestCounts()
+    add(total, RequestCounts(requests=1, seconds=2, latencies=latencies), with_latency=is_warm)
+    assert (total.requests, total.seconds) == (1, seconds)
+
+
+def test_a_step_is_summed_up():
+    assert comparison(Gate()) == "no requests"
+    assert comparison(gate((10, 1, 0.2), (0, 0, 0))).endswith("latency: 200 ms against 0 ms in 10 requests")
 
 
 def test_a_version_as_flaky_as_the_old_one_is_rarely_blamed():

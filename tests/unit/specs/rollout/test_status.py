@@ -24,6 +24,11 @@ def shortfall(case: Situation) -> str:
     return f"{Rollout.Phase.Name(result.phase).removeprefix('PHASE_')} {result.message}" if result else ""
 
 
+def times(case: Situation) -> str:
+    result = status.evaluate(case.web, case.tasks, case.nodes, None, case.world.now)
+    return f"{result.rollout.last_progress_at.seconds} {result.rollout.succeeded_at.seconds} {result.next_check}"
+
+
 def drain(case: Situation) -> str:
     result = drain_of(case.n1, case.tasks)
     notes = [f"{failed.id} loops" for _, failed in result.crash_loops] + [f"skips {task.id}" for task in result.skipped]
@@ -97,6 +102,11 @@ def test_the_outcome_of_a_replicated_service():
         task=status.error:'deaf',status.container.listen_timed_out:true | converged; * deaf
         task=status.error:'deaf',predecessor_ports:80,status.container.healthy:true | converged
         task=predecessor_ports:80                  | converged
+        web=update_status.state:STATE_ROLLBACK_COMPLETED              | converged
+        web=update_status:{state:STATE_PAUSED;failure:'it\\40waited'} | blocked; *
+        web=paused,update_status.state:STATE_ROLLBACK_PAUSED          | failed; *
+        task=starting,restarts.attempts:3                             | progressing; *
+        task=starting,status.boot_id:'earlier'                        | progressing; * is starting
     """
     check(table, outcome)
 
@@ -130,6 +140,9 @@ def test_the_outcome_of_a_global_service_or_a_job():
         web=job task=complete,job_iteration.index:0              | progressing
         web=job n1=down                                          | blocked; *, which is unreachable
         web=job n1=down task=presumed-lost          | blocked; * (* run the job again: flota service update --force web)
+        web=job task=starting,restarts.attempts:3                        | blocked; * failed 3 times
+        web=job task=failed,unwanted task2                               | progressing; * is running
+        web=global-job task=complete n2=down task2=n2,stopped,job_iteration.index:0 | converged; skipped unreachable *
     """
     check(table, outcome)
 
@@ -257,3 +270,14 @@ def test_the_advice_after_an_update():
         web=completed               |
     """
     check(table, lambda case: ", ".join(line.partition(":")[0] for line in updates.advice(case.web)))
+
+
+def test_the_times_of_a_rollout():
+    table = """
+        task                                                    | 900 0 1005.0
+        task=starting                                           | 950 0 None
+        task=young task2=stopped                                | 999 0 1005.0
+        task=proven                                             | 900 1000 None
+        web=job task=complete,running_since_on_node.seconds:950 | 950 1000 None
+    """
+    check(table, times)

@@ -1,6 +1,7 @@
 """What follows from a service's spec and tasks, as tables of situations."""
 
 from flota.specs.services import hooks, replicas, service_tasks, task_images, worker_features
+from flota.specs.services.health_checks import health_host
 from tests.unit.manager.orchestrator.situations import check
 
 
@@ -101,3 +102,37 @@ def test_a_task_is_to_restart_only_while_it_is_held_back():
         task=held             | False
     """
     check(table, lambda case: service_tasks.is_to_restart(case.task))
+
+
+def test_which_changes_replace_a_task():
+    table = """
+        task=scaled web=spec.allow_from:'db'                             | True
+        task=scaled web=spec.allow_from:'db' n1=none                     | True
+        task=scaled web=spec.allow_from:'db' n1=description.enforces_policy:true | False
+        task=scaled,allow_from:'db' web=spec.allow_from:'db'             | False
+        task=scaled web=spec.routes:{}                                   | True
+        task=scaled,needs-n1                                             | False
+        task=scaled,needs-n1,pending                                     | True
+        task=scaled,one-per-node                                         | True
+        task=scaled,pending,spec.container.registry_auth:'old'           | False
+    """
+    check(table, lambda case: service_tasks.is_outdated(case.web, case.task, case.n1))
+
+
+def test_the_host_of_a_health_check():
+    table = """
+        web=spec.routes.host:'a'                                         |
+        web=spec.task.container.healthcheck.http:'80',spec.routes:{},spec.routes.host:'*.a',spec.routes.host:'b' | b
+    """
+    check(table, lambda case: health_host(case.web.spec))
+
+
+def test_the_images_of_a_task():
+    table = """
+        task=volume,step                                                 | new
+        task=spec.container:{mounts:{type:TYPE_IMAGE;source:'files'};pre_start:{image:'tool'}} | new files tool
+        task=spec.container.image_variants:{image:'new';architecture:'amd64';id:'1'} | new@1
+        task=spec.container.image_variants:{image:'new';architecture:'arm64';id:'1'} | new
+        task=spec.container.image_variants:{image:'new';architecture:'amd64';id:'1'} n1=none | new
+    """
+    check(table, lambda case: " ".join(task_images.images_of(task_images.for_node(case.task, case.n1).spec)))

@@ -1,5 +1,8 @@
 """When a wait ends, as tables of situations."""
 
+from types import SimpleNamespace
+
+from flota.specs.incremental import at_once
 from flota.specs.rollout import slots, status
 from flota.specs.services.convergence import Convergence
 from flota.specs.services.stability import Stability, Stuck
@@ -11,6 +14,32 @@ def convergence_of(case: Situation, goal: slots.Goal = slots.Goal.STABLE) -> Con
     return Convergence(
         case.web, goal=goal, tasks={task.id: task for task in case.tasks}, nodes=case.nodes, stored=stored
     )
+
+
+def observed(case: Situation) -> Convergence:
+    convergence = convergence_of(case)
+    convergence.progress()
+    return convergence
+
+
+def shown(case: Situation) -> str:
+    """Return what a wait shows at its start and two seconds later."""
+    lines = []
+    observer = SimpleNamespace(
+        note=lines.append, show=lambda _, progress, left: lines.append(f"{left} {progress.message}".strip())
+    )
+    wait = Stability({"web": convergence_of(case)}, 0.0, None)
+    for now in (0.0, 2.0):
+        at_once(wait.observe(now, observer))
+    return " / ".join(lines)
+
+
+def first_line(case: Situation) -> str:
+    convergence = convergence_of(case)
+    convergence.doubted.add("task")
+    progress = convergence.progress()
+    line = progress.lines[0]
+    return f"{progress.word}: {line.place} {line.state} [{line.node}] {line.note}"
 
 
 def end_of_wait(case: Situation) -> str:
@@ -55,3 +84,68 @@ def test_one_task_starts_a_job_but_all_have_to_complete():
             convergence_of(case, goal).progress().wanted for goal in (slots.Goal.STARTED, slots.Goal.COMPLETED)
         ],
     )
+
+
+def test_a_wait_explains_itself_once_it_stalls():
+    table = """
+        task                                              | 5.0 / 3.0
+        task=starting                                     | None / None task web.1 on n1 is starting
+        task=unschedulable                             | None * has no node: full / To see why * / None * / To see why *
+        web=failed                                        | None / None
+        web=release,updating,update_status.message:'runs' | None runs / None runs
+        web=no-restart task=complete                      | 0.0 1 of 1 tasks have exited * / 0.0 *
+        web=global,needs-n2 task=none                     | web: no node takes * / web: *
+    """
+    check(table, shown)
+
+
+def test_the_line_of_a_slot():
+    table = """
+        task=status.message:'started'                         | tasks: 1 running [n1]
+        web=global                                            | tasks: n1 running []
+        web=job                                               | job tasks: 1 running [n1]
+        task=confirmation_asked_at:{}                         | tasks: 1 unconfirmed [n1] its node *
+        task=confirmation_asked_at:{},unhealthy               | tasks: 1 running [n1]
+        task=confirmation_asked_at:{},complete web=no-restart | tasks: 1 complete [n1]
+        task=failed,status.error:'oom'                        | tasks: 1 failed [n1] oom
+        task=starting,looping                                 | tasks: 1 starting [n1]
+    """
+    check(table, first_line)
+
+
+def test_only_ready_tasks_with_a_monitor_time_are_confirmed():
+    table = """
+        task                         | ['task']
+        task=starting                | []
+        task=complete web=no-restart | []
+        web=spec.update.monitor:{}   | []
+    """
+    check(table, lambda case: observed(case).to_confirm())
+
+
+def test_advice_names_what_no_node_offers():
+    table = """
+        task=starting                       |
+        web=cpu,needs-n2 task=unschedulable | To see why *
+        web=cpu,needs-n2 task=excluded      | * a node with node.id==n2. To see why *
+        web=cpu,needs-n2 task=too-large     | * a node with 1 unreserved CPUs. To see why *
+        web=memory task=too-large           | * a node with 1* of unreserved memory. To see why *
+    """
+    check(table, lambda case: " ".join(observed(case).placement_advice()))
+
+
+def test_a_success_warns_of_closed_ports_and_unkept_files():
+    table = """
+        web=published task=proven,pid                            | service web: task web.1: does not listen *
+        web=published task=proven,pid,http                       |
+        web=published task=proven,pid,http,closed                | * does not listen *
+        web=published task=proven                                |
+        web=published task=pid                                   |
+        web=published,two task=proven,pid task2=proven,pid,slot2 | * web.1 and 1 more: *
+        web=in-stack task=proven,image-volume                    | * a VOLUME at /data, *
+        web=in-stack task=proven                                 |
+        web task=proven,image-volume                             |
+        web=in-stack,global task=proven,image-volume             |
+        web=in-stack,no-restart task=complete,image-volume       |
+    """
+    check(table, lambda case: " ".join(observed(case).warnings()))

@@ -2,13 +2,16 @@
 
 import pytest
 
+from flota.specs.errors import BadValue
+from flota.specs.services.health_checks import parse_http_target
+from flota.specs.services.image_names import local_references
 from flota.specs.services.task_images import images_of
-from flota.specs.services.task_names import TaskResolver
+from flota.specs.services.task_names import BadTaskName, TaskResolver
 from flota.specs.services.task_templates import has_former_slice
 from flota.specs.services.worker_features import needed_feature
 from flota.v1 import features
 from flota.v1.objects_pb2 import Task
-from flota.v1.specs_pb2 import ContainerSpec, TaskSpec
+from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
 
 
 @pytest.mark.parametrize(
@@ -34,3 +37,47 @@ def test_only_a_service_task_without_a_kind_has_the_former_slice():
 @pytest.mark.parametrize("hook", ["pre_start", "post_start", "pre_stop"])
 def test_each_hook_needs_a_worker_that_runs_hooks(hook):
     assert needed_feature(ContainerSpec(**{hook: [{"command": ["true"]}]})) == features.HOOKS
+
+
+@pytest.mark.parametrize(
+    ("name", "ids"),
+    [
+        ("a1", ["a1"]),
+        ("web.n1", ["a12"]),
+        ("web.n2", []),
+        ("web.1.", []),
+        ("other.1.a1", []),
+        ("c" * 11, []),
+        ("c" * 12, ["a12"]),
+        ("s" * 12, ["a12", "a1"]),
+        ("x" * 12, []),
+    ],
+)
+def test_nodes_containers_and_services_name_tasks_too(name, ids):
+    web = {"service_id": "s" * 25, "service_annotations": {"name": "web"}, "node_id": "node"}
+    tasks = [Task(id="a1", slot=1, **web), Task(id="a12", status={"container": {"container_id": "c" * 64}}, **web)]
+    assert [task.id for task in TaskResolver.of_node(tasks, "n1").resolve(name).tasks] == ids
+
+
+@pytest.mark.parametrize(("name", "error"), [("", "no task"), ("a" * 1025, "at most"), ("a", "ambiguous")], ids=len)
+def test_a_bad_name_is_refused(name, error):
+    with pytest.raises(BadTaskName, match=error):
+        TaskResolver.of_node([Task(id="a1"), Task(id="a2")], "n1").resolve(name)
+
+
+@pytest.mark.parametrize("target", ["0", "65536/up", "/up"])
+def test_an_http_check_needs_a_port(target):
+    with pytest.raises(BadValue):
+        parse_http_target(target)
+
+
+def test_a_digest_makes_the_tag_of_an_image_dispensable():
+    tag, digest = "example.com/app:1", "sha256:" + "0" * 64
+    for image, references, needed in [
+        (tag, [tag], [tag]),
+        (f"{tag}@{digest}", [digest, tag], [digest]),
+        (f"example.com/app@{digest}", [digest], [digest]),
+    ]:
+        spec = ServiceSpec(task={"container": {"image": image}})
+        assert list(local_references(spec)) == references
+        assert list(local_references(spec, only_needed=True)) == needed

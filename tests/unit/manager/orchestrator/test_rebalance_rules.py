@@ -1,0 +1,106 @@
+"""Which moves the rebalancer starts, as tables of situations."""
+
+import asyncio
+from random import Random
+from types import SimpleNamespace
+
+from flota.manager.orchestrator.rebalance.after_reboot import has_tasks_to_return, requests_after_reboot
+from flota.manager.orchestrator.rebalance.loop import Rebalancer
+from tests.unit.manager.orchestrator.situations import Situation, check
+
+
+def rebalancer(case: Situation) -> Rebalancer:
+    return Rebalancer(case.tables, SimpleNamespace(now=lambda: case.world.now), Random(0))
+
+
+def moves(case: Situation) -> str:
+    loop = rebalancer(case)
+    groups = asyncio.run(loop._moves(loop._due()))
+    return "; ".join(obj.decisions[-1].text for group in groups for obj in (*group.create, *group.update))
+
+
+def next_poll(case: Situation) -> str:
+    """Return what is due right after a poll, and when the loop looks again."""
+    loop = rebalancer(case)
+    loop._due()
+    return f"{len(loop._due())} {loop._alarm}"
+
+
+def test_tasks_move_to_even_out_their_spread():
+    table = """
+        n2 web=two task2=slot2                                           |
+        n2 web=two,asked task2=slot2                               | * task2 to n2, as 2 of its tasks are on n1, 0 on n2
+        n2 web=two,always task2=slot2                                    | * task2 to n2, *
+        n2 web=two task2=slot2 cluster=spec.rebalance:REBALANCE_POLICY_ALWAYS | * task2 to n2, *
+        n2 web=two,always task2=slot2 cluster=spec.rebalance:REBALANCE_POLICY_OFF | * task2 to n2, *
+        n2 web=two task2=slot2 cluster=none                              |
+        n2 web=two,asked task2=slot2,starting                            |
+        n2 web=two,asked task2=slot2,young                               | * task2 to n2, *
+        n2 web=two,asked task2=slot2,young,moves                         |
+        n2 web=two,asked,spec.update.delay.seconds:200 task2=slot2,moves |
+        n2 web=two,asked,spec.update.delay.seconds:200 task2=slot2       | * task2 to n2, *
+        n2 web=two,asked task2=slot2,n2                                  | rebalanced: *
+        n2 web=two,always task2=slot2,n2                                 |
+        n2 web=two,asked task2=slot2 n1=paused                           | rebalanced: *
+        n2 web=two,asked,slot-volume task2=slot2                         | rebalanced: *
+        n1=roomy n2=roomy web=two,asked,cpu task2=slot2 cluster=spec.strategy:PLACEMENT_STRATEGY_BINPACK | rebalanced: *
+        n2=flapping web=two,asked task2=slot2                            | rebalanced: *
+        n2 web=two,asked task2=slot2 db=asked db-task              | * task2 to n2, as 2 of its tasks are on n1, 0 on n2
+        n2 web=asked db=asked db-task=moves,starting                     |
+        n2=rebooted web=two task2=slot2                                  | * task2 to n2, *
+        n2=rebooted,reboot.restores_spread:false web=two task2=slot2     |
+        n2=rebooted,reboot.phase:PHASE_QUEUED web=two task2=slot2        |
+        n2 n1=rebooted web=two task2=slot2                               |
+    """
+    check(table, moves)
+
+
+def test_a_task_follows_a_service_that_is_at_rest():
+    table = """
+        n2 web=beside-db task=follows db db-task=n2                      | * task to n2, as it must run *
+        n2 web=beside-db task=follows db=global db-task=n2               | * task to n2, *
+        n2 web=beside-db task=follows db=updating db-task=n2             |
+        n2 web=beside-db task=follows db db-task=n2 n1=paused            |
+        n2=paused web=beside-db task=follows db db-task=n2               |
+        n2 web=beside-db db db-task=n2                                   |
+        n2 web=beside-db task=follows db db-task                         |
+        n2 n1=has-data home=of-web web=beside-db,volume task=follows db db-task=n2,former_node_id:'n1' | * db-task to *
+    """
+    check(table, moves)
+
+
+def test_policies_and_affinities_are_checked_periodically():
+    table = """
+        web                                         | 0 inf
+        web=asked                                   | 1 inf
+        web=always                                  | 0 1005.0
+        n2 web=beside-db task=follows db db-task=n2 | 0 1005.0
+    """
+    check(table, next_poll)
+
+
+def test_a_new_node_starts_a_rebalance_by_policy():
+    table = """
+        web                                               | 0
+        web=spec.rebalance:REBALANCE_POLICY_ON_JOIN       | 1
+        web=spec.rebalance:REBALANCE_POLICY_ON_JOIN,asked | 0
+    """
+    check(table, lambda case: len(rebalancer(case)._due_requests()))
+
+
+def test_a_reboot_waits_for_the_tasks_that_return():
+    table = """
+        n2=rebooted web=two task2=slot2    | True
+        n2=rebooted web=two task2=slot2,n2 | False
+        n2=rebooted task2=move,n2          | True
+    """
+    check(table, lambda case: asyncio.run(has_tasks_to_return(case.n2, case.tables, 1000)))
+
+
+def test_only_the_last_reboot_evens_out_the_load():
+    table = """
+        n2=rebooted                                           | LOAD
+        n2=rebooted n1=reboot.phase:PHASE_QUEUED              | SPREAD
+        n2=rebooted n1=reboot.phase:PHASE_QUEUED web=needs-n2 | LOAD
+    """
+    check(table, lambda case: requests_after_reboot(case.n2, case.tables)[0].goal.name)
