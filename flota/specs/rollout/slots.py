@@ -35,6 +35,7 @@ from flota.v1.task_states import failed_to_listen, is_presumed_lost, is_replica,
 from flota.v1.types_pb2 import Dependency, NodeAvailability, RestartPolicy, RolloutCause, TaskState
 
 RUN_ONCE = 'if it is meant to run once, set restart: "no" in its Compose file, or --restart-condition none'
+CLOSED_PORTS = "listens on none of the published or routed ports that were served"
 
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 _REMOVE = TaskState.TASK_STATE_REMOVE
@@ -273,6 +274,8 @@ def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
             where = f" (last on {host_of(last, nodes.get(last.node_id))})" if last.node_id else ""
             why = f"it exited with status 0; {RUN_ONCE}" if last.status.state == _COMPLETE else reason(last)
             return f"{name} failed {times}{where}: {why}"
+    if classify(task) is Phase.PORTS_CLOSED and not task.status.error:
+        return f"{name}{where} {CLOSED_PORTS}"
     note = task.status.error or task.status.message
     return f"{name}{where} is {state_word(task)}" + (f": {note}" if note else "")
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from flota.specs.incremental import Steps, at_once, first, select
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
-from flota.specs.rollout.lifecycle import is_down, may_run, should_run
+from flota.specs.rollout.lifecycle import Phase, classify, is_down, may_run, should_run
 from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.monitoring import seconds_of as seconds_of
 from flota.specs.rollout.slots import Nodes, Slot, Survey, describe, host_of, is_global, survey_in_steps
@@ -248,6 +248,8 @@ def _note_wait(
         rollout.message = f"waits for task {service.spec.annotations.name}.{stopping.slot or host} on {host} to stop"
     elif slot := next((slot for slot in awaited if slot.is_updated), None):
         rollout.message = describe(service, slot, nodes)
+    elif closed := (yield from first(survey.slots, lambda slot: classify(slot.task) is Phase.PORTS_CLOSED)):
+        rollout.message = describe(service, closed, nodes)
     elif updating:
         rollout.message = "waits for the monitor time or the delay of its update"
     return True

@@ -23,7 +23,7 @@ from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable, is_up, was_assigned
 from flota.specs.rollout.monitoring import Observation, Result, monitor, ran_for, stopped_at
-from flota.specs.rollout.slots import RUN_ONCE, name_of
+from flota.specs.rollout.slots import CLOSED_PORTS, RUN_ONCE, name_of
 from flota.specs.rollout.updates import is_open, is_rolling_back
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end, reason
 from flota.specs.syntax.units import NANO, format_duration
@@ -251,7 +251,7 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
     ):
         return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
     if classify(task) is Phase.PORTS_CLOSED:
-        return f"{name} listens on none of the published or routed ports that were served"
+        return f"{name} {CLOSED_PORTS}"
     if verdict.outcome is Outcome.FAILED:
         if task.status.state == TaskState.TASK_STATE_COMPLETE:
             when = "during the update" if (ran_for(task) or 0.0) >= plan.monitor else "within the monitor time"

@@ -44,6 +44,7 @@ def test_an_obsolete_release_command_is_cancelled_only_before_its_start():
         web=gate:{} task2=release,preparing                   | task2 SHUTDOWN (it is not needed any longer)
         web=gate:{} task2=release,complete                    | task2 SHUTDOWN (it succeeded)
         web=release,updating task=old task2=release,preparing |
+        web=gate:{},short-deadline task2=release,preparing | task2 SHUTDOWN (it did not start within *)
     """
     check(table, Situation.writes)
 

@@ -107,6 +107,9 @@ def test_the_outcome_of_a_replicated_service():
         web=paused,update_status.state:STATE_ROLLBACK_PAUSED          | failed; *
         task=starting,restarts.attempts:3                             | progressing; *
         task=starting,status.boot_id:'earlier'                        | progressing; * is starting
+        web=updating task=closed                     | progressing; task web.1 on n1 listens on none of *
+        web=updating task=closed,on_trial            | progressing; task web.1 on n1 listens on none of *
+        web=updating task=closed,status.error:'late' | progressing; * is running: late
     """
     check(table, outcome)
 
