@@ -53,6 +53,8 @@ _WANTED = TaskState.TASK_STATE_RUNNING
 _FORGET_EVERY = 60.0
 # The least seconds between two passes over all services and nodes to apply their memory usage.
 _USAGE_INTERVAL = 1.0
+# Seconds between retries for changes of storage, for each full hundred of tasks. Most events count as such a change.
+_STORAGE_RETRY_INTERVAL = 0.5
 
 
 class Scheduler(WatchLoop):
@@ -85,6 +87,8 @@ class Scheduler(WatchLoop):
         self._stuck: dict[str, Task] = {}
         self._capacity_seen = 0
         self._bindings_changed = False
+        self._storage_retried_at = 0.0
+        self._storage_retry_delay = 0.0
         self._forget_at = 0.0
 
     def _begin(self) -> Iterator[None]:
@@ -145,7 +149,7 @@ class Scheduler(WatchLoop):
         asks = state == TaskState.TASK_STATE_PENDING or waits_for_addresses(task, self._tables)
         if asks and task.desired_state <= TaskState.TASK_STATE_COMPLETE:
             known = self._stuck.pop(task.id, None)
-            if known is not None and known.status.state == state and has_time(known) == has_time(task):
+            if known is not None and _placement_inputs(known) == _placement_inputs(task):
                 # Only the scheduler's own message or the desired state changed. Neither makes a node fit.
                 self._stuck[task.id] = task
             else:
@@ -196,19 +200,27 @@ class Scheduler(WatchLoop):
     # Decisions.
 
     def _wake_at(self) -> float | None:
-        return self._nodes.next_stable
+        retry_at = self._storage_retried_at + self._storage_retry_delay if self._bindings_changed else None
+        return min((at for at in (self._nodes.next_stable, retry_at) if at is not None), default=None)
 
     def _is_due(self) -> bool:
+        now = self._clock.now()
         # A node that has stopped flapping may unblock stuck tasks.
-        self._nodes.flapping(self._clock.now())
+        self._nodes.flapping(now)
         if self._stuck and self._nodes.room != self._capacity_seen:
             self._waiting |= self._stuck
             self._stuck.clear()
-        elif self._bindings_changed:
-            for task in [task for task in self._stuck.values() if task.spec.container.mounts]:
-                self._waiting[task.id] = self._stuck.pop(task.id)
-        self._bindings_changed = False
+            self._bindings_changed = False
+        elif self._bindings_changed and abs(now - self._storage_retried_at) >= self._storage_retry_delay:
+            self._retry_tasks_with_mounts(now)
         return bool(self._waiting)
+
+    def _retry_tasks_with_mounts(self, now: float) -> None:
+        ids = [task.id for task in self._stuck.values() if task.spec.container.mounts]
+        self._waiting |= {task_id: self._stuck.pop(task_id) for task_id in ids}
+        self._bindings_changed = False
+        self._storage_retried_at = now
+        self._storage_retry_delay = _STORAGE_RETRY_INTERVAL * (len(ids) // 100)
 
     async def _reconcile(self) -> float:
         """Place the waiting tasks and commit the assignments."""
@@ -396,12 +408,13 @@ def _may_change_bindings(event: Event) -> bool:
             return bool(task.spec.container.mounts)
         case Task() as task, old:
             # The scheduler's own explanation must not cause another attempt.
-            return isinstance(old, Task) and _binding_inputs(old) != _binding_inputs(task)
+            return isinstance(old, Task) and old.desired_state != task.desired_state
     return True
 
 
-def _binding_inputs(task: Task) -> object:
-    return task.desired_state, task.backup_searches, task.HasField("bind_search"), task.bind_search
+def _placement_inputs(task: Task) -> object:
+    """The fields of a pending task that can make a node fit, and that concern no other task."""
+    return task.status.state, has_time(task), task.backup_searches, task.HasField("bind_search"), task.bind_search
 
 
 def _assign(task: Task, placed: Placed, now: Timestamp) -> None:

@@ -220,11 +220,9 @@ def read_elsewhere(task: Task, tables: ReadTables) -> VolumeHome | None:
 
 def last_run(name: str, service: Service, tables: ReadTables) -> Task | None:
     """Return the service's most recent task that ran with the volume, on a node that still exists."""
-    ran = [
-        task
-        for task in mounting(name, tables.tasks.by("service", service.id))
-        if has_run(task) and tables.nodes.get(task.node_id) is not None
-    ]
+    # This runs for each pending task, so it must not expand the templates of the other pending tasks.
+    started = (task for task in tables.tasks.by("service", service.id) if task.node_id and has_run(task))
+    ran = [task for task in mounting(name, started) if tables.nodes.get(task.node_id) is not None]
 
     def order(task: Task) -> tuple[bool, bool, tuple[int, int], str]:
         is_wanted = task.desired_state <= TaskState.TASK_STATE_COMPLETE

@@ -40,7 +40,7 @@ class BackupSearches(KeyedController[str]):
     """Searches backup targets for the volumes of unscheduled tasks. The keys are task ids."""
 
     name = "backup searches"
-    kinds = ("task", "node", "service", "cluster", "volume_home", "backup_target")
+    kinds = ("task", "node", "service", "cluster", "volume_home", "backup_target", "stack")
     max_concurrency = 8
 
     def __init__(self, store: Store, clock: Clock, nodes: NodeCalls) -> None:

@@ -9,10 +9,14 @@ from flota.base.background import TaskGroup
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.scheduler.metrics import DECISIONS
 from flota.manager.store import LocalProposer, Store
+from flota.manager.volumes.backups.search import BackupSearches
 from flota.rpc.errors import Unavailable
 from flota.simulation.virtual_time import VirtualClock
+from flota.specs.ownership import STACK
+from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, VolumeHome
+from flota.v1.stack_pb2 import Stack, StackBatch, StackRun
 from tests.simulation.virtual_time import run
 from tests.unit.manager.scheduler.objects import (
     BEFORE_REBOOT,
@@ -32,6 +36,11 @@ from tests.unit.manager.scheduler.objects import (
     service,
     task,
 )
+
+
+def attempts():
+    samples = (sample for metric in DECISIONS.collect() for sample in metric.samples)
+    return sum(sample.value for sample in samples if sample.name.endswith("_total"))
 
 
 class Leader:
@@ -132,14 +141,6 @@ def test_a_pending_task_is_placed_once_its_obstacle_is_gone(state, others, needs
     ],
 )
 def test_a_pending_task_is_retried_only_with_a_reason_and_is_not_written_again(mounts, change, is_retried):
-    def attempts():
-        return sum(
-            sample.value
-            for metric in DECISIONS.collect()
-            for sample in metric.samples
-            if sample.name.endswith("_total")
-        )
-
     async def story(leader):
         before = attempts()
         await leader.change(*change)
@@ -289,3 +290,41 @@ def test_a_task_is_leaving_while_its_slot_has_a_newer_live_one(fields, is_leavin
         assert leader.scheduler.view().nodes.leaving == ({"web": {"a": 1}} if is_leaving else {})
 
     lead(story, node("a"), node("b"), task("old", "a"))
+
+
+def test_many_pending_tasks_are_retried_at_the_start_and_the_end_of_a_burst():
+    async def story(leader):
+        before = attempts()
+        await leader.change("tasks", "new0", {"bind_search": {}})
+        await leader.settled("new0")
+        assert attempts() - before == 1
+        for number in range(10):
+            await leader.change("tasks", "db", {"status__message": str(number)})
+            await asyncio.sleep(0.01)
+        await leader.settled("new0")
+        assert attempts() - before == 1 + 2 * len(pending)
+
+    pending = [task(f"new{number}", cpus=1, **MOUNTS) for number in range(100)]
+    lead(story, node("a"), service("db"), changed(DB, **MOUNTS), *pending)
+
+
+def test_the_backups_of_a_service_that_a_deploy_has_yet_to_create_are_searched():
+    fields = {"spec__annotations__labels": {STACK: "shop"}, "spec__task__container__mounts": [VOLUME]}
+    db = service("db", spec__backups=[{"to": "nas", "path": "/data"}], **fields)
+
+    async def story(leader):
+        async with TaskGroup() as group:
+            # The only node is down, so no node is called.
+            searches = group.create_task(BackupSearches(leader.store, VirtualClock(), None).run())
+            assert not (await leader.settled("new")).backup_searches
+            await leader.create(
+                StackBatch(id="batch", run_id="run", changes=[{"name": "db", "service": db.spec}]),
+                StackRun(id="run", stack="shop", batch_ids=["batch"], pending_services=["db"]),
+                Stack(id="shop", name="shop", run_id="run"),
+            )
+            new = await leader.settled("new")
+            assert [search.target for search in new.backup_searches] == ["nas"], new.status.error
+            searches.cancel()
+
+    web = service("web", spec__replicated__replicas=1, **fields)
+    lead(story, node("a", **DOWN), BackupTarget(id="nas", name="nas"), web, task("new", **MOUNTS))
