@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from flota.manager.store import ReadTables
 from flota.specs.services.task_templates import example_task, expand
-from flota.specs.volumes.writers import written_alone
+from flota.specs.volumes.writers import is_global, written_alone
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, UpdateStatus
@@ -30,9 +30,10 @@ def uses_on_any_node(names: set[str], services: Iterable[Service], nodes: Iterab
     uses: set[tuple[str, str]] = set()
     for service in services:
         mounts = (*service.spec.task.container.mounts, *service.previous_spec.task.container.mounts)
-        # Only a template can depend on the node.
-        has_template = any("{{" in mount.source for mount in mounts)
-        for node, candidates in ((None, names), *(held if has_template else ())):
+        # A name depends on the node only through a template's `.Node`, or through the slot of a global service.
+        templates = (mount.source for mount in mounts if "{{" in mount.source)
+        is_per_node = any("Node" in template or is_global(service.spec) for template in templates)
+        for node, candidates in ((None, names), *(held if is_per_node else ())):
             uses.update((name, service.spec.annotations.name) for name in _named_by(service, candidates, node))
     return sorted(uses)
 
