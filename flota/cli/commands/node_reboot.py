@@ -53,7 +53,7 @@ async def reboot(
     does not return stops the queue. The reboots continue if this command is interrupted.
     """
     from flota.cli.service.scalars import read_flag
-    from flota.cli.swarm.maintenance import follow_reboots, plan_and_warn, print_plans
+    from flota.cli.swarm.maintenance import follow_reboots, print_plans, warn_of_reboots
     from flota.specs.node_names import node_name
     from flota.specs.reboots import DEFAULT_TIMEOUT, in_order
     from flota.specs.syntax.units import NANO, duration_message, parse_duration
@@ -77,7 +77,7 @@ async def reboot(
     if plan:
         await print_plans(session, chosen, drain=False, form=form)
     elif chosen:
-        await plan_and_warn(session, chosen, drain=False)
+        await warn_of_reboots(session, chosen)
         ids = [node.id for node in chosen]
         request = RebootNodesRequest(node_ids=ids, timeout=duration_message(limit), skip_refused=needed)
         answer = await session.control.RebootNodes(request)

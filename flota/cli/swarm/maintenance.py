@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
+
+import grpc
 
 from flota.cli.failures import CommandFailed
 from flota.cli.output.objects import print_data
@@ -13,6 +16,7 @@ from flota.cli.output.tables import Column, print_rows
 from flota.client.errors import status_of
 from flota.client.findings import findings_of
 from flota.client.watch import Selector, View, watch_until
+from flota.specs.findings import Finding
 from flota.specs.node_names import node_name
 from flota.specs.reboots import is_pending, phase_word
 from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot, PlanMaintenanceRequest, PlannedTask
@@ -21,6 +25,8 @@ if TYPE_CHECKING:
     from flota.cli.session import Session
     from flota.v1.objects_pb2 import Node
 
+# Seconds for the plans of all nodes together, before they are queued.
+_CHECK_TIMEOUT = 15.0
 _COLUMNS = (Column("Task", "TASK"), Column("Outcome", "OUTCOME"), Column("Detail", "DETAIL"))
 _OUTCOMES = {
     PlannedTask.OUTCOME_MOVES: "moves to",
@@ -30,21 +36,34 @@ _OUTCOMES = {
 }
 
 
-async def plan_and_warn(session: Session, nodes: Sequence[Node], *, drain: bool) -> list[tuple[Node, MaintenancePlan]]:
-    """Return the leader's plan for each node, and print each finding once."""
-    plans = [
-        (node, await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=drain)))
-        for node in nodes
-    ]
+async def warn_of_reboots(session: Session, nodes: Sequence[Node]) -> None:
+    """Print the findings of the reboots. A plan that fails or is late must not keep a node out of the queue."""
+    plans: dict[str, MaintenancePlan] = {}
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_CHECK_TIMEOUT):
+            for node in nodes:
+                with suppress(grpc.RpcError):
+                    plans[node.id] = await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id))
+    _warn(session, plans.values(), drain=False)
+    if unchecked := [node_name(node) for node in nodes if node.id not in plans]:
+        more = f" and {len(unchecked) - 1} more" if len(unchecked) > 1 else ""
+        text = f"could not check the effects of the reboot on the data of {unchecked[0]}{more}"
+        session.warn(Finding(text, remedy=f"to see them: flota node reboot --dry-run {unchecked[0]}"))
+
+
+def _warn(session: Session, plans: Iterable[MaintenancePlan], *, drain: bool) -> None:
     change = f"the {'drain' if drain else 'reboot'} on data"
-    for finding in dict.fromkeys(finding for _, plan in plans for finding in findings_of(plan, change)):
+    for finding in dict.fromkeys(finding for plan in plans for finding in findings_of(plan, change)):
         session.warn(finding)
-    return plans
 
 
 async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool, form: str | None) -> None:
     """Print each node's plan, assuming that the others are up. Raises CommandFailed if a plan cannot run now."""
-    plans = await plan_and_warn(session, nodes, drain=drain)
+    plans = [
+        (node, await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=drain)))
+        for node in nodes
+    ]
+    _warn(session, (plan for _, plan in plans), drain=drain)
     if form:
         print_data([_plan_data(node, plan) for node, plan in plans], form)
     else:

@@ -1,12 +1,16 @@
 """`flota node reboot`, and the plan of a drain, against the real controller."""
 
+import asyncio
 import copy
 
 import pytest
 
+from flota.cli.swarm import maintenance
 from flota.manager.controllers.reboots import steps
 from flota.manager.controllers.reboots.loop import Reboots
+from flota.manager.findings import nodes as node_findings
 from flota.rpc.errors import FailedPrecondition
+from flota.v1.types_pb2 import NodeState
 
 
 class Machines:
@@ -163,3 +167,28 @@ def test_a_reboot_and_its_plan_name_the_data_that_it_loses(machines, flota):
     assert flota("node", "reboot", "--dry-run", "w2").err == ""
     queued = flota("node", "reboot", "--detach", "w1")
     assert (queued.status, queued.lines, queued.err) == (0, ["w1"], ran.err)
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_nodes_are_queued_although_their_plans_fail(machines, flota, monkeypatch, hangs):
+    async def of_reboot(*_):
+        if hangs:
+            await asyncio.Event().wait()
+        raise FailedPrecondition("no plan")
+
+    monkeypatch.setattr(node_findings, "of_reboot", of_reboot)
+    monkeypatch.setattr(maintenance, "_CHECK_TIMEOUT", 0.1)
+    ran = flota("node", "reboot", "--detach", "w1", "w2")
+    assert (ran.status, ran.lines) == (0, ["w1", "w2"])
+    assert "could not check the effects of the reboot on the data of w1" in ran.err
+    assert flota("node", "reboot", "--cancel").lines == ["w1: cancelled", "w2: cancelled"]
+
+
+def test_needed_queues_the_nodes_although_one_is_down(machines, flota):
+    for name in ("w1", "w2"):
+        machines.describe(name, reboot_required=True)
+    down = copy.deepcopy(machines.cluster.node("w1"))
+    down.status.state = NodeState.NODE_STATE_DOWN
+    machines.daemon.run(machines.cluster.store.update(lambda tx: tx.update(down)))
+    ran = flota("node", "reboot", "--needed", "--detach")
+    assert (ran.status, ran.lines, ran.err) == (0, ["w1", "w2"], "")
