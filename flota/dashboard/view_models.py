@@ -321,7 +321,7 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         style = "leaving"
     elif state < _RUNNING:
         style = "waiting" if not task.node_id else "starting"
-    elif classify(task) is Phase.UNHEALTHY:
+    elif classify(task) in (Phase.UNHEALTHY, Phase.PORTS_CLOSED):
         style = "unready"
     elif updating:
         style = "old" if is_outdated(service, task, nodes.get(task.node_id)) else "new"

@@ -155,3 +155,10 @@ def test_a_page_is_split_into_parts_at_its_markers() -> None:
 def test_the_id_of_a_known_task_is_replaced_by_its_name() -> None:
     named = task_renamer([Task(id="70dbgtgu2m9nxyz", slot=2, service_annotations={"name": "web"})])
     assert named("replaced by 70dbgtgu2m9n, not aaaaaaaaaaaa") == "replaced by task web.2, not aaaaaaaaaaaa"
+
+
+def test_a_task_that_has_closed_its_ports_is_not_green() -> None:
+    tables = cluster()
+    tables.tasks["service0-2"].status.container.served_ports_closed = True
+    (shown,) = Views().services(tables)
+    assert [cell.style for cell in shown.cells] == ["ok", "unready", "ok"]
