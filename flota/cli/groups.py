@@ -43,7 +43,12 @@ class Command(click.Command):
         """Read the arguments; flags may be written --flag=true and --flag=false, as Docker's may."""
         ctx.meta[INVOKED] = ctx.command_path.partition(" ")[2]
         plain = _plain_flags(self, ctx, args)
-        rest = super().parse_args(ctx, list(plain))
+        try:
+            rest = super().parse_args(ctx, list(plain))
+        except click.UsageError as error:
+            # Click's parser does not say in which command an option lacks its value.
+            error.ctx = error.ctx or ctx
+            raise
         _warn_of_repeats(self, ctx, plain)
         return rest
 

@@ -35,6 +35,17 @@ _STEPS = (
         r"\(copy it there with its content.*|waits for bind source \S+ on any node.*",
         "If the service needs no existing files, create the directory on a node",
     ),
+    (
+        "service create",
+        r"service (\S+) does not converge: .* the program to run, ('[^' ]+ [^']*'), is not in the image.*",
+        r"Quotes make the command one word. To split it: flota service update --args \2 \1",
+    ),
+    ("stack .*", r"a list is needed, not the text ('[^'…]*')", r"Write it in brackets: [\1]"),
+    (
+        "stack .*",
+        r"(environment|labels|args)\[\d+\]: a text is needed, not a mapping",
+        "Write - KEY=VALUE, or KEY: VALUE without the dash",
+    ),
     ("service create", r"service (\S+) does not converge: [^;]*", r"Correct it with: flota service update OPTIONS \1"),
     ("node rm", r"node (\S+) is \w+, not down: .* use force", r"That is: flota node rm --force \1"),
     ("node rm", r"node (\S+) is a manager .* demote it to worker first", r"That is: flota node demote \1"),

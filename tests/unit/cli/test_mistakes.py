@@ -22,6 +22,7 @@ MISTAKES = """
 ps | no such command | flota service ps SERVICE
 deploy -c c.yml shop | no such command | flota stack deploy -c FILE STACK
 compose up | no such command | flota stack deploy
+service update web --image | requires an argument | flota service update --help
 images | no such command | flota image ls
 build . | no such command | flota image build
 get pods | no such command | flota task ls
@@ -163,3 +164,16 @@ def test_an_operator_is_told_which_stack_a_service_has_joined(swarm, flota, monk
     assert done.status == 0
     assert re.fullmatch("Note: service cart belongs to your stack shop.* shop_cart\n", done.err)
     assert flota("service", "create", "-d", "--name", "shop_web", "busybox").err == ""
+
+
+@pytest.mark.parametrize(("line", "step"), [("ports: 80:80", "['80:80']"), ("environment: [A: 1]", "- KEY=VALUE")])
+def test_a_value_of_the_wrong_shape_gets_the_right_one(flota: Flota, tmp_path: Path, line: str, step: str) -> None:
+    file = tmp_path / "compose.yml"
+    file.write_text(f"{COMPOSE}    {line}\n")
+    assert step in flota("stack", "config", "-c", str(file)).err
+
+
+def test_only_a_quoted_command_is_to_be_split() -> None:
+    error = "service a does not converge: task a.1 failed: the program to run, {!r}, is not in the image"
+    assert with_next_step(error.format("sleep 9"), "service create").endswith("update --args 'sleep 9' a")
+    assert "--args" not in with_next_step(error.format("slep"), "service create")
