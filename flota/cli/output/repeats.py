@@ -28,11 +28,14 @@ def remember(line: str, *, err: bool) -> None:
 
 
 def echo_new(*lines: str, err: bool = False) -> None:
-    """Print the lines without known hints, and with a reference in place of each known cause."""
+    """Print the lines without known hints, and without the details of a known cause."""
     printed = _printed_to(err)
+    causes = {cause for text in (*printed, *lines) for cause in re.findall(_CAUSE, text)}
+    # With different causes, the reader could not tell which details were left out.
+    is_known = len(causes) == 1 and causes <= printed
     for line in lines:
         if line not in printed:
-            echo(re.sub(_CAUSE, lambda cause: "see above" if cause[0] in printed else cause[0], line), err=err)
+            echo(re.sub(_CAUSE, "no suitable node", line) if is_known else line, err=err)
     for line in lines:
         remember(line, err=err)
 

@@ -14,6 +14,7 @@ import pytest
 
 from flota.cli import progress
 from flota.cli.main import main
+from flota.cli.output import repeats
 from flota.client import lookup, services
 from flota.v1.control_pb2 import RemoveServiceRequest
 from flota.v1.objects_pb2 import Service
@@ -182,7 +183,17 @@ def test_a_log_of_both_streams_has_the_placement_cause_once(working: Daemon, flo
             assert main(["service", verb, "--timeout", "200ms", *arguments]) == 1
         assert log.getvalue().count("no suitable node (") == 1
         assert log.getvalue().count("flota service explain web") == 1
+        assert re.search("^flota: .*no suitable node", log.getvalue(), re.MULTILINE)
     assert flota("service", "restart", "--timeout", "200ms", "web").err.count("no suitable node (") == 1
+
+
+def test_an_error_keeps_the_details_of_different_placement_causes(capsys: pytest.CaptureFixture[str]) -> None:
+    lines = ["a.1: no suitable node (no room)", "b.1: no suitable node (no port)", "c.1: no suitable node (no room)"]
+    repeats.forget()
+    for line in lines:
+        repeats.echo_new(line, err=True)
+    repeats.forget()
+    assert capsys.readouterr().err.splitlines() == lines
 
 
 def test_a_service_that_crashes_does_not_converge(working: Daemon, flota: Flota) -> None:

@@ -150,7 +150,7 @@ def test_a_drain_timeout_lists_the_remaining_tasks_with_the_reason(working: Daem
     assert done.status == 1
     assert re.fullmatch(
         r"Warning: no other node can take task web\.1: no suitable node .*\n"
-        r"flota: not drained within 1 s: web\.1 \(see above\) is still there\n", done.err
+        r"flota: not drained within 1 s: web\.1 \(no suitable node\) is still there\n", done.err
     )  # fmt: skip
 
 

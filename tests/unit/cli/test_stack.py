@@ -112,7 +112,7 @@ def test_an_unschedulable_service_fails_the_deploy_after_the_timeout(
     assert done.err.splitlines()[-1] == hint
     assert done.err.splitlines()[-2].startswith(
         "flota: nothing has moved for 1s, so the wait is over: service shop_web: 0 of 1 tasks are there, "
-        "shop_web.1 is pending: see above"
+        "shop_web.1 is pending: no suitable node"
     )
     assert deploy(flota, file, "--timeout", "soon").err.startswith(
         "flota: invalid --timeout 'soon': a duration such as"
