@@ -11,6 +11,8 @@ Three quantities are measured, each as a `RecentDelay`: the time of a disk write
 and the time that a peer takes to answer. docs/reference/deadlines.md lists every deadline.
 """
 
+import math
+
 # The longest pause of a machine or a disk that must do no harm, such as that of a hypervisor's snapshot.
 TOLERATED_PAUSE = 10.0
 # A measured delay counts for at most this long, so that one hung peer cannot extend a deadline without limit.
@@ -96,3 +98,11 @@ REPORT_TIMEOUT = MAX_DELAY
 # The base and the longest time for announcing a restart. The daemon kills a stopping worker soon afterwards.
 ANNOUNCE_TIMEOUT = 3.0
 MAX_ANNOUNCE_TIMEOUT = 6.0
+
+
+# Between nodes.
+
+# The reverse proxy's attempts to connect to a task outlast a pause of the only replica. A shorter timeout would need
+# more attempts, and HAProxy also repeats an unanswered GET request that often.
+PROXY_CONNECT_TIMEOUT = 3.0
+PROXY_CONNECT_ATTEMPTS = math.ceil(PAUSE_AND_RECONNECT / PROXY_CONNECT_TIMEOUT)

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from functools import cache, cached_property, lru_cache
 from pathlib import Path
 
+from flota.base import deadlines
 from flota.reverse_proxy import access_log
 from flota.reverse_proxy.backend_rules import SECURE, Steps, auth_backend, clients
 from flota.reverse_proxy.certificates import crt_list, is_covered, names_of, usable
@@ -68,23 +69,23 @@ global
 
 defaults raw
     mode tcp
-    timeout connect 2s
+    timeout connect {connect_milliseconds}ms
     timeout client 1h
     timeout server 1h
     timeout client-fin 30s
-    retries 3
+    retries {retries}
     option redispatch 1
 
 defaults
     mode http
-    timeout connect 2s
+    timeout connect {connect_milliseconds}ms
     timeout http-request 15s
     timeout http-keep-alive 60s
     timeout client 5m
     timeout server 5m
     timeout tunnel 1h
     timeout queue 10s
-    retries 3
+    retries {retries}
     retry-on conn-failure empty-response
     option redispatch 1
     option idle-close-on-response
@@ -173,6 +174,8 @@ def configuration(state: State, directory: Path, owner: str, versions: Collectio
         buffer=added + max(_RECEIVED, added, _whole_kilobytes(largest_page)),
         added=added,
         scripts=directory / "scripts.lua",
+        connect_milliseconds=round(1000 * deadlines.PROXY_CONNECT_TIMEOUT),
+        retries=deadlines.PROXY_CONNECT_ATTEMPTS - 1,
     )
     head += frontends(state, targets, files, versions) + (asking(files) if "auth" in files.scripts else "")
     answers = "".join(f"{path} {answer}\n" for path, answer in sorted(state.challenges.items()))

@@ -1,11 +1,13 @@
 """The reverse proxy's configuration: its content, and that HAProxy accepts it."""
 
+import re
 import subprocess
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from flota.base.deadlines import TOLERATED_PAUSE
 from flota.reverse_proxy.configuration import Configuration, configuration, with_other_tasks
 from flota.reverse_proxy.model import State, Target
 from flota.reverse_proxy.runtime_updates import additions
@@ -132,3 +134,10 @@ def test_clients_are_redirected_to_https_if_the_host_has_a_certificate(tmp_path:
 def test_an_unreadable_certificate_is_skipped(tmp_path: Path) -> None:
     wanted = made(tmp_path, target("shop.example.com"), certificate=b"no certificate")
     assert wanted.files["certificates"] == b""
+
+
+@pytest.mark.parametrize("mode", ["http", "tcp"])
+def test_the_last_connection_attempt_begins_after_a_pause_of_the_only_replica(tmp_path: Path, mode: str) -> None:
+    defaults = rf"mode {mode}\n.*?timeout connect (\d+)ms.*?retries (\d+)"
+    milliseconds, retries = map(int, re.findall(defaults, made(tmp_path).head, re.DOTALL)[0])
+    assert retries * milliseconds / 1000 > TOLERATED_PAUSE
