@@ -55,7 +55,10 @@ def hanging_disk(storm):
 def slow_disks(storm):
     """All disks are slow for longer than a lease lasts. That excuses no failed request and no stopped container."""
     sync_time = storm.random.choice((1.25, 2, 3.5))
-    with storm.event(f"every sync takes {sync_time} s", alarms=True), storm.machines.slow_syncs(sync_time):
+    with (
+        storm.event(f"every sync takes {sync_time} s", alarms=True, sync_time=sync_time),
+        storm.machines.slow_syncs(sync_time),
+    ):
         _expect_progress(storm, 25)
 
 

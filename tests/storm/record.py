@@ -69,6 +69,8 @@ class Event:
     clock_ahead: float = 0.0
     # Whether the event may raise an alarm, although it must cause no failure.
     alarms: bool = False
+    # Seconds that every sync of a disk takes meanwhile.
+    sync_time: float = 0.0
 
     @property
     def is_fault(self):

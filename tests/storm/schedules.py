@@ -18,6 +18,8 @@ from flota.specs.schedules import all_runs, state_word
 PERIOD = 10
 # The leader learns that a run has ended within _REPORT_LAG seconds. Runs resume within _RECOVERY seconds after a fault.
 _REPORT_LAG, _RECOVERY = 7.0, 15.0
+# Slow disks add to that lag. A run's start and its end are stored in turn, and each write may wait for an earlier one.
+_REPORT_SYNCS = 4
 _TICK = 'read -r time _ </proc/uptime; echo "$time $FLOTA_RUN" >>/storm/ticks'
 _PORT = 8099
 _PASSED_OVER = ("missed", "skipped")
@@ -142,8 +144,10 @@ def _could_not_run(record, scheduled_time):
         return True
     if any(event.clock_ahead > 0 and event.covers(moment, event.clock_ahead + PERIOD) for event in record.events):
         return True
+    sync_time = max((event.sync_time for event in record.events if event.covers(moment, _REPORT_LAG)), default=0.0)
+    lag = _REPORT_LAG + _REPORT_SYNCS * sync_time
     runs = zip(observed.ran, observed.ran_at, strict=False)
-    return any(earlier < scheduled_time and at > moment - _REPORT_LAG for earlier, at in runs)
+    return any(earlier < scheduled_time and at > moment - lag for earlier, at in runs)
 
 
 _COUNTED = re.compile(r"and (\d+) more; ")

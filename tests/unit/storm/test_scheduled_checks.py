@@ -32,6 +32,13 @@ def test_skipped_runs_merged_into_one_history_entry_do_not_count_as_lost(skipped
     assert len(list(scheduled_times_lost_or_doubled(Record(scheduled=Observed(states))))) == lost
 
 
+@pytest.mark.parametrize(("sync_time", "lost"), [(0, [20, 30, 40]), (1.25, [30, 40]), (3.5, [40])])
+def test_slow_disks_excuse_skipped_runs_only_until_the_earlier_run_is_stored(sync_time, lost):
+    observed = Observed({10: "succeeded", 20: "skipped", 40: "skipped"}, [10], [10.5])
+    record = Record(scheduled=observed, events=[Event("slow disks", 10, 50, sync_time=sync_time)], began=5)
+    assert [moment for moment, _ in scheduled_times_lost_or_doubled(record)] == lost
+
+
 @pytest.mark.parametrize(("listed", "lost"), [({-80: "missed"}, 0), ({-200: "missed"}, 1)])
 def test_a_history_entry_may_carry_the_time_of_a_clock_that_was_behind(listed, lost):
     observed = Observed({10: "succeeded", 30: "succeeded"} | listed, [10, 30])
