@@ -139,9 +139,10 @@ class Problems(WatchLoop):
 
     async def _store_records(self) -> None:
         state, records = self._state, self._store.problems
+        now = self._clock.now()
         state.needs_storing = False
-        changes = [partial(_put, new) async for new in each(state.tracker.unstored(records, self._clock.now()))]
-        changes += [partial(_remove, old.id) for old in records if state.tracker.is_resolved(old.id)]
+        changes = [partial(_put, new) async for new in each(state.tracker.unstored(records, now))]
+        changes += [partial(_remove, old.id) for old in records if state.tracker.is_obsolete(old, now)]
         try:
             await self._store.batch(changes)
         except (StoreError, FlotaError) as error:

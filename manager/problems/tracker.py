@@ -49,6 +49,10 @@ class _Entry:
     def is_pending(self, now: float) -> bool:
         return self.problem.pending or now < self.active_at
 
+    @property
+    def ended_while_pending(self) -> bool:
+        return self.absent_since is not None and self.absent_since < self.active_at
+
     def is_continued_by(self, finding: Problem) -> bool:
         """Whether the finding keeps this entry's start time."""
         if self.absent_since is not None and (finding.planned or self.problem.planned):
@@ -150,11 +154,21 @@ class Tracker:
             if new.outages != (records.get(new.id) or Problem()).outages:
                 yield new
 
-    def is_resolved(self, id: str) -> bool:
-        """Whether the record with this id can be removed."""
-        if id.endswith(RECORD_SUFFIX) and id.removesuffix(RECORD_SUFFIX) in self._outages:
+    def is_obsolete(self, record: Problem, now: float) -> bool:
+        """Whether the record can be removed."""
+        if record.id.endswith(RECORD_SUFFIX) and record.id.removesuffix(RECORD_SUFFIX) in self._outages:
             return False
-        return id not in self._entries
+        entry = self._entries.get(record.id)
+        if entry is None:
+            return True
+        if record.HasField("acknowledgement") or self._recurs(record.id, now):
+            return False
+        # A record has no end time, so a new leader would count the time since the outage towards the delay.
+        return entry.ended_while_pending and self._counts_only_downtime(entry.problem)
+
+    def _counts_only_downtime(self, problem: Problem) -> bool:
+        code, cause = CODES[problem.code], self._entries.get(problem.cause)
+        return code.cumulative or code.uninterrupted or (cause is not None and CODES[cause.problem.code].uninterrupted)
 
     def next_change(self, records: Reader[Problem], now: float) -> float:
         """Return the next time at which the list or its records change without a new finding."""

@@ -47,3 +47,16 @@ async def test_repeated_pauses_of_the_only_replica_raise_no_alarm(silence, losse
         listed += tracker.listed({}, now)
     assert listed
     assert any(not problem.pending for problem in listed) == alarms
+
+
+@pytest.mark.parametrize("problems", [[NODE_DOWN, SHORT_FOR_THE_NODE], [SHORT]])
+@pytest.mark.parametrize("failover_at", [0, 5, 20])
+def test_a_new_leader_does_not_count_the_time_between_outages(problems, failover_at):
+    tracker, records = Tracker([]), {}
+    for now in range(120):
+        if now % 30 == failover_at:
+            tracker = Tracker(records.values())
+        tracker.advance({problem.id: problem for problem in problems if now % 30 < 12}, now)
+        records |= {record.id: record for record in tracker.unstored(records, now)}
+        records = {id: record for id, record in records.items() if not tracker.is_obsolete(record, now)}
+        assert all(problem.pending for problem in tracker.listed(records, now)), now
