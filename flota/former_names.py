@@ -76,6 +76,7 @@ MOVED = {
     "client.stacks.followed": "client.stacks.git_sync",
     "client.stacks.following": "client.stacks.progress",
     "client.stacks.removed_tasks": "client.compat.removed_tasks",
+    "dashboard.audit_sentences": "client.audit_sentences",
     "dashboard.command": "cli.commands.dashboard",
     "dashboard.command_line": "dashboard.cli_login",
     "dashboard.details": "dashboard.service_details",
