@@ -1,8 +1,8 @@
 """Stack history: rotation of secrets and configs, revisions, rollbacks, and concurrent deploys."""
 
+import copy
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -10,8 +10,8 @@ import pytest
 from flota.client.compat import deploy_lock
 from flota.manager.controllers.stacks import lock
 from flota.stacks import records
-from flota.stacks.records import KEPT
-from flota.v1.control_pb2 import CreateConfigRequest, RemoveConfigRequest
+from flota.stacks.records import HOLDER, KEPT
+from flota.v1.control_pb2 import CreateConfigRequest
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 from tests.unit.cli.stacks import SHOP, UNCHANGED, deploy, names_of, write
@@ -244,15 +244,16 @@ services:
         "import sys; from flota.client.compat import deploy_lock; from flota.cli.main import main;"
         f"deploy_lock.BEAT_SECONDS = 0.05; sys.exit(main({command!r}))"
     )
-    process = subprocess.Popen([sys.executable, "-c", code], stderr=subprocess.PIPE, text=True)
+
+    def take_over(tx) -> None:
+        lock = copy.deepcopy(tx.configs.by_name("shop.deploying"))
+        lock.spec.annotations.labels[HOLDER] = "alice@far"
+        tx.update(lock)
+
+    process = subprocess.Popen([sys.executable, "-uc", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
-        deadline = time.monotonic() + 60
-        while not names_of(working, "services"):
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
-        request = RemoveConfigRequest(config_id="shop.deploying")
-        working.run(working.cluster.control.RemoveConfig(request, None))
-        begin_deploy(working)
+        assert any(line.startswith("Waiting until shop_a") for line in process.stdout)
+        working.run(working.cluster.store.update(take_over))
         _, err = process.communicate(timeout=60)
     finally:
         process.kill()
