@@ -29,7 +29,7 @@ KEPT = 6
 # The releases from which machines are upgraded. The first was installed with pip, the others as Debian packages.
 FIRST, SECOND, LATEST = "a050446", "8374647", "b2f4fab"
 # The version to which machines are upgraded.
-NEXT = "0.5.0+next"
+NEXT = "0.6.0+next"
 
 
 class Wrong(Exception):

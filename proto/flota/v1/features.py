@@ -11,6 +11,7 @@ and never compares levels or version strings itself. A field of a spec that need
 | 5 | 0.3.0 |
 | 6 | 0.4.0 |
 | 7 | 0.5.0 |
+| 8 | 0.6.0 |
 """
 
 from collections.abc import Iterator
@@ -23,9 +24,9 @@ from google.protobuf.message import Message
 from flota.v1.auth_pb2 import since
 from flota.v1.objects_pb2 import Cluster, Node
 
-LEVEL = 7
+LEVEL = 8
 # Nodes report the version of their release, not a level.
-_LEVEL_OF_RELEASE = {"0.1.": 3, "0.2.": 4, "0.3.": 5, "0.4.": 6}
+_LEVEL_OF_RELEASE = {"0.1.": 3, "0.2.": 4, "0.3.": 5, "0.4.": 6, "0.5.": 7}
 
 
 class Feature(NamedTuple):
