@@ -16,9 +16,17 @@ from tests.needs import lacking
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-FIRST, SECOND, THIRD, FOURTH, FIFTH = "a050446", "8374647", "4063426", "04227a8", "b2f4fab"
+# The commit of each release. The initial one has no feature level, and also calls itself 0.1.0.
+COMMITS = {
+    "0.1.0-initial": "a050446",
+    "0.1.0": "8374647",
+    "0.2.0": "4063426",
+    "0.3.0": "04227a8",
+    "0.4.0": "b2f4fab",
+    "0.5.0": "80e6eb0",
+}
 # The release that an upgrade to the current code usually starts from.
-PREVIOUS = FIFTH
+PREVIOUS = list(COMMITS)[-1]
 # tar options that keep overlayfs's extended attributes and the numeric owners.
 KEEPING = ["--xattrs", "--xattrs-include=*", "--numeric-owner"]
 # The busybox binary in image layers and the build cache. It is empty in the archives.
@@ -35,21 +43,22 @@ class Stored(NamedTuple):
 
 
 LABS = {
-    "rel": Stored(FIRST, 3, 1, "198.19.200.0/24"),
-    "locked": Stored(FIRST, 1, 0, "198.19.201.0/24"),
-    "rel2": Stored(SECOND, 3, 1, "198.19.202.0/24"),
-    "rel3": Stored(THIRD, 3, 1, "198.19.203.0/24"),
-    "rel4": Stored(FOURTH, 3, 1, "198.19.204.0/24"),
-    "rel5": Stored(FIFTH, 3, 1, "198.19.205.0/24"),
+    "rel": Stored("0.1.0-initial", 3, 1, "198.19.200.0/24"),
+    "locked": Stored("0.1.0-initial", 1, 0, "198.19.201.0/24"),
+    "rel2": Stored("0.1.0", 3, 1, "198.19.202.0/24"),
+    "rel3": Stored("0.2.0", 3, 1, "198.19.203.0/24"),
+    "rel4": Stored("0.3.0", 3, 1, "198.19.204.0/24"),
+    "rel5": Stored("0.4.0", 3, 1, "198.19.205.0/24"),
+    "rel6": Stored("0.5.0", 3, 1, "198.19.206.0/24"),
 }
 
 
 def boot(name: str) -> Lab:
     """Boot one of LABS with the current flota."""
-    commit, managers, workers, subnet = LABS[name]
+    version, managers, workers, subnet = LABS[name]
 
     def furnish(disks: Path) -> None:
-        archive = HERE / commit / "disks.tar.xz"
+        archive = HERE / version / "disks.tar.xz"
         subprocess.run(["tar", "-C", disks, *KEEPING, "--strip-components=1", "-xpJf", archive, name], check=True)
         program = busybox.executable().read_bytes()
         for file in disks.glob(f"*/{BUSYBOX}"):
@@ -60,8 +69,9 @@ def boot(name: str) -> Lab:
     return lab
 
 
-def release(directory: Path, commit: str = FIRST) -> Path:
-    """A virtual environment with a release from the history, and with today's libraries."""
+def release(directory: Path, version: str) -> Path:
+    """A virtual environment with a release from the history, and with today's libraries. A commit will do too."""
+    commit = COMMITS.get(version, version)
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         lacking(f"commit {commit} in this clone ({archive.stderr.decode().strip()})")

@@ -1,4 +1,4 @@
-"""Observes what a release makes of the corpus. To record a release: python -m tests.released.probe COMMIT
+"""Observes what a release makes of the corpus. To record a release: python -m tests.released.probe VERSION
 
 This file also runs with the code of earlier releases, whose own fake node it then uses.
 """
@@ -144,12 +144,12 @@ def _write(file):
     file.write_text("".join(json.dumps(row, sort_keys=True) + "\n" for case in cases for row in _observe(case)))
 
 
-def _record(commit):
+def _record(version):
     from tests.released import disks
 
     with tempfile.TemporaryDirectory() as scratch:
-        python = disks.release(Path(scratch), commit) / "bin/python"
-        subprocess.run([python, "-I", __file__, "--write", disks.HERE / commit / "meaning.jsonl"], check=True)
+        python = disks.release(Path(scratch), version) / "bin/python"
+        subprocess.run([python, "-I", __file__, "--write", disks.HERE / version / "meaning.jsonl"], check=True)
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from flota.v1.following_pb2 import FollowStatus
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.stack_pb2 import StackRevision, StoredRevision
 from tests.released import probe
-from tests.released.disks import FIFTH, FOURTH, HERE, THIRD
+from tests.released.disks import HERE
 from tests.simulation.virtual_time import run
 
 pytestmark = pytest.mark.needs("git")
@@ -23,21 +23,21 @@ pytestmark = pytest.mark.needs("git")
 # The releases, patterns of "CASE SERVICE FIELD", and why today's result differs.
 CORRECTIONS = [
     (
-        (FIFTH,),
+        ("0.4.0",),
         ["create-check * checks", "create-check-period * checks", "database shop_db checks"],
         "early checks of a first task passed while a database initialized",
     ),
     (
-        (THIRD, FOURTH),
+        ("0.2.0", "0.3.0"),
         ["create-check * replacement_checks", "create-check-period * replacement_checks", "database * replacement_*"],
         "a replacement on existing data is also checked early, which cannot make it fail",
     ),
     (
-        (THIRD, FOURTH),
+        ("0.2.0", "0.3.0"),
         ["no-network * spec.task.networks", "no-network * spec.endpoint*"],
         "network_mode: none was ignored, so an isolated service had a network",
     ),
-    ((THIRD,), ["hooks * spec.task.container.post_start"], "hooks were ignored"),
+    (("0.2.0",), ["hooks * spec.task.container.post_start"], "hooks were ignored"),
 ]
 
 specs_of = cache(probe.specs_of)
@@ -68,7 +68,7 @@ async def next_task_behaviours(row):
     return await probe.behaviours(probe.first_task(store.services.get("s1")))
 
 
-@pytest.mark.parametrize("release", [THIRD, FOURTH, FIFTH])
+@pytest.mark.parametrize("release", sorted(file.parent.name for file in HERE.glob("*/meaning.jsonl")))
 def test_the_corpus_keeps_its_meaning(release):
     rows = [json.loads(line) for line in (HERE / release / "meaning.jsonl").read_text().splitlines()]
     changed = {}

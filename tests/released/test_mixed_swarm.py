@@ -27,10 +27,10 @@ pytestmark = [
     pytest.mark.needs("root", "haproxy", "docker"),
 ]
 CURRENT = Path(sys.prefix)
-# By release: its version, and the modules of its Docker API server and its password checker.
+# By release: the modules of its Docker API server and its password checker.
 RELEASES = {
-    disks.FOURTH: ("0.3.0", "flota.gateway", "flota.door.password_checker"),
-    disks.PREVIOUS: ("0.4.0", "flota.docker_api", "flota.reverse_proxy.password_checker"),
+    "0.3.0": ("flota.gateway", "flota.door.password_checker"),
+    disks.PREVIOUS: ("flota.docker_api", "flota.reverse_proxy.password_checker"),
 }
 PAGE = "steady\n"
 # The hash of the password "sesame".
@@ -52,8 +52,9 @@ _versions = (f"v{number}" for number in itertools.count(1))
 class Mixed:
     """A manager and a worker. The stack `steady` and the service `everywhere` never change."""
 
-    def __init__(self, swarm, folder, previous, commit):
-        self.version, self.api_module, self.checker_module = RELEASES[commit]
+    def __init__(self, swarm, folder, previous, version):
+        self.version = version
+        self.api_module, self.checker_module = RELEASES[version]
         self.swarm, self.lab, self.folder, self.previous = swarm, swarm.lab, folder, previous
         self.m1, self.w1 = self.lab.nodes.values()
         self.first_tasks = None

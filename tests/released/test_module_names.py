@@ -7,9 +7,9 @@ import pytest
 from tests.released import disks
 
 
-@pytest.mark.parametrize("commit", [disks.FOURTH, disks.PREVIOUS])
-def test_every_module_name_of_an_earlier_release_resolves(tmp_path, commit):
-    disks.release(tmp_path, commit)
+@pytest.mark.parametrize("version", [version for version in disks.COMMITS if version >= "0.3.0"])
+def test_every_module_name_of_an_earlier_release_resolves(tmp_path, version):
+    disks.release(tmp_path, version)
     source = tmp_path / "source"
     names = [
         "flota." + ".".join(file.relative_to(source).with_suffix("").parts).removeprefix("flota.")

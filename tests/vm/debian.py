@@ -27,7 +27,7 @@ MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 16, -1)), "2014")
 # Number of cached packages, for the latest versions of the sources.
 KEPT = 6
 # The releases from which machines are upgraded. The first was installed with pip, the others as Debian packages.
-FIRST, SECOND, LATEST = "a050446", "8374647", "b2f4fab"
+FIRST, SECOND, LATEST = "a050446", "8374647", "80e6eb0"
 # The version to which machines are upgraded.
 NEXT = "0.6.0+next"
 

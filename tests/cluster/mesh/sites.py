@@ -11,7 +11,7 @@ def on_the_wire(lab: Lab, *command: str, input: str = "") -> str:
     return network.inside(machine.find(lab.name)["switch"], ["nft", *command], input)
 
 
-def go_back(lab: Lab, node: str, directory: Path, release: str = disks.SECOND) -> Path:
+def go_back(lab: Lab, node: str, directory: Path, release: str = "0.1.0") -> Path:
     """Downgrade a node to an earlier release, with the lab's image. Returns that release's environment."""
     earlier, image = disks.release(directory, release), str(directory / "busybox.tar")
     disks.give_own_version(directory)

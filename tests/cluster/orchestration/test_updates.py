@@ -10,7 +10,6 @@ from flota.v1.types_pb2 import TaskState
 from tests.cluster.mesh.sites import go_back
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
-from tests.released import disks
 
 QUICK = ("--restart-delay", "0s", "--stop-signal", "KILL", "--env", "V=1")
 PROGRAM = ("busybox:latest", "sh", "-c", '[ "$V" != bad ] || { echo no such file; exit 3; }; exec sleep 9999')
@@ -48,7 +47,7 @@ def test_updates_report_their_outcome_cause_and_remedy(make_lab):
 @pytest.mark.slow
 def test_an_update_waits_for_a_node_that_is_late_to_notice_an_exit(make_lab, tmp_path):
     lab = make_lab(1, 1)
-    go_back(lab, "w1", tmp_path, disks.THIRD)
+    go_back(lab, "w1", tmp_path, "0.2.0")
     with Swarm(lab) as swarm:
         service = Services(swarm)
         for node in ("w1", "m1"):

@@ -55,7 +55,7 @@ def table_lab(name, folder):
 @contextmanager
 def _upgraded(folder):
     """m1 runs each release in turn, and w1 joins at the end."""
-    oldest, previous = (disks.release(folder / commit, commit) for commit in (disks.SECOND, disks.THIRD))
+    oldest, previous = (disks.release(folder / version, version) for version in ("0.1.0", "0.2.0"))
 
     def install_oldest(all_disks):
         (all_disks / "m1").mkdir()

@@ -1,4 +1,4 @@
-"""The state of release a050446 loads completely, and its daemons run beside current ones. README.md lists the state."""
+"""The initial release's state loads completely, and its daemons run beside current ones. README.md lists the state."""
 
 import json
 import sys
@@ -25,7 +25,7 @@ from tests.released.checks import (
 )
 
 pytestmark = [pytest.mark.xdist_group("released"), pytest.mark.timeout(600), pytest.mark.needs("root", "docker")]
-FILES = disks.HERE / disks.FIRST
+FILES = disks.HERE / "0.1.0-initial"
 
 
 @pytest.fixture(scope="module")
@@ -127,12 +127,12 @@ def roll_down_and_up(lab: Lab, nodes: Sequence[str], old: Path) -> None:
 
 
 def test_two_nodes_downgrade_and_upgrade_without_losing_a_request(rel: Lab, tmp_path: Path) -> None:
-    roll_down_and_up(rel, ["m2", "w1"], disks.release(tmp_path))
+    roll_down_and_up(rel, ["m2", "w1"], disks.release(tmp_path, "0.1.0-initial"))
 
 
 @pytest.mark.slow
 def test_all_nodes_downgrade_and_upgrade_without_losing_a_request(rel: Lab, tmp_path: Path) -> None:
-    roll_down_and_up(rel, ["m2", "m3", "m1", "w1"], disks.release(tmp_path))
+    roll_down_and_up(rel, ["m2", "m3", "m1", "w1"], disks.release(tmp_path, "0.1.0-initial"))
 
 
 def test_a_locked_manager_unlocks_and_a_backup_restores(locked: Lab) -> None:

@@ -1,4 +1,4 @@
-"""The state that release 0.2.0 (4063426) stored loads completely, and its daemons run beside the current ones."""
+"""The state that release 0.2.0 stored loads completely, and its daemons run beside the current ones."""
 
 import json
 import shutil
@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.needs("root", "haproxy", "restic"),
 ]
-FILES = disks.HERE / disks.THIRD
+FILES = disks.HERE / "0.2.0"
 PAGE, ROW = "built-by-4063426\n", "row-of-4063426\n"
 # The stored backup target has this path.
 NAS = Path("/var/tmp/rel3-nas")
@@ -76,7 +76,7 @@ def test_the_volume_has_its_data_its_copy_and_a_backup_that_restores(rel3):
 
 
 def test_a_manager_and_a_worker_go_back_to_the_release_and_forward_again(rel3, tmp_path):
-    old = disks.release(tmp_path, disks.THIRD)
+    old = disks.release(tmp_path, "0.2.0")
     before = containers(rel3)
     roll(rel3, ["m2", "w1"], old)
     assert rows(rel3.nodes["m2"], "stack", "history", "-q", "shop") == ["1", "2"]

@@ -1,4 +1,4 @@
-"""The state of release 0.4.0 (b2f4fab) loads completely, also on a manager that is downgraded to that release."""
+"""The state of release 0.4.0 loads completely, also on a manager that is downgraded to that release."""
 
 import sys
 from pathlib import Path
@@ -51,7 +51,7 @@ def test_a_rollback_restores_the_shipped_files_and_runs_no_job_again(rel5):
 
 
 def test_a_manager_goes_back_to_the_release_and_forward_again(rel5, tmp_path):
-    old = disks.release(tmp_path, disks.FIFTH)
+    old = disks.release(tmp_path, "0.4.0")
     disks.give_own_version(tmp_path)
     wait_until(lambda: sum(map(len, containers(rel5).values())) == 2, "the replaced tasks have stopped", step=1)
     before, revisions = containers(rel5), rows(rel5.nodes["m1"], "stack", "history", "-q", "shop")
@@ -67,6 +67,6 @@ def test_the_swarms_backup_is_restored(rel5):
     for name in ("m2", "m3", "w1"):
         rel5.kill(name)
     m1.flota("swarm", "leave", "--force")
-    m1.flota("backup", "restore", str(disks.HERE / disks.FIFTH / "swarm.backup"))
+    m1.flota("backup", "restore", str(disks.HERE / "0.4.0" / "swarm.backup"))
     assert set(services(m1)) == {*RUNNING, "half", "nowhere", "shop_migrate"}
     assert rows(m1, "stack", "history", "-q", "shop") == ["1", "2"]

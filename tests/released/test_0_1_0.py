@@ -1,4 +1,4 @@
-"""The state of release 8374647 loads completely, and its daemons run beside current ones. README.md lists the state."""
+"""The state of release 0.1.0 loads completely, and its daemons run beside current ones. README.md lists the state."""
 
 import json
 import sys
@@ -29,7 +29,7 @@ pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.needs("root", "haproxy", "docker"),
 ]
-FILES = disks.HERE / disks.SECOND
+FILES = disks.HERE / "0.1.0"
 PAGE = "built-by-8374647\n"
 FLOATING = "198.19.202.9"
 
@@ -97,7 +97,7 @@ def test_status_names_the_protection_that_is_off(rel2: Lab) -> None:
 
 
 def test_a_manager_downgrades_and_upgrades_without_losing_a_request(rel2: Lab, tmp_path: Path) -> None:
-    old = disks.release(tmp_path, disks.SECOND)
+    old = disks.release(tmp_path, "0.1.0")
     # A busy machine may be slow to start a daemon.
     rel2.nodes["m1"].flota("swarm", "update", "--dispatcher-heartbeat", "10s")
     wait_until(lambda: services(rel2.nodes["m1"])["nap"] == "0/0 (asleep)", "nap sleeps", step=1)

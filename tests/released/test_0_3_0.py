@@ -1,4 +1,4 @@
-"""The state of release 0.3.0 (04227a8) loads completely, also on a manager that is downgraded to that release."""
+"""The state of release 0.3.0 loads completely, also on a manager that is downgraded to that release."""
 
 import shutil
 import subprocess
@@ -13,7 +13,7 @@ from tests.released import disks
 from tests.released.checks import EVERYWHERE, containers, page, roll, rows, services, wait_for_page
 
 pytestmark = [pytest.mark.xdist_group("released-4"), pytest.mark.timeout(600), pytest.mark.needs("root", "restic")]
-FILES = disks.HERE / disks.FOURTH
+FILES = disks.HERE / "0.3.0"
 # The stored backup target has this path.
 NAS = Path("/var/tmp/rel4-nas")
 RUNNING = {"everywhere": 4, "shop_db": 1, "shop_other": 1, "shop_web": 2}
@@ -85,7 +85,7 @@ def test_the_stack_is_rolled_back_to_its_first_revision(rel4):
 
 
 def test_a_manager_goes_back_to_the_release_and_forward_again(rel4, tmp_path):
-    old = disks.release(tmp_path, disks.FOURTH)
+    old = disks.release(tmp_path, "0.3.0")
     disks.give_own_version(tmp_path)
     before, revisions = containers(rel4), rows(rel4.nodes["m1"], "stack", "history", "-q", "shop")
     roll(rel4, ["m2"], old)
