@@ -42,7 +42,7 @@ from bench.network_paths import (
     show,
     summary,
 )
-from flota.overlay.wireguard.keys import tunnel_address
+from flota.overlay.desired.tunnel_keys import tunnel_address
 from flota.v1.dispatcher_pb2 import NetworkService
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver

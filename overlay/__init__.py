@@ -5,6 +5,6 @@ The worker's interface to this package is `Network` (network.py) and the `Sandbo
 
 from flota.overlay.errors import BadAddress, KernelRefused, NotAttached, OverlayError, UnknownNetwork
 from flota.overlay.network import Network
-from flota.overlay.sandbox import Sandbox
+from flota.overlay.tasks.container_config import Sandbox
 
 __all__ = ["BadAddress", "KernelRefused", "Network", "NotAttached", "OverlayError", "Sandbox", "UnknownNetwork"]

@@ -19,12 +19,13 @@ VXLAN_OVERHEAD = {4: 50, 6: 70}
 # metadata address 169.254.169.254.
 UPLINK_RANGE = "169.254.192.0/18"
 MAX_UPLINKS = 8192
-# The IPv6 ranges for uplinks and for next hops. Both are unique local, next to WireGuard's range (wireguard/keys.py).
+UPLINK_PREFIX = "fl-"
+# The IPv6 ranges for uplinks and for next hops. Both are unique local, next to WireGuard's range.
 UPLINK_RANGE_IPV6, HOP_RANGE_IPV6 = "fd7a:f108::/64", "fd7a:f108:0:1::/64"
 # The source address of programs in the ingress network's namespace. Unlike a gateway address, it never changes.
 INNER_ADDRESS = "169.254.191.1"
 NODE_MAC_PREFIX = b"\x02\x66"
-# The ID and subnet of the network in egress.py. No other network has such a short ID.
+# The ID and subnet of the network in tasks/egress.py. No other network has such a short ID.
 EGRESS_ID, EGRESS_RANGE = "egress6", "fd7a:f108:0:2::/64"
 
 
@@ -58,7 +59,7 @@ def mtu_over(underlay: int, vtep: str) -> int:
 
 def uplink_name(network_id: str) -> str:
     """Return the name of a network's uplink interface in the node's namespace (at most 15 characters)."""
-    return f"fl-{network_id[:12]}"
+    return f"{UPLINK_PREFIX}{network_id[:12]}"
 
 
 def uplink_index(vni: int, taken: Container[int]) -> int:

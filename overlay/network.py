@@ -4,7 +4,7 @@
                 │
                 └─► reconciler: the kernel follows the desired state, in the background
 
-    attach, change, detach, adopt ──► attached_tasks.py
+    attach, change, detach, adopt ──► task_lifecycle.py
 
 A network exists on the node while a task is attached to it, and for a minute after that. The ingress network exists for
 as long as the manager sends it. Containers outlive the worker, so `stop` leaves the kernel's state as it is and `adopt`
@@ -22,36 +22,36 @@ from random import Random, SystemRandom
 import structlog
 
 from flota.base.background import cancel, essential, lasting
-from flota.overlay import egress
 from flota.overlay.addresses import task_namespace
-from flota.overlay.attached_tasks import AttachedTasks
-from flota.overlay.data_path.listeners import ListenerCheck
-from flota.overlay.data_path.prober import DataPathProber
-from flota.overlay.desired_state import DesiredState
-from flota.overlay.diagnostics.node_checks import View
+from flota.overlay.desired.assignments import Model
+from flota.overlay.desired.node_state import DesiredState
+from flota.overlay.desired.tunnel_keys import LIFE, SETTLE
+from flota.overlay.desired.underlay import Underlay, versions
 from flota.overlay.dns.task_servers import TaskServers
 from flota.overlay.dns.upstream import HostConfiguration
 from flota.overlay.errors import OverlayError
 from flota.overlay.firewall import source_guard
 from flota.overlay.ingress.loader import Publisher
-from flota.overlay.ingress.namespace import Ingress
 from flota.overlay.ingress.proxies import Proxies
 from flota.overlay.kernel import dialing, namespaces, sock_diag
 from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.kernel.own_addresses import interface_of, source_toward
 from flota.overlay.kernel.threads import KernelThread, NamespaceThreads, open_home
-from flota.overlay.kernel_repair import KernelRepair
-from flota.overlay.liveness.probes import Probes
 from flota.overlay.load_balancing.loader import Balancer
-from flota.overlay.model import Model
 from flota.overlay.policy.loader import Policies
-from flota.overlay.reconciler import Reconciler
-from flota.overlay.sandbox import Sandbox, is_on_host
-from flota.overlay.vxlan.segments import Segments
-from flota.overlay.vxlan.underlay import Underlay, versions
+from flota.overlay.probing.data_path.listeners import ListenerCheck
+from flota.overlay.probing.data_path.prober import DataPathProber
+from flota.overlay.probing.diagnostics.node_checks import View
+from flota.overlay.probing.liveness.probes import Probes
+from flota.overlay.reconciliation.ingress_namespace import Ingress
+from flota.overlay.reconciliation.kernel_repair import KernelRepair
+from flota.overlay.reconciliation.reconciler import Reconciler
+from flota.overlay.task_lifecycle import AttachedTasks
+from flota.overlay.tasks import egress
+from flota.overlay.tasks.container_config import Sandbox, is_on_host
+from flota.overlay.tasks.segments import Segments
 from flota.overlay.wan.tunnels import Wan
 from flota.overlay.wireguard.encryption import Encryption
-from flota.overlay.wireguard.keys import LIFE, SETTLE
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.listening_ports import (
     UDP,
@@ -126,7 +126,9 @@ class Network:
         segments.networks = self._model.networks
         threads = self._threads = NamespaceThreads(underlay.home)
         balancer, publisher = Balancer(run, threads, SystemRandom()), Publisher(run, threads, SystemRandom())
-        wanted = self._wanted = DesiredState(self._model, self._tasks, self.encryption, underlay, self._node_id)
+        wanted = self._wanted = DesiredState(
+            self._model, self._tasks, self.encryption.keys_with_session, underlay, self._node_id
+        )
         policies = self.policies = Policies(run, threads, self._model, self._tasks)
         reconciler = Reconciler(wanted, self.encryption, kernel, segments, balancer, publisher, policies)
         self._reconciler = reconciler
@@ -148,6 +150,7 @@ class Network:
             run_directory=run,
             tasks=self._tasks,
             wanted=wanted,
+            encryption=self.encryption,
             reconciler=reconciler,
             kernel=kernel,
             segments=segments,

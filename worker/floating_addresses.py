@@ -19,7 +19,7 @@ from flota.base.background import TaskGroup
 from flota.base.conditions import Code
 from flota.overlay.errors import KernelRefused
 from flota.overlay.ingress import floating_addresses as kernel
-from flota.overlay.ingress.announcements import announce
+from flota.overlay.kernel.announcements import announce
 from flota.overlay.kernel.node_ranges import read_ranges
 from flota.rpc.auth.identity import Identity
 from flota.rpc.calls import reply

@@ -1,7 +1,7 @@
 """Periodically checks the host state that the worker depends on, and repairs it or reports a node condition.
 
 docs/reference/host.md lists all of that state. Other components check HAProxy (reverse_proxy/) and the network's
-settings and rules (overlay/kernel_repair.py).
+settings and rules (overlay/reconciliation/kernel_repair.py).
 """
 
 import asyncio

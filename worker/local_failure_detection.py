@@ -13,10 +13,10 @@ import structlog
 
 from flota.base.background import cancel
 from flota.overlay import Network, OverlayError
-from flota.overlay.liveness.hold_limit import HoldLimit
-from flota.overlay.liveness.probes import TIMEOUT
-from flota.overlay.liveness.readiness import Apply, Place, Readiness
-from flota.overlay.liveness.suspicion import Suspicion
+from flota.overlay.probing.liveness.hold_limit import HoldLimit
+from flota.overlay.probing.liveness.probes import TIMEOUT
+from flota.overlay.probing.liveness.readiness import Apply, Place, Readiness
+from flota.overlay.probing.liveness.suspicion import Suspicion
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.agent.reporter import Reporter

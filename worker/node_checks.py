@@ -15,7 +15,7 @@ from flota.base import conditions, small_files
 from flota.base.conditions import Code
 from flota.base.file_systems import FileSystem, file_systems, mount_point
 from flota.overlay.errors import OverlayError
-from flota.overlay.ingress.namespace import Ingress
+from flota.overlay.reconciliation.ingress_namespace import Ingress
 from flota.specs.syntax.units import format_size
 from flota.worker.agent.node_pressure import RELIEF, disk_thresholds
 from flota.worker.runtime.memory_groups import MemoryGroups

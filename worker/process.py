@@ -21,9 +21,9 @@ import structlog
 from flota.base import conditions, memory_budgets
 from flota.base.background import cancel, essential, lasting
 from flota.overlay import Network
-from flota.overlay.diagnostics.node_checks import NetworkChecks
 from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.network import NO_ENDPOINT, VXLAN_PORT
+from flota.overlay.probing.diagnostics.node_checks import NetworkChecks
 from flota.reverse_proxy.haproxy import close as close_reverse_proxy
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition

@@ -119,6 +119,6 @@ def _names_on_networks(spec: ServiceSpec) -> set[tuple[str, str]]:
 
 
 def _dns_names(annotations: Annotations) -> list[str]:
-    """Return a service's DNS names, such as shop_web and web.shop (overlay/dns/names.py)."""
+    """Return a service's DNS names, such as shop_web and web.shop (overlay/desired/dns_records.py)."""
     name, stack = annotations.name.lower(), stack_of(annotations).lower()
     return [name, f"{name.removeprefix(f'{stack}_')}.{stack}"] if stack else [name]

@@ -5,11 +5,11 @@ from pathlib import Path
 from random import Random
 
 from flota.overlay.addresses import task_namespace
+from flota.overlay.desired.assignments import Model
 from flota.overlay.dns.resolver import Resolver, links_of
 from flota.overlay.dns.server import ADDRESS, Server, Sockets
 from flota.overlay.dns.upstream import HostConfiguration, Open, Upstream, make_socket
 from flota.overlay.kernel.threads import NamespaceThreads
-from flota.overlay.model import Model
 from flota.v1.objects_pb2 import Task
 
 

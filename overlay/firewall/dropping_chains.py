@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
-from flota.overlay.firewall.rules import UPLINK_PREFIX
+from flota.overlay.addresses import UPLINK_PREFIX
 
 Json = Mapping[str, Any]
 _NO_EFFECT = {"counter", "log", "comment"}

@@ -28,15 +28,16 @@ import structlog
 
 from flota.base import blocking_programs, conditions
 from flota.base.conditions import Code
+from flota.overlay.addresses import UPLINK_PREFIX
+from flota.overlay.desired.tunnel_keys import PORTS
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall.dropping_chains import dropping_chains, is_unmanaged_forward_chain
-from flota.overlay.firewall.rules import TRANSFER_PORTS, UPLINK_PREFIX, WAN_PREFIX
+from flota.overlay.firewall.rules import TRANSFER_PORTS, WAN_PREFIX
 from flota.overlay.kernel import libnftables
-from flota.overlay.wireguard.keys import PORTS
 
 _log = structlog.get_logger("overlay")
 # Seconds for which a failed firewall command stays reported. Longer than the interval between rule checks
-# (kernel_repair.py).
+# (reconciliation/kernel_repair.py).
 _REFUSAL_TTL = 150.0
 
 CHAIN = "FLOTA-FORWARD"

@@ -10,7 +10,7 @@ later, and forged source addresses.
 from flota.overlay.addresses import NODE_MAC_PREFIX
 
 _TABLE = "flota-isolation"
-# The packet mark for "sent by a task of this node". All other marks stand for nodes (vxlan/marks.py).
+# The packet mark for "sent by a task of this node". All other marks stand for nodes (desired/marks.py).
 _FROM_TASK = 1
 
 

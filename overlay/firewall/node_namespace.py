@@ -13,6 +13,7 @@ from pathlib import Path
 
 import structlog
 
+from flota.overlay.desired.underlay import Underlay
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall import rules as firewall
 from flota.overlay.firewall.foreign_firewalls import FirewallExceptions, has_tunnels
@@ -21,7 +22,6 @@ from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.conntrack import end_untranslated
 from flota.overlay.kernel.links import loopback_rule, loopback_rule_removal
 from flota.overlay.kernel.netlink import Interface, RouteSocket
-from flota.overlay.vxlan.underlay import Underlay
 from flota.v1.node_reach import is_tunnel_address
 
 _log = structlog.get_logger("overlay")

@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from flota.overlay.addresses import UPLINK_PREFIX
 from flota.overlay.firewall import rules as firewall
 from flota.overlay.kernel import libnftables, namespaces
 from flota.overlay.kernel.netlink import Interface, RouteSocket
@@ -100,7 +101,7 @@ def _links() -> dict[str, Interface]:
     """Return the node's interfaces, except lo and the networks' uplinks."""
     with RouteSocket() as routes:
         links = routes.interfaces()
-    return {name: link for name, link in links.items() if name != "lo" and not name.startswith(firewall.UPLINK_PREFIX)}
+    return {name: link for name, link in links.items() if name != "lo" and not name.startswith(UPLINK_PREFIX)}
 
 
 def _is_own_interface(name: str) -> bool:

@@ -1,20 +1,18 @@
 """The nftables rules of the node and of networks, as text for libnftables.load.
 
 flota's tables are `inet flota` in the node's namespace, `inet flota` in each network's namespace, and `ip flota` in
-each task's namespace (load_balancing/rules.py). Other programs' rules are never touched. The rules here are static:
-only sets and maps change, and ingress/rules.py fills the maps. Loading the rules again is harmless.
+each task's namespace (load_balancing/messages.py). Other programs' rules are never touched. The rules here are static:
+only sets and maps change, and desired/published_ports.py fills the maps. Loading the rules again is harmless.
 """
 
 import re
 from collections.abc import Iterable
 
 from flota.overlay.addresses import UPLINK_RANGE, UPLINK_RANGE_IPV6, version_of
-from flota.overlay.vxlan.marks import zone_of
-from flota.overlay.wireguard.keys import PORTS
+from flota.overlay.desired.marks import zone_of
+from flota.overlay.desired.tunnel_keys import PORTS
 from flota.v1.node_reach import PROBE_RANGE, TUNNEL_RANGES
 
-# The name prefix of the networks' uplinks (addresses.uplink_name).
-UPLINK_PREFIX = "fl-"
 # The name prefix of tunnel devices between nodes. It matches UPLINK_PREFIX, so the same firewall exceptions apply.
 WAN_PREFIX = "fl-wg_"
 # The TCP ports on which nodes transfer images and volumes to each other.

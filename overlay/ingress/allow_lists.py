@@ -7,9 +7,9 @@ distinguished from its tasks. The table exists only while some port has an allow
 from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 
-from flota.overlay.addresses import version_of
-from flota.overlay.firewall.rules import ALLOW_LISTS, UPLINK_PREFIX, remove_table
-from flota.overlay.ingress.rules import NodePort
+from flota.overlay.addresses import UPLINK_PREFIX, version_of
+from flota.overlay.desired.published_ports import NodePort
+from flota.overlay.firewall.rules import ALLOW_LISTS, remove_table
 
 TABLE = ALLOW_LISTS
 AllowLists = Mapping[NodePort, tuple[str, ...]]

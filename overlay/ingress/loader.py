@@ -1,4 +1,4 @@
-"""Loads the published port rules of ingress/rules.py into the node's namespace and the networks' namespaces.
+"""Loads the published port rules of desired/published_ports.py into the node's namespace and the networks' namespaces.
 
 A host-mode port belongs to a local task from `hold_ports` until `release_ports`. Two tasks hold the same port when a
 slot's replacement task is created while the old task still runs. The older task then receives the traffic.
@@ -16,16 +16,16 @@ from pathlib import Path
 from random import Random
 
 from flota.overlay.addresses import network_namespace, version_of
+from flota.overlay.desired import published_ports as publish
+from flota.overlay.desired.proxy_protocol import leads_to
+from flota.overlay.desired.published_ports import NodePort, Port, Ports, Target, port_of
 from flota.overlay.errors import KernelRefused, PortTaken
 from flota.overlay.ingress import allow_lists
-from flota.overlay.ingress import rules as publish
-from flota.overlay.ingress.proxy_protocol import leads_to
-from flota.overlay.ingress.rules import NodePort, Port, Ports, Target, port_of
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.conntrack import end_connections, end_untranslated
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.threads import NamespaceThreads
-from flota.overlay.vxlan.segments import Uplink, Uplinks
+from flota.overlay.tasks.segments import Uplink, Uplinks
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 

@@ -18,7 +18,7 @@ import structlog
 
 from flota.base.background import cancel
 from flota.overlay.addresses import task_namespace
-from flota.overlay.ingress.proxy_protocol import Target, header, listener, targets_of
+from flota.overlay.desired.proxy_protocol import Target, header, listener, targets_of
 from flota.overlay.kernel import dialing, namespaces
 from flota.v1.objects_pb2 import Task
 

@@ -4,8 +4,8 @@ import socket
 from collections.abc import Container
 from itertools import islice
 
+from flota.overlay.addresses import UPLINK_PREFIX
 from flota.overlay.errors import KernelRefused
-from flota.overlay.firewall.rules import UPLINK_PREFIX
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.v1.address_ranges import reported
 

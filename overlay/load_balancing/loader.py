@@ -1,4 +1,4 @@
-"""Loads the rules of load_balancing/rules.py into tasks' namespaces, and drops connections to removed tasks."""
+"""Loads the rules of desired/virtual_addresses.py into tasks' namespaces, and drops connections to removed tasks."""
 
 import asyncio
 from collections.abc import Set
@@ -8,14 +8,14 @@ from pathlib import Path
 from random import Random
 
 from flota.overlay.addresses import task_namespace
+from flota.overlay.desired import virtual_addresses as balance
+from flota.overlay.desired.virtual_addresses import Balance, Rows
 from flota.overlay.dns.server import ADDRESS, PORT
 from flota.overlay.kernel import libnftables, nf_tables
 from flota.overlay.kernel.conntrack import end_connections
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.load_balancing import messages as balance_rules
-from flota.overlay.load_balancing import rules as balance
 from flota.overlay.load_balancing.reload_pacing import may_wait
-from flota.overlay.load_balancing.rules import Balance, Rows
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""Encodes the rules of load_balancing/rules.py as netlink messages. Pure.
+"""Encodes the rules of desired/virtual_addresses.py as netlink messages. Pure.
 
 Each IP version has a table `flota`. Its map `services` leads from a virtual address to a chain, whose rule chooses a
 task. Connections to an address in the set `addresses` are refused if no rule has translated them:
@@ -28,8 +28,8 @@ import socket
 from collections.abc import Iterable, Iterator
 from functools import cache, lru_cache
 
+from flota.overlay.desired.virtual_addresses import CHAIN, MAX_HELD_RATE, ROW, Command, Do
 from flota.overlay.kernel import nft_messages as nft
-from flota.overlay.load_balancing.rules import CHAIN, MAX_HELD_RATE, ROW, Command, Do
 
 _SERVICES, _ADDRESSES = "services", "addresses"
 _OUTPUT, _REFUSE = "output", "refuse"

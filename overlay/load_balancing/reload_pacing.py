@@ -5,7 +5,7 @@ during the delay; new tasks just get no connections yet. The removal of a servic
 affected tasks belong to that service and are stopping.
 """
 
-from flota.overlay.load_balancing.rules import Balance, only_grows
+from flota.overlay.desired.virtual_addresses import Balance, only_grows
 
 # A reload waits QUIET seconds after the first change, and QUIET_AGAIN seconds after each further change. The total
 # delay is at most LONGEST seconds. Managers batch task updates for up to 0.25 s (dispatcher/status.py).

@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from flota.overlay.addresses import task_namespace
+from flota.overlay.desired.assignments import Model
 from flota.overlay.errors import OverlayError
 from flota.overlay.firewall.rules import remove_table
 from flota.overlay.kernel import libnftables
+from flota.overlay.kernel.refused_changes import applying
 from flota.overlay.kernel.threads import NamespaceThreads
-from flota.overlay.kernel_errors import applying
-from flota.overlay.model import Model
 from flota.overlay.policy import rules as policy
 from flota.v1.checks_pb2 import ListRefusalsResponse
 from flota.v1.objects_pb2 import Task

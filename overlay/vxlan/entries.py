@@ -7,13 +7,13 @@ import socket
 from functools import partial
 from pathlib import Path
 
+from flota.overlay.desired.forwarding import Forwarding, ForwardingChange, difference
+from flota.overlay.desired.marks import assign, hop_of
 from flota.overlay.firewall import rules as firewall
 from flota.overlay.kernel import libnftables, namespaces, netlink
 from flota.overlay.kernel.links import default_route, family, mark_rule, mark_rule_removal, table_removal
 from flota.overlay.kernel.netlink import Message, RouteSocket
-from flota.overlay.kernel_errors import run_all
-from flota.overlay.vxlan.forwarding import Forwarding, ForwardingChange, difference
-from flota.overlay.vxlan.marks import assign, hop_of
+from flota.overlay.kernel.refused_changes import run_all
 
 _PERMANENT, _STATIC = 0x80, 0x42  # NUD_PERMANENT; NUD_NOARP | NUD_REACHABLE
 _SELF, _MASTER = 0x02, 0x04  # NTF_SELF: VXLAN's own table; NTF_MASTER: the bridge's

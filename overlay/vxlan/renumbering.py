@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator
 from ipaddress import ip_address
 
 from flota.overlay.addresses import INNER_ADDRESS, Interface, interface
+from flota.overlay.desired.underlay import gateways, other_subnets
 from flota.overlay.kernel.links import (
     STATIC_ROUTE,
     address_on,
@@ -24,7 +25,6 @@ from flota.overlay.kernel.links import (
 )
 from flota.overlay.kernel.netlink import Message, RouteSocket
 from flota.overlay.kernel.rtnetlink import Answer
-from flota.overlay.vxlan.underlay import gateways, other_subnets
 from flota.v1.objects_pb2 import Network
 
 _MAIN_TABLE, _LOOPBACK = 254, 1

@@ -35,6 +35,9 @@ from flota.overlay.addresses import (
     uplink_number,
     version_of,
 )
+from flota.overlay.desired.forwarding import Forwarding
+from flota.overlay.desired.tunnel_keys import SMALLEST_MTU_IPV6
+from flota.overlay.desired.underlay import Underlay, gateways, network_mtu, unfragmented_mtu, versions
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall import ingress_isolation
 from flota.overlay.firewall import rules as firewall
@@ -57,11 +60,8 @@ from flota.overlay.kernel.links import (
 from flota.overlay.kernel.netlink import Interface, RouteSocket
 from flota.overlay.kernel.rtnetlink import Attribute
 from flota.overlay.vxlan.entries import Entries
-from flota.overlay.vxlan.forwarding import Forwarding
 from flota.overlay.vxlan.mtu_change import set_mtu
 from flota.overlay.vxlan.renumbering import kept_gateways, prune_bridge, release_gateways, route_bridge
-from flota.overlay.vxlan.underlay import Underlay, gateways, network_mtu, unfragmented_mtu, versions
-from flota.overlay.wireguard.keys import SMALLEST_MTU_IPV6
 from flota.v1.network_options import is_local
 from flota.v1.objects_pb2 import Network
 

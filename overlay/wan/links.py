@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 
 from flota.overlay.addresses import version_of
-from flota.overlay.wireguard.keys import SESSION_LIFE, tunnel_mtu
+from flota.overlay.desired.tunnel_keys import SESSION_LIFE, tunnel_mtu
 from flota.v1.dispatcher_pb2 import WanNode
 from flota.v1.node_reach import MAX_UNREACHED, TUNNEL_RANGES, is_private, probe_address_of, tunnel_address_of
 

@@ -10,12 +10,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from flota.overlay.addresses import version_of
+from flota.overlay.desired.assignments import Model
+from flota.overlay.desired.underlay import Underlay
 from flota.overlay.errors import OverlayError
 from flota.overlay.kernel.own_addresses import ELSEWHERE, source_toward
+from flota.overlay.kernel.refused_changes import applying
 from flota.overlay.kernel.threads import KernelThread
-from flota.overlay.kernel_errors import applying
-from flota.overlay.model import Model
-from flota.overlay.vxlan.underlay import Underlay
 from flota.overlay.wan.device import WanDevice
 from flota.overlay.wan.links import PROBE_EVERY, Links, wan_mtu
 from flota.v1.node_addresses import node_address

@@ -1,4 +1,4 @@
-"""Rotates a node's WireGuard keys through the steps of wireguard/keys.py, on the event loop.
+"""Rotates a node's WireGuard keys through the steps of desired/tunnel_keys.py, on the event loop.
 
 A step that peers must learn about waits for them without a timeout. While no manager is reachable, a node therefore
 keeps the keys that its peers have.
@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 import structlog
 
 from flota.base.wall_time import seconds_until, wall_time
-from flota.overlay.kernel_errors import applying
-from flota.overlay.wireguard.keys import LIFE, SETTLE, OwnKeys
+from flota.overlay.desired.tunnel_keys import LIFE, SETTLE, OwnKeys
+from flota.overlay.kernel.refused_changes import applying
 
 _log = structlog.get_logger("overlay")
 

@@ -11,7 +11,7 @@ The mesh uses the kernel's WireGuard if available, and wireguard-go otherwise; w
 while the node has an encrypted network, and its peers are only the nodes on such networks. Like the networks, it
 outlives the worker.
 
-Blocking: call it on the overlay's kernel thread. wireguard/keys.py defines keys and addresses.
+Blocking: call it on the overlay's kernel thread. desired/tunnel_keys.py defines keys and addresses.
 """
 
 import base64
@@ -26,6 +26,18 @@ import structlog
 
 from flota.base.wall_time import wall_time
 from flota.overlay.addresses import VXLAN_OVERHEAD, version_of
+from flota.overlay.desired.tunnel_keys import (
+    PREFIX,
+    PREFIX_LENGTH,
+    SMALLEST_MTU_IPV6,
+    OwnKey,
+    OwnKeys,
+    changes,
+    configuration,
+    is_known,
+    tunnel_address,
+    tunnel_mtu,
+)
 from flota.overlay.errors import EncryptionUnavailable, KernelRefused
 from flota.overlay.kernel import namespaces, netlink
 from flota.overlay.kernel.links import (
@@ -39,18 +51,6 @@ from flota.overlay.kernel.links import (
     prefix_route,
 )
 from flota.overlay.kernel.netlink import RouteSocket
-from flota.overlay.wireguard.keys import (
-    PREFIX,
-    PREFIX_LENGTH,
-    SMALLEST_MTU_IPV6,
-    OwnKey,
-    OwnKeys,
-    changes,
-    configuration,
-    is_known,
-    tunnel_address,
-    tunnel_mtu,
-)
 from flota.overlay.wireguard.programs import KERNEL, PROGRAM, STDIN, Programs, run, write_secret
 from flota.v1.types_pb2 import TunnelKey
 

@@ -9,11 +9,11 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any
 
-from flota.overlay import attachments
+from flota.overlay.desired.underlay import Underlay
 from flota.overlay.errors import KernelRefused
 from flota.overlay.kernel import namespaces
-from flota.overlay.vxlan.segments import Segments
-from flota.overlay.vxlan.underlay import Underlay
+from flota.overlay.tasks import interfaces as attachments
+from flota.overlay.tasks.segments import Segments
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import Annotations, Driver, IpamConfig, NetworkAttachment

@@ -67,6 +67,12 @@ LAYERS = {
         problems controllers.notifications control metrics
         stored_times clock_steps leader_loops leadership process __main__
     """.split(),  # noqa: SIM905
+    "flota.overlay": """
+        errors addresses kernel desired
+        dns firewall wireguard wan vxlan tasks load_balancing policy ingress reconciliation
+        probing.packets probing.echo probing.liveness probing.data_path probing.diagnostics probing
+        task_lifecycle network
+    """.split(),  # noqa: SIM905
     "flota.worker": """
         chroot labels metrics overlayfs private_directories tars engine_events engine_metrics kept_packages
         saved_conditions saved_networks agent logs images.json_documents images.config

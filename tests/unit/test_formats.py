@@ -21,7 +21,7 @@ from flota.manager.raft.snapshots import SnapshotFiles
 from flota.manager.raft.storage import Storage
 from flota.node import record as node_record
 from flota.node.paths import CannotStart
-from flota.overlay import attachments
+from flota.overlay.tasks import interfaces as attachments
 from flota.rpc.backups import read_backup, write_backup
 from flota.rpc.errors import InvalidArgument
 from flota.v1.containers_pb2 import PlainContainer

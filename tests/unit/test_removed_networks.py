@@ -2,8 +2,8 @@
 
 import pytest
 
-from flota.overlay.liveness.readiness import Readiness
-from flota.overlay.model import Model
+from flota.overlay.desired.assignments import Model
+from flota.overlay.probing.liveness.readiness import Readiness
 from flota.reverse_proxy.model import Model as ProxyModel
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Network

@@ -12,8 +12,8 @@ from enum import Enum, auto
 import structlog
 
 from flota.overlay import OverlayError
-from flota.overlay.ingress.proxy_protocol import leads_to, proxied
-from flota.overlay.sandbox import is_on_host
+from flota.overlay.desired.proxy_protocol import leads_to, proxied
+from flota.overlay.tasks.container_config import is_on_host
 from flota.specs.volumes.writers import is_slot_storage
 from flota.v1.listening_ports import (
     EPHEMERAL_PORTS,

@@ -9,7 +9,7 @@ from flota.v1.objects_pb2 import Node, NodeCondition, Service
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState
 
-# Seconds within which a node notices that a path works again (overlay/data_path/loss.py).
+# Seconds within which a node notices that a path works again (overlay/probing/data_path/loss.py).
 _RECOVERY_TIME = 20.0
 
 PATH_LOSS = Code(

@@ -10,7 +10,7 @@ from random import Random
 from typing import NamedTuple
 
 from flota.lab import machine, network
-from flota.overlay.wireguard.keys import OwnKeys, _base64
+from flota.overlay.desired.tunnel_keys import OwnKeys, _base64
 from flota.v1.mac_addresses import four_bytes
 
 NODES, WORLD = ("m1", "w1"), "world"

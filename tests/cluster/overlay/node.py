@@ -16,9 +16,9 @@ import structlog
 
 from flota.base import conditions
 from flota.overlay import Network, OverlayError
-from flota.overlay.data_path import listeners, prober, sending
 from flota.overlay.kernel import nft_messages
-from flota.overlay.liveness.readiness import Readiness
+from flota.overlay.probing.data_path import listeners, prober, sending
+from flota.overlay.probing.liveness.readiness import Readiness
 from flota.v1.dispatcher_pb2 import AssignmentsMessage
 from flota.v1.objects_pb2 import Task
 

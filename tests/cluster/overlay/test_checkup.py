@@ -14,7 +14,7 @@ from tests.cluster.overlay.machines import Machines, run
 CHECK = """
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from flota.overlay.diagnostics.node_checks import probe_path
+from flota.overlay.probing.diagnostics.node_checks import probe_path
 from flota.v1.checks_pb2 import CheckedNode, NetworkReport
 with ThreadPoolExecutor() as pool:
     ways = pool.map(lambda address: probe_path(CheckedNode(id="b", address=address), (4789, 51820)), sys.argv[1:])

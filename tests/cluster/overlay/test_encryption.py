@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.overlay.wireguard.keys import tunnel_address
+from flota.overlay.desired.tunnel_keys import tunnel_address
 from flota.v1.objects_pb2 import Network, Task
 from tests.cluster.overlay.encryption import crypted
 from tests.cluster.overlay.machines import Machines, Node, network, peer, removal, run, task, update

@@ -11,7 +11,7 @@ from tests.cluster.overlay.machines import Machines, peer, task, update
 TRIAL = """
 import sys
 from pathlib import Path
-from flota.overlay.diagnostics.probe_networks import try_path
+from flota.overlay.probing.diagnostics.probe_networks import try_path
 from flota.v1.checks_pb2 import CheckedTrial
 asked = CheckedTrial(network_id=sys.argv[1], address="10.90.2.3", mtu=1366, encrypted=True)
 print(try_path(asked, Path(sys.argv[2])).passes)

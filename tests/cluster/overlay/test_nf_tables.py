@@ -8,7 +8,7 @@ import sys
 LIST = """
 import subprocess
 from random import Random
-from flota.overlay.load_balancing import rules as balance
+from flota.overlay.desired import virtual_addresses as balance
 from flota.overlay.load_balancing import messages as balance_rules
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel import nf_tables

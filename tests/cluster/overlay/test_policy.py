@@ -6,7 +6,7 @@ import struct
 import sys
 from ipaddress import ip_address
 
-from flota.overlay import attachments
+from flota.overlay.tasks import interfaces as attachments
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.mac_addresses import mac_of
 from flota.v1.types_pb2 import PortConfig

@@ -5,7 +5,7 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
-from flota.overlay.wireguard.keys import OwnKeys, _base64
+from flota.overlay.desired.tunnel_keys import OwnKeys, _base64
 from tests.cluster.overlay.encryption import crypted
 from tests.cluster.overlay.machines import Machines, network, peer, task, update
 from tests.cluster.waiting import wait_until

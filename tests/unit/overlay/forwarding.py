@@ -1,6 +1,6 @@
 """A helper that computes the desired forwarding entries for a list of peers."""
 
-from flota.overlay.vxlan.forwarding import Forwarding, ForwardingTable, Viewpoint
+from flota.overlay.desired.forwarding import Forwarding, ForwardingTable, Viewpoint
 
 
 def wanted(peers, *here, **more) -> Forwarding:

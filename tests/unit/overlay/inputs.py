@@ -1,8 +1,8 @@
 """Networks, tasks and peers from which the overlay's desired state is computed."""
 
-from flota.overlay.desired_state import DesiredState
-from flota.overlay.model import Model
-from flota.overlay.vxlan.underlay import Underlay
+from flota.overlay.desired.assignments import Model
+from flota.overlay.desired.node_state import DesiredState
+from flota.overlay.desired.underlay import Underlay
 from flota.overlay.wireguard.encryption import Encryption
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.network_options import ENCRYPTED_OPTION
@@ -39,7 +39,7 @@ class Here:
     def __init__(self, *things: Network | NetworkPeer | NetworkService, ipv6: bool = True) -> None:
         self.model, self.tasks = Model(), dict[str, Task]()
         underlay = Underlay(-1, HERE, 4789, 1500, ipv6)
-        self.wanted = DesiredState(self.model, self.tasks, Encryption(self.model), underlay, "n1")
+        self.wanted = DesiredState(self.model, self.tasks, Encryption(self.model).keys_with_session, underlay, "n1")
         self.told(*things)
 
     def told(self, *things: Network | NetworkPeer | NetworkService) -> None:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 
 from flota.overlay import KernelRefused, NotAttached, Sandbox
-from flota.overlay.model import Model
+from flota.overlay.desired.assignments import Model
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import NetworkAttachment

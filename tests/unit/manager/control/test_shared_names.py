@@ -8,8 +8,8 @@ from dnslib import DNSRecord
 
 from flota.manager.dispatcher.networks.peers import services_of
 from flota.manager.operations import networks, services
+from flota.overlay.desired.assignments import Model
 from flota.overlay.dns.resolver import Resolver
-from flota.overlay.model import Model
 from flota.rpc.errors import InvalidArgument, PermissionDenied
 from flota.specs.ownership import SHARED
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer

@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
+from flota.overlay.desired.assignments import Model
 from flota.overlay.dns.resolver import Resolver
-from flota.overlay.model import Model
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.network_options import DNS_CACHE_TIMEOUT
 from tests.unit.overlay.inputs import a_change, a_network

@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flota.base import conditions
+from flota.overlay.desired.assignments import Model
 from flota.overlay.dns import wire
 from flota.overlay.dns.resolver import Resolver
 from flota.overlay.dns.upstream import HostResolver, Upstream, parse_resolv_conf
-from flota.overlay.model import Model
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import Annotations, IpamConfig

@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from flota.overlay.dns.names import NameTable
-from flota.overlay.model import Model
+from flota.overlay.desired.assignments import Model
+from flota.overlay.desired.dns_records import NameTable
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Network
 from flota.v1.types_pb2 import EndpointSpec, PortConfig

@@ -1,6 +1,6 @@
 """PROXY protocol headers, and the ports that get them."""
 
-from flota.overlay.ingress.proxy_protocol import header, leads_to, targets_of
+from flota.overlay.desired.proxy_protocol import header, leads_to, targets_of
 from flota.v1.types_pb2 import PortConfig
 
 V1, V2 = PortConfig.PROXY_PROTOCOL_V1, PortConfig.PROXY_PROTOCOL_V2

@@ -6,9 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flota.overlay.errors import PortTaken
-from flota.overlay.ingress.loader import Publisher
-from flota.overlay.ingress.rules import (
+from flota.overlay.desired.published_ports import (
     Port,
     Ports,
     Target,
@@ -24,6 +22,8 @@ from flota.overlay.ingress.rules import (
     opened_datagram_ports,
     without,
 )
+from flota.overlay.errors import PortTaken
+from flota.overlay.ingress.loader import Publisher
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Task

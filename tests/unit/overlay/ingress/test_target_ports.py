@@ -2,7 +2,7 @@
 
 from random import Random
 
-from flota.overlay.ingress.rules import ingress_ports, network_change
+from flota.overlay.desired.published_ports import ingress_ports, network_change
 from flota.reverse_proxy.model import Model
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Task

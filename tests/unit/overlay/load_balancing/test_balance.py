@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from flota.overlay.load_balancing.rules import Balance, Command, Do, Rows, change, loaded, only_grows, without
+from flota.overlay.desired.virtual_addresses import Balance, Command, Do, Rows, change, loaded, only_grows, without
 
 
 @pytest.mark.parametrize(

@@ -8,14 +8,15 @@ from hypothesis import strategies as st
 
 from flota.manager.allocator.networks import FIRST_VNI, LAST_VNI, Networks
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
-from flota.overlay import addresses, egress
+from flota.overlay import addresses
+from flota.overlay.desired import sticky
+from flota.overlay.desired import tunnel_keys as keys
+from flota.overlay.desired.marks import assign, hop_of, zone_of
+from flota.overlay.desired.proxy_protocol import listener
+from flota.overlay.desired.underlay import Underlay, network_mtu, unfragmented_mtu, versions
 from flota.overlay.firewall.rules import WAN_PREFIX
 from flota.overlay.firewall.source_guard import _link_local
-from flota.overlay.ingress.proxy_protocol import listener
-from flota.overlay.load_balancing import sticky
-from flota.overlay.vxlan.marks import assign, hop_of, zone_of
-from flota.overlay.vxlan.underlay import Underlay, network_mtu, unfragmented_mtu, versions
-from flota.overlay.wireguard import keys
+from flota.overlay.tasks import egress
 from flota.specs.networks.small_mtu import keep_ipv6
 from flota.v1 import features, node_reach
 from flota.v1.mac_addresses import mac_of

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from flota.overlay.desired.tunnel_keys import SESSION_LIFE, OwnKeys, is_known
 from flota.overlay.wireguard import key_rotation
 from flota.overlay.wireguard.key_rotation import Rotation
-from flota.overlay.wireguard.keys import SESSION_LIFE, OwnKeys, is_known
 from flota.v1.types_pb2 import TunnelKey
 
 NOW = 1_000_000.0

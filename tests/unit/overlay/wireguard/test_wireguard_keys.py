@@ -3,7 +3,7 @@
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from flota.overlay.wireguard.keys import (
+from flota.overlay.desired.tunnel_keys import (
     PREFIX,
     OwnKeys,
     changes,

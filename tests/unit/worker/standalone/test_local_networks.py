@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from flota.overlay.attachments import plan, reached_from_outside
-from flota.overlay.vxlan.underlay import Underlay
+from flota.overlay.desired.underlay import Underlay
+from flota.overlay.tasks.interfaces import plan, reached_from_outside
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import NetworkSpec

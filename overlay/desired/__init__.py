@@ -1,0 +1,1 @@
+"""The desired state, derived from the managers' assignments. Nothing here reads or changes the kernel."""

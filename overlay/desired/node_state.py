@@ -1,0 +1,109 @@
+"""The desired network state of this node, derived from the model and the local tasks.
+
+Changes nothing, and never reads the kernel's state.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from flota.overlay.desired import published_ports as publish
+from flota.overlay.desired import virtual_addresses as balance
+from flota.overlay.desired.assignments import Model
+from flota.overlay.desired.forwarding import Forwarding, Viewpoint
+from flota.overlay.desired.per_network import NetworkState
+from flota.overlay.desired.published_ports import Ports, Target
+from flota.overlay.desired.underlay import Underlay, versions
+from flota.overlay.desired.virtual_addresses import Balance
+from flota.v1.objects_pb2 import Network, Task
+
+
+@dataclass
+class DesiredState:
+    """Owned by one Network. `tasks` is a live view of the attached tasks. `node_id` is empty outside a cluster."""
+
+    model: Model
+    tasks: Mapping[str, Task]
+    # See Encryption.keys_with_session.
+    keys_with_session: Callable[[str], frozenset[bytes] | None]
+    underlay: Underlay
+    node_id: str
+    # TCP ports that programs in an ingress network's namespace serve, unless a service publishes the same port.
+    inner_ports: set[int] = field(default_factory=set)
+    # Cached state per network. `_current` holds the networks whose state is up to date at model revision `_revision`.
+    _states: dict[str, NetworkState] = field(default_factory=dict)
+    _current: set[str] = field(default_factory=set)
+    _revision: int = -1
+
+    def in_use(self) -> set[str]:
+        """Return the networks that this node needs: ingress networks, and networks with an attached task."""
+        attached = {attachment.network_id for task in self.tasks.values() for attachment in task.networks}
+        return attached | self.ingress().keys()
+
+    def tasks_on(self, network_id: str) -> list[Task]:
+        """Return the local tasks that are attached to a network."""
+        return [task for task in self.tasks.values() if any(one.network_id == network_id for one in task.networks)]
+
+    def ingress(self) -> dict[str, Network]:
+        """The networks that publish ports."""
+        return {network.id: network for network in self.model.networks.values() if network.spec.ingress}
+
+    def forwarding(self, network_id: str) -> Forwarding:
+        """Return the forwarding entries for a network's remote tasks. Callers must not modify the result."""
+        return self._state(network_id).table.wanted()
+
+    def balances(self, network_ids: Iterable[str]) -> dict[str, tuple[Balance, set[str]]]:
+        """Return, for each network, the backends of its virtual addresses and the set of sticky addresses."""
+        states = {one: self._state(one) for one in network_ids}
+        return {one: (state.balance, state.sticky) for one, state in states.items()}
+
+    def balance_of(self, task: Task, balances: Mapping[str, tuple[Balance, set[str]]]) -> Balance:
+        """Return the backends of the virtual addresses that a task can reach on the networks in `balances`."""
+        result: Balance = {}
+        for network_id in balances.keys() & {attachment.network_id for attachment in task.networks}:
+            result |= balance.for_client(task.id, *balances[network_id])
+        return result
+
+    def _state(self, network_id: str) -> NetworkState:
+        """Return a network's state, updated to the current model."""
+        if self._revision != self.model.revision:
+            self._revision = self.model.revision
+            self._current.clear()
+            self._states = {one: state for one, state in self._states.items() if one in self.model.networks}
+        state, viewpoint = self._states.get(network_id), self._viewpoint(network_id)
+        if state is None or state.viewpoint != viewpoint:
+            state = self._states[network_id] = NetworkState(viewpoint)
+        elif network_id in self._current:
+            return state
+        network = self.model.networks.get(network_id)
+        state.follow(*self.model.by_id(network_id), network.retired.virtual_ips if network is not None else None)
+        self._current.add(network_id)
+        return state
+
+    def _viewpoint(self, network_id: str) -> Viewpoint:
+        network = self.model.networks.get(network_id)
+        if network is None:
+            return Viewpoint(self.node_id, self.underlay.address)
+        return Viewpoint(
+            self.node_id,
+            self.underlay.vtep,
+            network.spec.ingress,
+            versions(network, self.underlay),
+            self.keys_with_session(network_id),
+            self.underlay.ways,
+        )
+
+    def mesh(self) -> dict[str, Ports]:
+        """Return the routing mesh ports, which every node serves, by ingress network."""
+        # These ports have no backend tasks: after the first DNAT step, packets stay in the network's namespace.
+        inner = {("tcp", port): Target((), 0) for port in self.inner_ports}
+        return {
+            network_id: inner
+            | publish.ingress_ports(self.model.services(network_id), self.model.peers(network_id), self.node_id)
+            for network_id in self.ingress()
+        }
+
+    def alive(self) -> set[str]:
+        """Return the addresses (without prefix length) of all local and remote tasks on this node's networks."""
+        local = (address for task in self.tasks.values() for one in task.networks for address in one.addresses)
+        known = (self._state(network_id).addresses for network_id in self.in_use())
+        return {address.partition("/")[0] for address in local}.union(*known)

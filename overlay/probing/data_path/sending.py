@@ -1,0 +1,111 @@
+"""Sends the probes of one network and waits for their answers."""
+
+import asyncio
+import errno
+import socket
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import Generic, TypeVar
+
+import structlog
+
+from flota.overlay.kernel.threads import NamespaceThreads
+from flota.overlay.probing.data_path.loss import Burst
+from flota.overlay.probing.data_path.syn import SynBatch
+from flota.overlay.probing.echo import Echo, EchoBatch
+
+T = TypeVar("T")
+_log = structlog.get_logger("overlay")
+
+# Seconds to wait for an answer.
+TIMEOUT = 2.0
+# Pause for _SLICE_PAUSE seconds after every _SLICE echoes, so that a sample does not fill the queue of a slow link.
+_SLICE, _SLICE_PAUSE = 32, 0.1
+# Differs from the marker of liveness probes, which tasks drop while they are not ready.
+_MARKER = b"path"
+# No program can listen on this port, so the task's kernel answers with a reset.
+_CLOSED_PORT = 0
+
+
+class Probes(Generic[T]):
+    """The probes of one kind, grouped by key."""
+
+    def __init__(self) -> None:
+        self.all: list[T] = []
+        self.answered: set[int] = set()
+        self._groups: dict[object, range] = {}
+
+    def add(self, key: object, probes: Iterable[T]) -> None:
+        start = len(self.all)
+        self.all += probes
+        self._groups[key] = range(start, len(self.all))
+
+    def result(self, key: object) -> Burst:
+        group = self._groups[key]
+        return Burst(len(group), len(set(group) - self.answered))
+
+
+class Round:
+    """The probes that are sent together. Add them, call `send`, and then read their results."""
+
+    def __init__(self) -> None:
+        self.echoes = Probes[Echo]()
+        # IPv4 addresses of tasks.
+        self.connections = Probes[str]()
+        # Ports of this node, by IP version.
+        self.syns = {4: Probes[int](), 6: Probes[int]()}
+
+    async def send(
+        self, threads: NamespaceThreads, namespace: Path, near: Mapping[int, str], sizes: Mapping[int, int]
+    ) -> None:
+        """Send the probes and record which were answered. Raises OverlayError, OSError.
+
+        For each IP version, `near` has the node address that SYNs use, and `sizes` has the SYN packet size.
+        """
+        with ExitStack() as stack:
+            echoes = stack.enter_context(closing(EchoBatch(_MARKER, self.echoes.all)))
+            connections: list[socket.socket] = []
+
+            def send_slice(addresses: Iterable[str]) -> None:
+                echoes.send(_SLICE)
+                for address in addresses:
+                    # Unlike a raw socket, a TCP socket leaves its checksum to the network card.
+                    one = stack.enter_context(socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
+                    one.connect_ex((address, _CLOSED_PORT))
+                    connections.append(one)
+
+            for sent in range(0, len(self.echoes.all), _SLICE):
+                if sent:
+                    await asyncio.sleep(_SLICE_PAUSE)
+                await threads.quickly_inside(namespace, partial(send_slice, () if sent else self.connections.all))
+            batches = {
+                version: stack.enter_context(closing(SynBatch(address, self.syns[version].all, sizes[version])))
+                for version, address in near.items()
+                if self.syns[version].all
+            }
+            if batches:
+                batches = await threads.inside(None, partial(_send_syns, batches))
+            await asyncio.sleep(TIMEOUT)
+            self.echoes.answered = echoes.answered()
+            self.connections.answered = {number for number, one in enumerate(connections) if _was_reset(one)}
+            for version, syns in self.syns.items():
+                # A SYN that could not be sent says nothing about clients' connections, so it does not count as lost.
+                syns.answered = batches[version].answered() if version in batches else set(range(len(syns.all)))
+
+
+def _send_syns(batches: Mapping[int, SynBatch]) -> dict[int, SynBatch]:
+    """Send the SYN batches, and return those that were sent without an error."""
+    sent = {}
+    for version, batch in batches.items():
+        try:
+            batch.send()
+            sent[version] = batch
+        except OSError as error:
+            _log.debug("cannot probe published ports", reason=str(error))
+    return sent
+
+
+def _was_reset(connection: socket.socket) -> bool:
+    return connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNREFUSED

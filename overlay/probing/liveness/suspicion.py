@@ -1,0 +1,100 @@
+"""Decides which tasks to probe next, and which are suspected to be dead. Pure.
+
+All ready tasks are probed in rotation, interleaved by node, so that each probe cycle covers as many nodes as possible.
+When one task stops or starts answering, all tasks of its node are probed next. The number of probes per cycle is
+limited, regardless of the cluster's size.
+"""
+
+from collections import deque
+from collections.abc import Mapping, Set
+from itertools import chain, islice, zip_longest
+
+from flota.overlay.probing.liveness.readiness import Place
+from flota.v1.dispatcher_pb2 import NetworkPeer
+
+Peers = Mapping[str, Mapping[str, NetworkPeer]]
+
+# The number of consecutive unanswered probes after which a task is suspected.
+MISSES = 3
+# The maximum probes per cycle. _CALM_ROUND is the default. _FULL_ROUND applies while no manager is reachable, or while
+# out-of-turn probes are pending.
+_CALM_ROUND, _FULL_ROUND = 20, 100
+
+
+class Suspicion:
+    """A failure detector for tasks. Call `choose` and `record` alternately.
+
+    `peers` are the ready tasks by network. `alone` means that no manager is reachable.
+    """
+
+    def __init__(self) -> None:
+        self._turns: deque[Place] = deque()
+        # Tasks to probe out of turn, and the miss counts of unresponsive tasks. Both are ordered, oldest probe first.
+        self._urgent: dict[Place, None] = {}
+        self._misses: dict[Place, int] = {}
+        self._has_answered: set[Place] = set()
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether no task is waiting for an out-of-turn probe."""
+        return not self._urgent
+
+    def choose(self, peers: Peers, alone: bool) -> list[Place]:
+        """The tasks to probe now."""
+        self._misses = {place: count for place, count in self._misses.items() if _peer(peers, place) is not None}
+        if not self._turns:
+            self._turns.extend(_by_turns(peers))
+            self._has_answered.intersection_update(self._turns)
+        limit = _FULL_ROUND if alone or self._urgent else _CALM_ROUND
+        chosen = dict.fromkeys(islice(self._urgent, limit))
+        for place in chosen:
+            del self._urgent[place]
+        chosen.update(dict.fromkeys(islice(self._misses, (limit - len(chosen)) // 2)))
+        while self._turns and len(chosen) < limit:
+            chosen[self._turns.popleft()] = None
+        return [place for place in chosen if _peer(peers, place) is not None]
+
+    def record(self, peers: Peers, answers: Mapping[Place, bool]) -> None:
+        """Record the results of a probe cycle. `answers` omits tasks that could not be probed."""
+        changed_nodes = set()
+        for place, answered in answers.items():
+            if (peer := _peer(peers, place)) is None:
+                continue
+            misses = self._misses.pop(place, 0)
+            if answered:
+                self._has_answered.add(place)
+            else:
+                self._misses[place] = misses + 1
+                if misses + 1 < MISSES:
+                    self._urgent[place] = None
+            if answered == bool(misses):
+                changed_nodes.add((peer.node_id, answered))
+        if changed_nodes:
+            self._probe_neighbours(peers, changed_nodes)
+
+    def suspects(self, alone: bool) -> Set[Place]:
+        """Return the suspected tasks.
+
+        While the managers are reachable, a task that has never answered is exempt, because it may have disabled echo
+        replies.
+        """
+        unreachable = {place for place, count in self._misses.items() if count >= MISSES}
+        return unreachable if alone else unreachable & self._has_answered
+
+    def _probe_neighbours(self, peers: Peers, changed_nodes: Set[tuple[str, bool]]) -> None:
+        for network_id, tasks in peers.items():
+            for task_id, peer in tasks.items():
+                if (peer.node_id, (network_id, task_id) in self._misses) in changed_nodes:
+                    self._urgent[network_id, task_id] = None
+
+
+def _peer(peers: Peers, place: Place) -> NetworkPeer | None:
+    return peers.get(place[0], {}).get(place[1])
+
+
+def _by_turns(peers: Peers) -> list[Place]:
+    by_node: dict[str, list[Place]] = {}
+    for network_id, tasks in peers.items():
+        for task_id, peer in tasks.items():
+            by_node.setdefault(peer.node_id, []).append((network_id, task_id))
+    return [place for place in chain.from_iterable(zip_longest(*by_node.values())) if place is not None]

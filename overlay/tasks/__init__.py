@@ -1,0 +1,1 @@
+"""Connects tasks to networks: their interfaces, the segments that they use, and their containers' settings."""

@@ -1,0 +1,76 @@
+"""Local health information removes tasks from load balancing, independently of the managers."""
+
+from flota.overlay.desired.assignments import Model
+from flota.overlay.probing.liveness.readiness import Readiness
+from flota.overlay.probing.liveness.suspicion import MISSES, Suspicion
+from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
+
+
+def peer(name, node="n1", ready=True):
+    return NetworkPeer(network_id="net", task_id=name, service_id="web", node_id=node, ready=ready)
+
+
+class Node:
+    def __init__(self, *names):
+        self.model = Model()
+        self.readiness = Readiness(self.model.apply)
+        self.assign(*map(peer, names), complete=True)
+
+    def assign(self, *peers, complete=False):
+        self.readiness.apply([AssignmentChange(peer=one) for one in peers], complete)
+
+    @property
+    def ready(self):
+        return "".join(sorted(one.task_id for one in self.model.peers("net") if one.ready))
+
+
+def test_a_local_task_that_is_down_stays_unready_despite_assignments():
+    node = Node("a", "b")
+    node.readiness.set_down("a", True)
+    assert node.ready == "b"
+    node.assign(peer("a"), peer("b"), complete=True)
+    assert node.ready == "b"
+    node.readiness.set_down("a", False)
+    assert node.ready == "ab"
+
+
+def test_a_task_that_the_managers_mark_unready_is_never_made_ready():
+    node = Node("a", "b")
+    node.readiness.suspect({("net", "a")})
+    assert node.ready == "b"
+    node.assign(peer("a", ready=False))
+    node.readiness.suspect(set())
+    assert node.ready == "b"
+
+
+def test_suspects_are_used_only_if_the_service_has_no_other_task():
+    node = Node("a", "b", "c")
+    node.readiness.suspect({("net", "a"), ("net", "b")})
+    assert node.ready == "c"
+    node.readiness.set_down("c", True)
+    assert node.ready == "ab"
+    node.assign(peer("d"))
+    assert node.ready == "d"
+
+
+def rounds(suspicion, peers, count, dead=(), alone=True):
+    for _ in range(count):
+        chosen = suspicion.choose(peers, alone)
+        assert len(chosen) <= 100
+        suspicion.record(peers, {place: peers["net"][place[1]].node_id not in dead for place in chosen})
+    return {peers["net"][task_id].node_id for _, task_id in suspicion.suspects(alone)}, len(suspicion.suspects(alone))
+
+
+def test_a_dead_node_and_its_recovery_are_detected_quickly_among_thousands_of_tasks():
+    peers = {"net": {f"t{number}": peer(f"t{number}", f"n{number // 40}") for number in range(4000)}}
+    suspicion = Suspicion()
+    assert rounds(suspicion, peers, MISSES - 1, dead={"n70"}) == (set(), 0)
+    assert rounds(suspicion, peers, 2, dead={"n70"}) == ({"n70"}, 40)
+    assert rounds(suspicion, peers, 2) == (set(), 0)
+
+
+def test_with_managers_a_task_that_never_answered_is_not_suspected():
+    peers = {"net": {"a": peer("a", "n1"), "b": peer("b", "n2")}}
+    suspicion = Suspicion()
+    assert rounds(suspicion, peers, 10, dead={"n1"}, alone=False) == (set(), 0)
+    assert rounds(suspicion, peers, MISSES, dead={"n1", "n2"}, alone=False) == ({"n2"}, 1)
