@@ -24,7 +24,7 @@ from flota.v1.types_pb2 import NodeRole
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Node, Task
-    from flota.v1.specs_pb2 import ServiceSpec
+    from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 
 _KEY = re.compile(r"[a-z_][a-z0-9\-_.]+", re.IGNORECASE)
 _VALUE = re.compile(r"[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.IGNORECASE)
@@ -191,16 +191,22 @@ def is_admitted(expressions: Iterable[str], node: Node, *, is_global: bool = Fal
 
 
 def task_fits(task: Task, node: Node) -> bool:
-    """Whether the task's constraints and the node's reservation allow the task to run on the node."""
+    """Whether the task's constraints and the node's reservation let the task stay on the node."""
     expressions = task.spec.placement.constraints
     return node_fits(expressions, node) and is_admitted(expressions, node, is_global=not task.slot)
 
 
-def service_fits(spec: ServiceSpec, node: Node) -> bool:
-    """Whether the service's platforms and constraints, and the node's reservation, allow it to run on the node."""
-    placement = spec.task.placement
-    if not platform_fits([(one.os, one.architecture) for one in placement.platforms], node):
+def placement_allows(spec: TaskSpec, node: Node, *, is_global: bool) -> bool:
+    """Whether the spec's platforms and constraints, and the node's reservation, allow the node.
+
+    To learn whether a task could start there, ask manager/scheduler/eligibility.py, which applies all filters.
+    """
+    if not platform_fits([(platform.os, platform.architecture) for platform in spec.placement.platforms], node):
         return False
-    expressions = placement.constraints
-    is_global = spec.HasField("global") or spec.HasField("global_job")
+    expressions = spec.placement.constraints
     return node_fits(expressions, node) and is_admitted(expressions, node, is_global=is_global)
+
+
+def service_fits(spec: ServiceSpec, node: Node) -> bool:
+    """`placement_allows` for a service."""
+    return placement_allows(spec.task, node, is_global=spec.HasField("global") or spec.HasField("global_job"))

@@ -3,10 +3,10 @@
 import asyncio
 from collections import defaultdict
 
+from flota.manager.scheduler.eligibility import next_task, why_excluded
 from flota.manager.store import ReadTables
 from flota.manager.volumes.bind_sources import MAX_NODES, CheckTask, ask
 from flota.manager.volumes.forecast import listed
-from flota.specs.constraints import service_fits
 from flota.specs.findings import Finding
 from flota.specs.node_names import node_name
 from flota.specs.volumes.writers import required_sources
@@ -25,7 +25,8 @@ async def correct(plan: MaintenancePlan, drained: Node, tables: ReadTables, chec
     checks = []
     for service in filter(None, map(tables.services.get, moving)):
         if sources := required_sources(service.spec.task.container.mounts):
-            nodes = [node for node in available if service_fits(service.spec, node)]
+            task = tables.tasks.get(moving[service.id][0].task_id) or next_task(service)
+            nodes = [node for node in available if not why_excluded(task, node, tables)]
             checks.append((moving[service.id], sources, nodes, check))
             await asyncio.sleep(0)
     return list(filter(None, await asyncio.gather(*(_correct(*arguments) for arguments in checks))))

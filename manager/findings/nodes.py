@@ -9,6 +9,7 @@ from flota.manager.controllers.reboots.checks import Facts, short_name, tasks_on
 from flota.manager.controllers.reboots.plan import plan_drain
 from flota.manager.findings import data, drain_sources, interruptions, task_files
 from flota.manager.findings.failures import checking
+from flota.manager.scheduler.eligibility import next_task, why_excluded
 from flota.manager.store import Store
 from flota.manager.volumes.bind_sources import CheckTask
 from flota.specs.constraints import service_fits
@@ -77,7 +78,7 @@ async def of_drain(store: Store, node: Node, plan: MaintenancePlan, check: Check
             findings.append(Finding(text, remedy=f"{remedy} until one can"))
         else:
             findings += _about(service, interruptions.of_move(service))
-        if _has_other_node(store, service, node):
+        if _has_other_node(store, service, task):
             findings += _about(service, data.left_behind(store, service.spec, task, node))
         await asyncio.sleep(0)
     return by_severity(findings)
@@ -127,7 +128,7 @@ async def _of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]
 def _of_eviction(store: Store, service: Service, task: Task, node: Node) -> Iterator[Finding]:
     if not (is_replica(task) and task.slot):
         return
-    if _has_other_node(store, service, node):
+    if _has_other_node(store, service, task):
         yield from _about(service, data.left_behind(store, service.spec, task, node))
         yield from _about(service, interruptions.of_move(service))
     else:
@@ -135,8 +136,9 @@ def _of_eviction(store: Store, service: Service, task: Task, node: Node) -> Iter
         yield Finding(text, remedy="change the constraints of its service, or label another node")
 
 
-def _has_other_node(store: Store, service: Service, node: Node) -> bool:
-    return any(other.id != node.id and service_fits(service.spec, other) for other in store.nodes)
+def _has_other_node(store: Store, service: Service, task: Task) -> bool:
+    replacement = next_task(service, task.slot, task.node_id)
+    return any(other.id != task.node_id and not why_excluded(replacement, other, store) for other in store.nodes)
 
 
 def _about(service: Service, findings: Iterable[Finding]) -> Iterator[Finding]:

@@ -46,7 +46,7 @@ async def without_node(tx: Transaction, changes: Sequence[Change], now: float) -
         await asyncio.sleep(0)
     if not services:
         return []
-    if any(map(_competes, services)):
+    if any(_competes(service) or _is_named_in_affinity(service, tx) for service in services):
         tasks = list(tx.tasks)
     else:
         tasks = [task for service in services for task in tx.tasks.by("service", service.id)]
@@ -87,10 +87,14 @@ def _competes(service: Service) -> bool:
     return has_host_port or bool(task.resources.reservations.ByteSize() or affinities_of(task.placement.constraints))
 
 
+def _is_named_in_affinity(service: Service, tx: Transaction) -> bool:
+    return bool(tx.services.by("affinity", service.spec.annotations.name))
+
+
 def _fits_one_node(service: Service, tx: Transaction) -> bool:
     """Whether one node can take all tasks. This spares most changes a snapshot, whose cost grows with the cluster."""
     maximum = service.spec.task.placement.max_replicas or DEFAULT_REPLICAS_PER_NODE
-    if _competes(service) or _task_count(service) > maximum:
+    if _competes(service) or _is_named_in_affinity(service, tx) or _task_count(service) > maximum:
         return False
     active = (node for node in tx.nodes if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE)
     ready = (node for node in active if node.status.state == NodeState.NODE_STATE_READY)

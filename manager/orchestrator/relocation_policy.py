@@ -7,14 +7,14 @@ from flota.manager.availability import awaits_reboot
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.tasks import is_active, must_leave, serves
 from flota.manager.scheduler.demand import followed_volumes, host_ports
+from flota.manager.scheduler.eligibility import why_excluded
 from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import binding_homes, bindings
-from flota.specs.constraints import affinities_of, task_fits
+from flota.specs.constraints import affinities_of
 from flota.specs.defaults import mode_of
 from flota.specs.rollout.lifecycle import is_down, should_run
 from flota.specs.volumes import writers
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.platforms import platform_fits
 from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy
 from flota.v1.volume_moves import outlasts_drain
@@ -56,7 +56,7 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
         # The node is unreachable, so the task cannot be stopped first.
         return starts_first(service)
     others = chain(_other_nodes(node, tables), filter(_is_back_after_reboot, tables.nodes))
-    return starts_first(service) or any(_may_run(task, node, other, tables) for other in others if other.id != node.id)
+    return starts_first(service) or any(_can_move(task, node, other, tables) for other in others if other.id != node.id)
 
 
 def _is_back_after_reboot(node: Node) -> bool:
@@ -75,7 +75,7 @@ def moves_before_reboot(service: Service, task: Task, node: Node, tables: ReadTa
     # Empty unless some nodes lacked the task's bind sources when it was placed.
     suitable = set(task.bind_search.suitable_node_ids)
     others = (other for other in _other_nodes(node, tables) if not suitable or other.id in suitable)
-    return any(_may_run(task, node, other, tables) for other in others)
+    return any(_can_move(task, node, other, tables) for other in others)
 
 
 def _gets_successor(service: Service, task: Task) -> bool:
@@ -98,7 +98,9 @@ def leaves_with_its_volume(task: Task, tables: ReadTables) -> bool:
     if not here or task.HasField("job_iteration"):
         return False
     others = _other_nodes(node, tables)
-    return any(map(outlasts_drain, here)) or any(_suits(task, other, tables) for other in others)
+    return any(map(outlasts_drain, here)) or any(
+        not why_excluded(task, other, tables, any_size=True) for other in others
+    )
 
 
 def _other_nodes(node: Node, tables: ReadTables) -> Iterator[Node]:
@@ -110,26 +112,15 @@ def _other_nodes(node: Node, tables: ReadTables) -> Iterator[Node]:
     )
 
 
-def _may_run(task: Task, node: Node, other: Node, tables: ReadTables) -> bool:
+def _can_move(task: Task, node: Node, other: Node, tables: ReadTables) -> bool:
     """Whether the task could move from `node` to `other`, ignoring CPU and memory."""
-    if not _suits(task, other, tables) or any(other.id not in binding.node_ids for binding in bindings(task, tables)):
+    if why_excluded(task, other, tables, any_size=True):
+        return False
+    if any(other.id not in binding.node_ids for binding in bindings(task, tables)):
         return False
     bound = followed_volumes(task)
     here, there = ({volume.name for volume in host.description.volumes} for host in (node, other))
     return all(name in there or name not in here for name in bound)
-
-
-def _suits(task: Task, other: Node, tables: ReadTables) -> bool:
-    """Whether `other` meets the task's placement rules, ignoring CPU, memory and volumes."""
-    placement = task.spec.placement
-    if not task_fits(task, other):
-        return False
-    if not platform_fits([(platform.os, platform.architecture) for platform in placement.platforms], other):
-        return False
-    if not (limit := limit_per_node(task)):
-        return True
-    siblings = (sibling for sibling in tables.tasks.by("node", other.id) if sibling.service_id == task.service_id)
-    return sum(serves(sibling) and sibling.slot != task.slot for sibling in siblings) < limit
 
 
 def limit_per_node(task: Task) -> int:

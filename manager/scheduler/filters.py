@@ -54,6 +54,13 @@ class Filter(Generic[Need]):
     reason: Callable[[Demand, NodeInfo, NodeSet], str]
     # Whether the result depends on the node's tasks. The result of a static filter holds for a `NodeSet.epoch`.
     is_dynamic: bool = False
+    # Whether a refusal also counts in a plan for later (eligibility.py).
+    is_lasting: bool = True
+    # The words that make `reason` understandable without the filter's name.
+    introduction: str = ""
+
+    def sentence(self, demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
+        return self.introduction + self.reason(demand, info, nodes)
 
     def passes(self, demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
         need = self.need(demand)
@@ -188,8 +195,7 @@ def _awaited_home(demand: Demand, nodes: NodeSet) -> str:
     refusal = first_refusal(demand, info, nodes)
     if refusal is None:
         return f"waits for {where}"
-    reason = refusal.reason(demand, info, nodes)
-    return f"waits for {where}: {f'it does not fulfil {reason}' if refusal.name == 'constraints' else reason}"
+    return f"waits for {where}: {refusal.sentence(demand, info, nodes)}"
 
 
 def _no_devices(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
@@ -208,6 +214,7 @@ FILTERS: tuple[Filter[Any], ...] = (
         "1 node not available for new tasks",
         "{n} nodes not available for new tasks",
         _why_not_ready,
+        is_lasting=False,
     ),
     Filter(
         "resources",
@@ -225,6 +232,7 @@ FILTERS: tuple[Filter[Any], ...] = (
         "scheduling constraints not satisfied on 1 node",
         "scheduling constraints not satisfied on {n} nodes",
         _broken_constraints,
+        introduction="it does not fulfil ",
     ),
     Filter(
         "platform",
@@ -241,6 +249,7 @@ FILTERS: tuple[Filter[Any], ...] = (
         "host-mode port already in use on 1 node",
         "host-mode port already in use on {n} nodes",
         _ports_in_use,
+        introduction="a host port is ",
         is_dynamic=True,
     ),
     Filter(
@@ -268,6 +277,7 @@ FILTERS: tuple[Filter[Any], ...] = (
         "its volumes are not on 1 node",
         "its volumes are not on {n} nodes",
         _other_holders,
+        is_lasting=False,
     ),
     Filter(
         "release",
@@ -316,6 +326,7 @@ FILTERS: tuple[Filter[Any], ...] = (
         "1 node is flapping",
         "{n} nodes are flapping",
         lambda demand, info, nodes: "it is flapping, so running tasks are not moved to it for a while",
+        is_lasting=False,
     ),
     Filter(
         "reserved",
@@ -333,6 +344,7 @@ FILTERS: tuple[Filter[Any], ...] = (
         f"{{n}} nodes have {_DEFAULT_MAXIMUM}",
         lambda demand, info, nodes: f"it has {_DEFAULT_MAXIMUM}",
         is_dynamic=True,
+        is_lasting=False,
     ),
 )
 

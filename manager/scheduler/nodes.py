@@ -242,12 +242,13 @@ class NodeSet:
         counts = self.by_service.get(service_id)
         return counts.get(node_id, 0) if counts else 0
 
-    def is_cut_off(self, info: NodeInfo) -> bool:
-        """Whether the node lacks the required tunnels to all other nodes.
+    def lacks_tunnels(self, info: NodeInfo) -> bool:
+        """Whether the node lacks the required tunnels to all other nodes."""
+        return not info.node.description.reach.HasField("key") and standing_of(info.node, self._tunnels) == ALONE
 
-        The oldest node is exempt, so that it does not become unschedulable when another node joins.
-        """
-        if info.node.description.reach.HasField("key") or standing_of(info.node, self._tunnels) != ALONE:
+    def is_cut_off(self, info: NodeInfo) -> bool:
+        """Like `lacks_tunnels`, but exempts the oldest node, so that it stays schedulable when another node joins."""
+        if not self.lacks_tunnels(info):
             return False
         if self._oldest[0] != self.epoch:
             oldest = min(self.nodes.values(), key=lambda one: (creation_order(one.node.meta), one.id))

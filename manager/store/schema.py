@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from flota.manager.store import references, summaries
+from flota.specs.constraints import affinities_of
 from flota.specs.image_ownership import image_key
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.schedules import is_swarm_cronjob
@@ -170,6 +171,10 @@ def _task_keys(task: Task) -> list[Iterable[Hashable]]:
     ]
 
 
+def _related_services(service: Service) -> Iterable[str]:
+    return {affinity.service for affinity in affinities_of(service.spec.task.placement.constraints)} or ()
+
+
 # Catch-all keys that match every object in the "lease" and "copied" indices.
 ANY_LEASE = ANY_COPIED = ""
 
@@ -255,6 +260,7 @@ KINDS: dict[str, Kind] = {
                 "virtual_ip": lambda service: {one.network_id for one in service.endpoint.virtual_ips} or (),
                 "swarm_cronjob": lambda service: (True,) if is_swarm_cronjob(service.spec) else (),
                 "volume": _volumes,
+                "affinity": _related_services,
                 "copied": _asks_for_copies,
                 "backup_target": lambda service: {plan.to for plan in service.spec.backups} or (),
             },

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from flota.manager.availability import availability, awaits_reboot
 from flota.manager.scheduler.demand import Binding
 from flota.manager.store import ReadTables
-from flota.specs.constraints import task_fits
+from flota.specs.constraints import placement_allows
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.services.replicas import has_one_replica
@@ -20,7 +20,6 @@ from flota.specs.services.task_templates import expand, has_former_slice
 from flota.specs.sort_keys import slot_order
 from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes, placing_binds
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
-from flota.v1.platforms import platform_fits
 from flota.v1.task_states import is_release, is_replica, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 
@@ -50,7 +49,11 @@ def _home_in_stack(path: str, task: Task, service: Service, tables: ReadTables) 
     if not (stack := service.spec.annotations.labels.get(STACK)):
         return None
     homes = (one for one in tables.bind_homes if one.path == path and one.service.startswith(f"{stack}_"))
-    allowed = (one for one in homes if (node := tables.nodes.get(one.node_id)) is None or _suits(task, node))
+    allowed = (
+        one
+        for one in homes
+        if (node := tables.nodes.get(one.node_id)) is None or placement_allows(task.spec, node, is_global=not task.slot)
+    )
     return max(allowed, key=lambda one: one.meta.version.index, default=None)
 
 
@@ -118,14 +121,13 @@ def left_homes(task: Task, volumes: Iterable[Binding], tables: ReadTables) -> li
 
 
 def _keeps(task: Task, node: Node | None) -> bool:
-    if node is None or node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN or not _suits(task, node):
+    if (
+        node is None
+        or node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
+        or not placement_allows(task.spec, node, is_global=not task.slot)
+    ):
         return False
     return awaits_reboot(node) or not (node.status.state == NodeState.NODE_STATE_DOWN or node.description.shutting_down)
-
-
-def _suits(task: Task, node: Node) -> bool:
-    platforms = [(one.os, one.architecture) for one in task.spec.placement.platforms]
-    return task_fits(task, node) and platform_fits(platforms, node)
 
 
 def candidates(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> list[Node]:
@@ -136,7 +138,7 @@ def candidates(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> li
         if node.status.state == NodeState.NODE_STATE_READY
         and (volumes or availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE)
         and all(node.id in one.node_ids for one in volumes if one.node_ids)
-        and _suits(task, node)
+        and placement_allows(task.spec, node, is_global=not task.slot)
     ]
 
 

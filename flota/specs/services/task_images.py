@@ -3,10 +3,10 @@
 import copy
 from collections.abc import Iterable
 
-from flota.specs.constraints import node_fits
+from flota.specs.constraints import node_fits, placement_allows
 from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.platforms import architecture_of, platform_fits
+from flota.v1.platforms import architecture_of
 from flota.v1.specs_pb2 import ImageVariant, ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import Mount
 
@@ -72,9 +72,8 @@ def is_pinned(image: str) -> bool:
 
 
 def may_run_on(spec: TaskSpec, node: Node) -> bool:
-    """Whether the spec's constraints and platforms allow the node."""
-    platforms = [(platform.os, platform.architecture) for platform in spec.placement.platforms]
-    return node_fits(spec.placement.constraints, node) and platform_fits(platforms, node)
+    """`placement_allows`, even if the node is reserved for other services."""
+    return placement_allows(spec, node, is_global=True)
 
 
 def platform_warnings(spec: ServiceSpec, nodes: Iterable[Node]) -> list[str]:

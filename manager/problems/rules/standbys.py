@@ -2,8 +2,8 @@
 
 from flota.manager.dispatcher.images.service_copies import standbys
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, View, each, whole_swarm
-from flota.manager.volumes.copies.plan import is_ready
-from flota.specs.constraints import service_fits
+from flota.manager.scheduler.eligibility import next_task, why_excluded
+from flota.manager.volumes.copies.plan import groups, is_ready
 from flota.specs.node_names import node_name
 from flota.specs.volumes.copies import is_copied
 from flota.v1.objects_pb2 import Node, Service
@@ -31,24 +31,25 @@ async def standby_cannot_start(view: View) -> AsyncFindings:
         service = store.services.by_name(name)
         if service is None or not any(map(is_copied, service.spec.task.container.mounts)):
             continue
+        tasks = {
+            copy.node_id: next_task(service, group.slot, group.node_id)
+            for group in groups([service], store)
+            for copy in group.homes[0].copies
+        }
         for node in filter(is_ready, filter(None, map(store.nodes.get, sorted(node_ids)))):
             image_error = "" if missing is None else missing.get((service.id, node.id))
-            if problem := _problem(service, node, image_error or ""):
+            excluded = why_excluded(tasks.get(node.id) or next_task(service), node, store)
+            if problem := _problem(service, node, excluded, image_error or ""):
                 yield problem
             elif image_error is not None:
                 yield STANDBY_CANNOT_START.undecided(service, node.id)
 
 
-def _problem(service: Service, node: Node, image_error: str) -> Problem | None:
+def _problem(service: Service, node: Node, excluded: str, image_error: str) -> Problem | None:
     name, hostname = service.spec.annotations.name, node_name(node)
-    reserved, total = service.spec.task.resources.reservations, node.description.resources
     is_maintenance = False
-    if not service_fits(service.spec, node):
-        reason = "the service's constraints or platforms, or the node's reservation, exclude it"
-        fix = f"allow the service on {hostname}, or add a node that may run it"
-    elif reserved.memory_bytes > total.memory_bytes or reserved.nano_cpus > total.nano_cpus:
-        reason = "it has less memory or fewer CPUs than the service reserves"
-        fix = f"reserve less, or exclude the node: flota service update --constraint-add node.id!={node.id} {name}"
+    if excluded:
+        reason, fix = excluded, f"allow the service on {hostname}, or add a node that may run it"
     elif image_error:
         reason = f"it lacks an image: {image_error}"
         fix = (

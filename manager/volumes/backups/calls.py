@@ -13,6 +13,7 @@ from flota.base.restic.repository import choose
 from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
 from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import find_target, remove_target, repository_of, set_target
+from flota.manager.scheduler.eligibility import next_task
 from flota.manager.store import ReadTables, Transaction, WatchClosed
 from flota.manager.volumes import homes, lineages
 from flota.manager.volumes.backups import in_place, ownership
@@ -20,7 +21,7 @@ from flota.manager.volumes.backups.finder import Finder, not_found, restore_requ
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs, Cause
 from flota.manager.volumes.backups.restore_tests import RestoreTests, copied_group
 from flota.manager.volumes.backups.series import on_request, planned, running_task
-from flota.manager.volumes.copies.plan import is_ready, may_run
+from flota.manager.volumes.copies.plan import is_ready, why_no_failover
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable
 from flota.specs.errors import SpecError
@@ -219,7 +220,9 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         default = self._node(location, target)
         services = services_of(location.volume, self._store)
         ready = sorted(filter(is_ready, self._store.nodes), key=lambda node: (node.id != default.id, node.id))
-        suitable = next((node for node in ready if all(may_run(one, node) for one in services)), default)
+        tasks = list(map(next_task, services))
+        able = (node for node in ready if not any(why_no_failover(task, node, self._store) for task in tasks))
+        suitable = next(able, default)
         if location.node_id or not services or suitable.id == default.id:
             return default
         with suppress(FlotaError):

@@ -3,15 +3,17 @@
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 
 from flota.manager.clock import seconds, timestamp
+from flota.manager.scheduler.eligibility import next_task, why_excluded
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes import lineages
 from flota.manager.volumes.homes import own_home
 from flota.specs.constraints import service_fits
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.copies import every, is_copied
-from flota.v1.objects_pb2 import Node, Service, VolumeCopy, VolumeHome, VolumeMove
+from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
 
 # Seconds for which a down node remains a copy holder, since a new copy elsewhere transfers the whole volume.
@@ -88,15 +90,21 @@ def reports(node: Node, name: str) -> bool:
     return any(volume.name == name for volume in node.description.volumes)
 
 
-def may_run(service: Service, node: Node) -> bool:
-    """Whether the service's task could run from a copy on the node."""
-    return node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE and service_fits(service.spec, node)
+def is_active(node: Node) -> bool:
+    """Whether the node is neither paused nor drained."""
+    return node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+
+
+def why_no_failover(task: Task, node: Node, tables: ReadTables) -> str:
+    """Return why the task could not start from a copy on the node, or an empty string."""
+    return why_excluded(task, node, tables) or ("" if is_active(node) else "it is not active")
 
 
 def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collection[str] = ()) -> list[Node]:
     """Choose the nodes that should hold copies. A node with a copy stays a holder during a short outage.
 
-    A node that could not run the task gets no new copy, and keeps one only if there is no better node.
+    A node that could not start the task is the last choice. It gets no new copy if it is not active, or if the
+    service's own placement excludes it.
     """
     has_copy = {copy.node_id for home in group.homes for copy in home.copies}
     load = Counter(copy.node_id for home in tables.volume_homes for copy in home.copies)
@@ -111,13 +119,15 @@ def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collecti
         if not is_ready(node):
             is_gone = node.status.state == NodeState.NODE_STATE_DOWN and now > seconds(node.status.since) + _DOWN_GRACE
             return node.id in has_copy and not is_gone
-        return may_run(group.service, node) or has_files(node)
+        return (is_active(node) and service_fits(group.service.spec, node)) or has_files(node)
 
-    def rank(node: Node) -> tuple[bool, bool, bool, bool, int, str]:
-        is_unfit = not may_run(group.service, node)
-        return node.id in failing, is_unfit, node.id not in has_copy, not has_files(node), load[node.id], node.id
+    def rank(node: Node) -> tuple[bool, bool, bool, int, str]:
+        return node.id in failing, node.id not in has_copy, not has_files(node), load[node.id], node.id
 
-    return sorted(filter(is_candidate, tables.nodes), key=rank)[: group.mount.volume_copies - 1]
+    candidates, wanted = sorted(filter(is_candidate, tables.nodes), key=rank), group.mount.volume_copies - 1
+    task = next_task(group.service, group.slot, group.node_id)
+    able = set(islice((node.id for node in candidates if not why_no_failover(task, node, tables)), wanted))
+    return sorted(candidates, key=lambda node: (node.id in failing, node.id not in able))[:wanted]
 
 
 def oldest_allowed(mount: Mount) -> float:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from flota.manager.clock import seconds
+from flota.manager.scheduler.eligibility import next_task
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes import lineages
 from flota.manager.volumes.copies import plan
@@ -87,12 +88,17 @@ def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str) -> Volu
     if not usable:
         others = f"; --node chooses among {where}" if len(copies) > len(newest) else ""
         raise FailedPrecondition(f"{newest[0].hostname}, which has the copy of volume {name}, does not answer{others}")
-    return max(usable, key=lambda copy: _suits(homes[0], tables.nodes.get(copy.node_id), tables))
+    return max(usable, key=lambda copy: not _why_no_start(homes[0], copy, tables))
 
 
-def _suits(home: VolumeHome, node: Node | None, tables: ReadTables) -> bool:
-    services = filter(None, map(tables.services.by_name, home.writers))
-    return node is not None and all(plan.may_run(service, node) for service in services)
+def _why_no_start(home: VolumeHome, copy: VolumeCopy, tables: ReadTables) -> str:
+    """Return why a writer of the volume could not start on the copy's node, or an empty string."""
+    node = tables.nodes.get(copy.node_id) or Node()
+    for service in filter(None, map(tables.services.by_name, home.writers)):
+        slot = next((task.slot for task in mounting(home.name, tables.tasks.by("service", service.id))), 1)
+        if why := plan.why_no_failover(next_task(service, slot or 1, home.node_id), node, tables):
+            return why
+    return ""
 
 
 def reboot_deadline(group: plan.Group, tables: ReadTables) -> float:
@@ -129,8 +135,8 @@ def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current
     advice = f"`flota volume promote {name}` goes on from the copy"
     if promotion.writers:
         raise FailedPrecondition(f"{task_name(promotion.writers[0])} has no lease, and may still write; {advice}")
-    if not _suits(group.homes[0], tables.nodes.get(copy.node_id), tables):
-        raise FailedPrecondition(f"{copy.hostname}, which has the copy, may not run the service; {advice}")
+    if why := _why_no_start(group.homes[0], copy, tables):
+        raise FailedPrecondition(f"{copy.hostname}, which has the copy, may not run the service: {why}; {advice}")
     node = tables.nodes.get(group.node_id)
     lost_at = seconds(node.status.since) if node is not None and not plan.is_ready(node) else now
     taken_at = seconds(copy.taken_at)

@@ -65,8 +65,7 @@ def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables)
                 demand = Demand(constraints=demand.constraints, platforms=demand.platforms)
             refusal = first_refusal(demand, info, snapshot.nodes)
             if refusal is not None and len(assumed) >= len(coming):
-                reason = refusal.reason(demand, info, snapshot.nodes)
-                return f"{slot_name(task)}: {'it does not fulfil ' if refusal.name == 'constraints' else ''}{reason}"
+                return f"{slot_name(task)}: {refusal.sentence(demand, info, snapshot.nodes)}"
             assumed.append(f"moved {len(assumed)}")
             snapshot.nodes.assume(assumed[-1], info, demand)
         return ""

@@ -138,9 +138,9 @@ async def test_a_standby_that_has_the_image_but_may_not_take_the_task_is_listed(
             return await found(world.store, 0, "standby-cannot-start")
 
         for settings, reason in (
-            (f'placement {{ constraints: "node.id=={first.id}" }}', "constraints"),
-            ('placement { platforms { os: "linux" architecture: "riscv64" } }', "platforms"),
-            (f"resources {{ reservations {{ memory_bytes: {1 << 42} }} }}", "less memory"),
+            (f'placement {{ constraints: "node.id=={first.id}" }}', "does not fulfil node.id"),
+            ('placement { platforms { os: "linux" architecture: "riscv64" } }', "the image is for linux/riscv64"),
+            (f"resources {{ reservations {{ memory_bytes: {1 << 42} }} }}", "are asked for"),
         ):
             (problem,) = await listed(settings)
             assert reason in problem.text

@@ -142,3 +142,9 @@ async def test_a_task_runs_on_a_drained_or_full_home_only_around_a_move_or_failo
         task("new", spec__container__mounts=[VOLUME], **new),
     )
     assert await decide(*objects) == ["a" if fits else ""]
+
+
+async def test_pending_tasks_of_two_versions_follow_their_own_constraints():
+    old = task("old", constraints=["node.id==a"], spec_version__index=1)
+    new = task("new", constraints=["node.id==b"], spec_version__index=2, slot=2)
+    assert await decide(node("a"), node("b"), old, new) == ["a", "b"]

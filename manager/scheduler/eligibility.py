@@ -1,0 +1,71 @@
+"""Says whether a task may run on another node, by the scheduler's filters. Pure.
+
+Copies, failovers, drains and their warnings plan ahead, so they skip the filters for conditions that pass: a node's
+state, its load, and the place of the data. The cost does not depend on the size of the swarm.
+"""
+
+from dataclasses import replace
+
+from flota.manager.scheduler.affinity import Affinities
+from flota.manager.scheduler.demand import Demand
+from flota.manager.scheduler.filters import FILTERS
+from flota.manager.scheduler.nodes import NodeSet
+from flota.manager.store import ReadTables
+from flota.specs.constraints import affinities_of
+from flota.specs.services.task_templates import example_task
+from flota.specs.sort_keys import creation_order
+from flota.specs.volumes.writers import is_global
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.types_pb2 import TaskState
+
+
+def next_task(service: Service, slot: int = 1, node_id: str = "") -> Task:
+    """Return a task with the requirements of the slot's next one. `node_id` is the node that the slot leaves."""
+    task = example_task(service, 0 if is_global(service.spec) else slot, node_id)
+    task.allow_from.extend(service.spec.allow_from)
+    task.endpoint.spec.CopyFrom(service.spec.endpoint)
+    return task
+
+
+def why_excluded(task: Task, node: Node, tables: ReadTables, *, any_size: bool = False) -> str:
+    """Return why the task's replacement may not run on the node, or "" if it may.
+
+    Reservations are compared with the empty node, or not at all with `any_size`.
+    """
+    nodes = NodeSet()
+    nodes.put_cluster(next(iter(tables.clusters), None))
+    nodes.put_node(node)
+    info = nodes.nodes[node.id]
+    demand = _demand(task, nodes, tables)
+    if any_size:
+        demand = replace(demand, cpu=0, memory=0, generic=())
+    if demand.plain_networks and nodes.lacks_tunnels(info):
+        # The filter exempts the oldest node.
+        nodes.put_node(min(tables.nodes, key=lambda other: (creation_order(other.meta), other.id)))
+    if demand.ports or demand.max_replicas or demand.near or demand.apart:
+        for other in filter(_stays, tables.tasks.by("node", node.id)):
+            if (other.service_id, other.slot) != (task.service_id, task.slot):
+                nodes.put_task(other)
+        info.describe(node, held=())
+    refusal = next((filter for filter in FILTERS if filter.is_lasting and not filter.passes(demand, info, nodes)), None)
+    return refusal.sentence(demand, info, nodes) if refusal is not None else ""
+
+
+def _demand(task: Task, nodes: NodeSet, tables: ReadTables) -> Demand:
+    affinities = Affinities(nodes)
+    named = (tables.services.by_name(affinity.service) for affinity in affinities_of(task.spec.placement.constraints))
+    for service in (*filter(None, named), *tables.services.by("affinity", task.service_annotations.name)):
+        affinities.note(service)
+    demand = affinities.of(task, Demand.of(task, find_network=tables.networks.get))
+    return replace(demand, near=tuple(id for id in demand.near if _has_known_nodes(id, task.node_id, tables)))
+
+
+def _has_known_nodes(service_id: str, left_node_id: str, tables: ReadTables) -> bool:
+    """Whether a followed service stays where it is. A replica on the node that is left may go to any other."""
+    tasks = list(filter(_stays, tables.tasks.by("service", service_id)))
+    return bool(tasks) and not any(task.slot and task.node_id == left_node_id for task in tasks)
+
+
+def _stays(task: Task) -> bool:
+    """Whether the task runs, and is neither a job nor about to stop."""
+    return task.status.state == task.desired_state == TaskState.TASK_STATE_RUNNING

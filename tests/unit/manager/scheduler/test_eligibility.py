@@ -1,0 +1,47 @@
+"""Whether a task on n1 may run on n2."""
+
+import pytest
+
+from flota.manager.scheduler.eligibility import why_excluded
+from flota.v1.objects_pb2 import Service
+from flota.v1.types_pb2 import PortConfig, TaskState
+from tests.unit.manager.scheduler.objects import node, store_of, task
+
+
+def reason(moving, *others):
+    services = {
+        other.service_id: Service(
+            id=other.service_id, spec={"annotations": other.service_annotations, "task": other.spec}
+        )
+        for other in (*others, moving)
+    }
+    store = store_of(*map(node, ("n1", "n2", "n3")), *services.values(), moving, *others)
+    return why_excluded(moving, store.nodes.get("n2"), store)
+
+
+def test_an_anti_affinity_excludes_a_node_whichever_service_states_it():
+    avoiding = task("t", "n1", constraints=["service.batch==other-node"])
+    assert "avoids" in reason(avoiding, task("b", "n2", of="batch"))
+    assert "avoids" in reason(task("t", "n1"), task("b", "n2", of="batch", constraints=["service.web==other-node"]))
+    assert not reason(avoiding, task("b", "n3", of="batch"))
+    assert not reason(avoiding, task("b", "n2", of="batch", desired_state=TaskState.TASK_STATE_COMPLETE))
+
+
+@pytest.mark.parametrize(
+    ("on", "slot", "is_excluded"), [("n1", 1, False), ("n1", 0, True), ("n2", 1, False), ("n3", 1, True)]
+)
+def test_a_followed_service_counts_unless_it_has_to_move_too(on, slot, is_excluded):
+    follower = task("t", "n1", constraints=["service.cache==same-node"])
+    assert bool(reason(follower, task("c", on, of="cache", slot=slot))) == is_excluded
+
+
+def test_the_host_port_of_another_service_excludes_a_node():
+    tasks = task("t", "n1"), task("o", "n2", of="other")
+    for holder in tasks:
+        holder.endpoint.ports.add(published_port=80, publish_mode=PortConfig.PUBLISH_MODE_HOST)
+    assert "80" in reason(*tasks)
+
+
+def test_the_size_of_a_node_counts_and_its_load_does_not():
+    assert "CPUs" in reason(task("t", "n1", cpus=1000))
+    assert not reason(task("t", "n1", cpus=1, spec__placement__max_replicas=1), task("o", "n2", of="other", cpus=1000))
