@@ -8,8 +8,8 @@ from typing import Any
 
 from flota.simulation.cluster import SimulatedCluster
 from flota.specs.node_memory import allocatable
+from flota.specs.rollout.lifecycle import is_live
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState, TaskState
 
 # The maximum number of services in the table. --json lists all.
@@ -70,7 +70,7 @@ def summarize(name: str, cluster: SimulatedCluster, rest: tuple[float, bool], lo
         part, why = _part(service, own)
         services.append(part)
         reasons.update(why)
-        for task in filter(_is_wanted, own):
+        for task in filter(is_live, own):
             reserved = task.spec.resources.reservations
             tasks[task.node_id] += 1
             cpu[task.node_id] += reserved.nano_cpus
@@ -97,7 +97,7 @@ def _part(service: Service, tasks: Iterable[Task]) -> tuple[ServicePart, Counter
     reasons: Counter[str] = Counter()
     for task in tasks:
         part.completed += task.status.state == TaskState.TASK_STATE_COMPLETE
-        if not _is_wanted(task):
+        if not is_live(task):
             continue
         if task.status.state == TaskState.TASK_STATE_RUNNING:
             part.running += 1
@@ -115,10 +115,6 @@ def _part(service: Service, tasks: Iterable[Task]) -> tuple[ServicePart, Counter
 
 def _is_up(node: Node) -> bool:
     return node.status.state == NodeState.NODE_STATE_READY
-
-
-def _is_wanted(task: Task) -> bool:
-    return task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task)
 
 
 def _min_median_max(values: Sequence[float]) -> tuple[float, float, float]:

@@ -16,13 +16,13 @@ from flota.manager.clock import Clock
 from flota.manager.orchestrator.decision_log import ENFORCER
 from flota.manager.orchestrator.relocation_policy import limit_per_node
 from flota.manager.orchestrator.task_version import fits_its_node
-from flota.manager.orchestrator.tasks import is_active, is_news_for_tasks, serves, with_desired_state
+from flota.manager.orchestrator.tasks import is_active, is_news_for_tasks, with_desired_state
 from flota.manager.scheduler.demand import GenericPool
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.volumes.homes import read_elsewhere
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.constraints import node_fits
-from flota.specs.rollout.lifecycle import is_at_work, is_down, may_run, should_run
+from flota.specs.rollout.lifecycle import is_at_work, is_down, is_in_service, may_run, should_run
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
@@ -76,14 +76,14 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
 
 def _can_move(task: Task) -> bool:
     """Whether the task is serving, has mounts, and could get a replacement on a node that runs other replicas."""
-    if not task.spec.container.mounts or not serves(task):
+    if not task.spec.container.mounts or not is_in_service(task):
         return False
     return task.spec.restart.condition != RestartPolicy.CONDITION_NONE and not limit_per_node(task)
 
 
 def _evict(service: Service | None, task: Task, why: str, now: float) -> list[Group]:
     # The orchestrator stops a running replica, once its service can spare it.
-    is_paced = service is not None and is_replica(task) and (serves(task) or is_at_work(task, None))
+    is_paced = service is not None and is_replica(task) and (is_in_service(task) or is_at_work(task, None))
     if is_paced and task.evicted == why:
         return []
     desired = task.desired_state if is_paced else TaskState.TASK_STATE_SHUTDOWN

@@ -9,9 +9,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.tasks import serves
 from flota.manager.store import ReadTables, tasks_of
-from flota.specs.rollout.lifecycle import is_down, should_run
+from flota.specs.rollout.lifecycle import is_down, is_in_service, should_run
 from flota.specs.rollout.monitoring import ran_for
 from flota.specs.sort_keys import slot_order
 from flota.v1.listening_ports import EPHEMERAL_PORTS, exposed_ports, reported_ports, tcp_ports
@@ -90,14 +89,14 @@ def _late_ports(own: Sequence[Task], started: Sequence[Task]) -> set[int]:
     """The ports that older replicas reported only after the version's own tasks were created, which may lack them."""
     if not own:
         return set()
-    older = (task for task in started[: started.index(own[0])] if serves(task))
+    older = (task for task in started[: started.index(own[0])] if is_in_service(task))
     ports = _common_ports([task for task in older if exposed_ports(task) == exposed_ports(own[0])])
     return ports.difference(*([*task.predecessor_ports, *task.awaited_ports] for task in own))
 
 
 def _unopened_ports(ended: Task, started: Sequence[Task], targets: set[int]) -> set[int]:
     """The ports that clients may use now, and that a task which ended early may have been about to open."""
-    others = list(filter(serves, started)) or started[-1:]
+    others = list(filter(is_in_service, started)) or started[-1:]
     if targets:
         return _common_ports(others) & targets
     return _common_ports(others).difference(ended.awaited_ports, *map(exposed_ports, others))

@@ -5,14 +5,14 @@ from itertools import chain
 
 from flota.manager.availability import awaits_reboot
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
-from flota.manager.orchestrator.tasks import is_active, must_leave, serves
+from flota.manager.orchestrator.tasks import is_active, must_leave
 from flota.manager.scheduler.demand import followed_volumes, host_ports
 from flota.manager.scheduler.eligibility import why_excluded
 from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import binding_homes, bindings
 from flota.specs.constraints import affinities_of
 from flota.specs.defaults import mode_of
-from flota.specs.rollout.lifecycle import is_down, should_run
+from flota.specs.rollout.lifecycle import is_down, is_in_service, should_run
 from flota.specs.volumes import writers
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_replica
@@ -40,7 +40,7 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
     A stop-first task is stopped instead if its machine is shutting down. It is also stopped if no other node can run
     it, because the operator asked for that by draining its only node or removing the label.
     """
-    if not serves(task):
+    if not is_in_service(task):
         return False
     node = tables.nodes.get(task.node_id)
     if node is None or is_down(node):

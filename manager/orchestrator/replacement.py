@@ -14,9 +14,9 @@ from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import MOVE, UPDATE, short
 from flota.manager.orchestrator.restart import link_replacement
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, new_slot_task
-from flota.manager.orchestrator.tasks import is_gone, is_shutting_down, serves, with_desired_state, with_traffic
+from flota.manager.orchestrator.tasks import is_gone, is_shutting_down, with_desired_state, with_traffic
 from flota.manager.store import ReadTables
-from flota.specs.rollout.lifecycle import is_unschedulable, may_get_traffic, should_run, was_assigned
+from flota.specs.rollout.lifecycle import is_in_service, is_unschedulable, may_get_traffic, should_run, was_assigned
 from flota.specs.rollout.monitoring import ran_since, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
@@ -81,7 +81,7 @@ def is_prepared(task: Task) -> bool:
 
 def awaits_images(new: Task, others: Iterable[Task], world: World) -> bool:
     """Whether a running task waits while `new` pulls an image. A machine that is shutting down cannot wait."""
-    running = [old for old in others if serves(old) and not is_shutting_down(world.node(old.node_id))]
+    running = [old for old in others if is_in_service(old) and not is_shutting_down(world.node(old.node_id))]
     if not running or not was_assigned(new) or is_prepared(new):
         return False
     present = {image for old in running if old.node_id == new.node_id for image in images_of(old.spec)}
@@ -121,7 +121,7 @@ def _is_still_expected_to_run(service: Service, old: Task, world: World) -> bool
     def keeps_running(task: Task) -> bool:
         # A program that keeps exiting with status 0 may just be in one of its short runs.
         repeats = task.restarts.after_success and task.restarts.short_runs
-        return serves(task) and not (repeats and world.now - ran_since(task) < STABLE_AFTER)
+        return is_in_service(task) and not (repeats and world.now - ran_since(task) < STABLE_AFTER)
 
     if keeps_running(old) or not (is_terminal(old) or old.restarts.attempts):
         return True

@@ -36,7 +36,6 @@ from flota.manager.orchestrator.tasks import (
     is_node_ready,
     must_leave,
     new_task,
-    serves,
     with_desired_state,
     with_traffic,
 )
@@ -344,7 +343,7 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision, ma
 
 def _is_settled(task: Task, world: World) -> bool:
     """Whether the task is running and can stay. This fast path covers nearly all tasks of a large service."""
-    if not serves(task) or task.on_trial or task.evicted:
+    if classify(task) is not Phase.READY or task.desired_state != TaskState.TASK_STATE_RUNNING or task.evicted:
         return False
     node = world.node(task.node_id)
     return is_node_ready(node) and not must_leave(node)

@@ -143,11 +143,6 @@ def with_traffic(task: Task, now: float) -> Task:
     return copy
 
 
-def serves(task: Task) -> bool:
-    """Whether the task's actual and desired states are both RUNNING."""
-    return task.status.state == task.desired_state == TaskState.TASK_STATE_RUNNING
-
-
 def is_active(node: Node | None) -> bool:
     """Whether the node takes new tasks: it is neither paused nor drained."""
     return node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE

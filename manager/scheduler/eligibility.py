@@ -12,11 +12,11 @@ from flota.manager.scheduler.filters import FILTERS
 from flota.manager.scheduler.nodes import NodeSet
 from flota.manager.store import ReadTables
 from flota.specs.constraints import affinities_of
+from flota.specs.rollout.lifecycle import is_in_service
 from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import creation_order
 from flota.specs.volumes.writers import is_global
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.types_pb2 import TaskState
 
 
 def next_task(service: Service, slot: int = 1, node_id: str = "") -> Task:
@@ -43,7 +43,7 @@ def why_excluded(task: Task, node: Node, tables: ReadTables, *, any_size: bool =
         # The filter exempts the oldest node.
         nodes.put_node(min(tables.nodes, key=lambda other: (creation_order(other.meta), other.id)))
     if demand.ports or demand.max_replicas or demand.near or demand.apart:
-        for other in filter(_stays, tables.tasks.by("node", node.id)):
+        for other in filter(is_in_service, tables.tasks.by("node", node.id)):
             if (other.service_id, other.slot) != (task.service_id, task.slot):
                 nodes.put_task(other)
         info.describe(node, held=())
@@ -62,10 +62,5 @@ def _demand(task: Task, nodes: NodeSet, tables: ReadTables) -> Demand:
 
 def _has_known_nodes(service_id: str, left_node_id: str, tables: ReadTables) -> bool:
     """Whether a followed service stays where it is. A replica on the node that is left may go to any other."""
-    tasks = list(filter(_stays, tables.tasks.by("service", service_id)))
+    tasks = list(filter(is_in_service, tables.tasks.by("service", service_id)))
     return bool(tasks) and not any(task.slot and task.node_id == left_node_id for task in tasks)
-
-
-def _stays(task: Task) -> bool:
-    """Whether the task runs, and is neither a job nor about to stop."""
-    return task.status.state == task.desired_state == TaskState.TASK_STATE_RUNNING

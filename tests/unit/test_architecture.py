@@ -278,6 +278,11 @@ def test_only_the_life_cycle_uses_the_flags_of_a_task() -> None:
 
 def test_one_module_defines_each_rule_of_the_life_cycle() -> None:
     rules = {
+        r"def _?is_wanted\(task": {"task_states.py"},
+        # A task in the state RUNNING may be unhealthy or on trial. Only its worker knows more than `classify`.
+        r"def serves\(task|state == \w+\.desired_state ==|desired_state == \w+\.status\.state": {
+            "cluster_components.py"
+        },
         r"[<>]=? CRASH_LOOP_FAILURES|restarts\.short_runs\)? [<>]": {"monitoring.py"},
         # The size of the first batch, of a rebalance's plan, and of a shortfall that raises no alert.
         r"(plan|Plan\.of\(\w+\))\.parallelism": {"disruption.py", "updater.py", "loop.py", "services.py"},

@@ -50,6 +50,7 @@ class Phase(Enum):
     LOST = auto()
 
 
+_UP = (Phase.READY, Phase.ON_TRIAL, Phase.PORTS_CLOSED)
 _RULES: tuple[tuple[Phase, Callable[[Task, Node | None], bool]], ...] = (
     (Phase.READY, lambda task, node: may_get_traffic(task, node) and not task.status.container.served_ports_closed),
     (Phase.LOST, lambda task, _: is_terminal(task) and task.status.lost),
@@ -83,7 +84,14 @@ def may_get_traffic(task: Task, node: Node | None = None) -> bool:
 
 def is_up(task: Task) -> bool:
     """Whether the task has started and passes its health check, with or without traffic."""
-    return classify(task) in (Phase.ON_TRIAL, Phase.READY, Phase.PORTS_CLOSED)
+    return classify(task) in _UP
+
+
+def is_in_service(task: Task) -> bool:
+    """Whether a long-running task has started, and was not told to stop. It may be unhealthy, unlike with `is_up`."""
+    phase = classify(task)
+    has_started = phase in _UP or (phase is Phase.UNHEALTHY and task.status.state == _RUNNING)
+    return has_started and task.desired_state == _RUNNING
 
 
 def is_at_work(task: Task, node: Node | None) -> bool:
@@ -111,6 +119,11 @@ def has_crashed(task: Task) -> bool:
 def should_run(task: Task) -> bool:
     """Whether the task has not been told to stop. Unlike `is_wanted`, this includes the tasks of jobs."""
     return task.desired_state <= _COMPLETE
+
+
+def is_live(task: Task) -> bool:
+    """Whether the task runs or is yet to run: it has neither ended, nor been told to stop."""
+    return should_run(task) and not is_terminal(task)
 
 
 def was_assigned(task: Task) -> bool:

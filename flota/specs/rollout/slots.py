@@ -12,7 +12,16 @@ from flota.specs.incremental import Steps, at_once
 from flota.specs.node_availability import availability
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_down, may_get_traffic, should_run
+from flota.specs.rollout.lifecycle import (
+    Phase,
+    classify,
+    ended_by_itself,
+    is_down,
+    is_in_service,
+    is_live,
+    may_get_traffic,
+    should_run,
+)
 from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
@@ -142,20 +151,20 @@ def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> S
         slot, state = slots.get(node.id), availability(node)
         if slot is not None and slot.phase == Rollout.PHASE_SUCCEEDED and is_job(service):
             continue
-        is_wanted = slot is not None and should_run(slot.task)
+        is_to_run = slot is not None and should_run(slot.task)
         fits = may_run_on(service.spec.task, node)
-        if is_down(node) or state == NodeAvailability.NODE_AVAILABILITY_DRAIN or not (fits or is_wanted):
+        if is_down(node) or state == NodeAvailability.NODE_AVAILABILITY_DRAIN or not (fits or is_to_run):
             slots.pop(node.id, None)
             lacks_task = slot is None or not slot.is_updated or is_terminal(slot.task)
             if lacks_task and fits and state != NodeAvailability.NODE_AVAILABILITY_DRAIN:
                 down.append(node)
         elif state == NodeAvailability.NODE_AVAILABILITY_PAUSE:
-            if slot is None or not slot.is_updated or is_terminal(slot.task) or not is_wanted:
+            if slot is None or not slot.is_updated or is_terminal(slot.task) or not is_to_run:
                 slots.pop(node.id, None)
                 paused.append(node)
         elif slot is None:
             empty += 1
-        elif slot.is_updated and not is_wanted and _was_stopped_for_good(slot.task):
+        elif slot.is_updated and not is_to_run and _was_stopped_for_good(slot.task):
             # The task stopped while the node was ineligible, and the restart policy forbids a new task.
             del slots[node.id]
     return Survey(list(slots.values()), len(slots) + empty, paused, down)
@@ -211,8 +220,8 @@ def _count_failures(slot: Slot) -> None:
 def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
     """Return the reason why the slot cannot become ready, or UNSPECIFIED if it is not blocked."""
     task, phase = slot.task, classify(slot.task, slot.node)
-    is_wanted = should_run(task)
-    if phase is Phase.UNREACHABLE and is_down(slot.node) and (is_wanted or is_presumed_lost(task)):
+    is_to_run = should_run(task)
+    if phase is Phase.UNREACHABLE and is_down(slot.node) and (is_to_run or is_presumed_lost(task)):
         return RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE
     if phase is Phase.UNSCHEDULABLE:
         return RolloutCause.ROLLOUT_CAUSE_NO_NODE
@@ -222,7 +231,7 @@ def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
     # A replacement is created in the transaction that shuts down its predecessor, so an unwanted task here will never
     # be replaced.
     is_given_up = policy.condition == RestartPolicy.CONDITION_NONE or (policy.max_attempts and ended_by_itself(task))
-    if is_terminal(task) and not is_wanted and is_given_up:
+    if is_terminal(task) and not is_to_run and is_given_up:
         return RolloutCause.ROLLOUT_CAUSE_TASK_FAILED
     if phase is Phase.UNHEALTHY:
         return RolloutCause.ROLLOUT_CAUSE_UNHEALTHY
@@ -287,7 +296,7 @@ def is_failed_job(service: Service, tasks: Collection[Task], nodes: Nodes) -> bo
 
 def has_failed_for_good(service: Service, tasks: Collection[Task], nodes: Nodes) -> bool:
     """Whether a slot has failed and is not restarted, and the service has no task left to finish."""
-    is_active = any(should_run(task) and not is_terminal(task) for task in tasks)
+    is_active = any(map(is_live, tasks))
     return not is_active and any(slot.phase == Rollout.PHASE_FAILED for slot in survey(service, tasks, nodes).slots)
 
 
@@ -314,7 +323,7 @@ def is_met(service: Service, surveyed: Survey, goal: Goal) -> bool:
 def _is_dispensable(slot: Slot) -> bool:
     """Whether the slot has no usable node and no older task is still running in it."""
     others = (task for task in slot.history if task is not slot.task)
-    return slot.is_unavailable and not any(task.status.state == task.desired_state == _RUNNING for task in others)
+    return slot.is_unavailable and not any(map(is_in_service, others))
 
 
 def _meets(service: Service, slot: Slot, goal: Goal) -> bool:

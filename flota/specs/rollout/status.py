@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from flota.specs.incremental import Steps, at_once, first, select
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
-from flota.specs.rollout.lifecycle import Phase, classify, is_down, may_run, should_run
+from flota.specs.rollout.lifecycle import Phase, classify, is_down, is_in_service, may_run, should_run
 from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.monitoring import seconds_of as seconds_of
 from flota.specs.rollout.slots import Nodes, Slot, Survey, describe, host_of, is_global, survey_in_steps
@@ -173,7 +173,7 @@ def _note_progress(
         stamp = task.running_since if has_run else task.status.applied_at
         if (at := seconds_of(stamp)) > latest_seconds:
             latest, latest_seconds = stamp, at
-        if state > _RUNNING or (state == task.desired_state == _RUNNING) or is_down(nodes.get(task.node_id)):
+        if state > _RUNNING or is_in_service(task) or is_down(nodes.get(task.node_id)):
             continue
         if not should_run(task):
             pause = max(pause, task.spec.container.stop_grace_period.seconds)

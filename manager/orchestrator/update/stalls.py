@@ -5,14 +5,14 @@ from dataclasses import dataclass
 
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.slots import Slot, World
-from flota.manager.orchestrator.tasks import is_node_ready, serves
+from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import Cause, is_under_way
 from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable, duration
 from flota.manager.store import tasks_of
 from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.rollout.lifecycle import Phase, classify, is_up
 from flota.specs.rollout.monitoring import stopped_at
 from flota.specs.services.task_images import may_run_on
 from flota.specs.volumes.writers import has_storage_per_slot
@@ -50,9 +50,7 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     unreachable = [node for slot in to_do if (node := _unreachable_node(slot, world)) is not None]
     # A slot without a running task, or with its own volume, counts against parallelism, and may block all other slots.
     is_quorum = has_storage_per_slot(service.spec)
-    in_the_way = any(
-        _unreachable_node(slot, world) and (is_quorum or not any(map(serves, slot.live))) for slot in to_do
-    )
+    in_the_way = any(_unreachable_node(slot, world) and (is_quorum or not any(map(is_up, slot.live))) for slot in to_do)
     if len(unreachable) < len(to_do) and not in_the_way:
         return None
     since = max(began, *(seconds(node.status.since) for node in unreachable))

@@ -33,7 +33,7 @@ from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.relocation import pair_of
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
-from flota.manager.orchestrator.tasks import is_gone, serves
+from flota.manager.orchestrator.tasks import is_gone
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.prefetch import Prefetch
@@ -49,7 +49,15 @@ from flota.manager.orchestrator.update.verdicts import (
     judge,
     proof_of,
 )
-from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable, is_up, may_get_traffic, was_assigned
+from flota.specs.rollout.lifecycle import (
+    Phase,
+    classify,
+    is_in_service,
+    is_unschedulable,
+    is_up,
+    may_get_traffic,
+    was_assigned,
+)
 from flota.specs.rollout.monitoring import is_crash_looping, ran_since, stopped_at
 from flota.specs.rollout.updates import is_open
 from flota.specs.services.restart_policy import STABLE_AFTER
@@ -162,7 +170,7 @@ class _Step:
     def _first_batch(self) -> set[Key]:
         """Return the first batch's slots. They count against parallelism until the batch passes the monitor time."""
         verdicts = self.verdicts
-        if any(map(_serves, self.dirty)):
+        if any(map(_has_healthy_task, self.dirty)):
             # A task that exits with 0, as in an added slot, does not prove that the version can replace a running task.
             verdicts = {
                 key: verdict for key, verdict in verdicts.items() if not ended_as_expected(self.service, verdict.task)
@@ -198,7 +206,7 @@ class _Step:
             if slot.key in excluded:
                 continue
             if slot.key not in self.resting:
-                if not _serves(slot):
+                if not _has_healthy_task(slot):
                     reserved.add(slot.key)
                 continue
             clean = _newest_clean(service, slot, world)
@@ -221,7 +229,7 @@ class _Step:
             for slot, clean in stuck:
                 self._stop_old_task(slot, clean, replacement.fall_back_to_stop_first(service, slot, clean, world))
         only_these_are_left = bool(excluded) and len(excluded) == len(to_do) and not self.busy
-        if only_these_are_left and any(_serves(slot) for slot in self.live if slot.key not in excluded):
+        if only_these_are_left and any(_has_healthy_task(slot) for slot in self.live if slot.key not in excluded):
             self._retire(list(excluded.values()), reserved)
 
     def _begins(self, slot: Slot, reserved: set[Key]) -> bool:
@@ -339,9 +347,9 @@ def _is_dirty(service: Service, slot: Slot, world: World) -> bool:
     return any(world.is_outdated(service, task) for task in slot.live)
 
 
-def _serves(slot: Slot) -> bool:
-    """Whether the slot has a running task. If not, a superseded update may have been replacing it."""
-    return any(map(serves, slot.live))
+def _has_healthy_task(slot: Slot) -> bool:
+    """Whether the slot has a healthy task. If not, a superseded update may have been replacing it."""
+    return any(map(is_up, slot.live))
 
 
 def _turn(slot: Slot, plan: Plan, world: World) -> tuple[bool, ...]:
@@ -353,11 +361,11 @@ def _turn(slot: Slot, plan: Plan, world: World) -> tuple[bool, ...]:
     task = slot.live[0]
     node = world.node(task.node_id)
     is_paused = node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE
-    running = list(filter(serves, slot.live))
+    running = list(filter(is_in_service, slot.live))
     recent = [other for other in running if is_unproven(other, max(plan.monitor, STABLE_AFTER), world.now)]
     has_fault = any(classify(other) in (Phase.UNHEALTHY, Phase.PORTS_CLOSED) for other in running)
     is_failing = has_fault or any(other.restarts.attempts for other in recent)
-    return _serves(slot), not has_ended(task, world), not is_failing, is_paused, not recent
+    return _has_healthy_task(slot), not has_ended(task, world), not is_failing, is_paused, not recent
 
 
 def _newest_clean(service: Service, slot: Slot, world: World) -> Task | None:

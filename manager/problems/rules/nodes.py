@@ -4,7 +4,6 @@ from flota.base.deadlines import PAUSE_AND_RECONNECT
 from flota.manager.availability import availability, is_overdue
 from flota.manager.ca.service import certificate_end
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.tasks import serves
 from flota.manager.problems.model import (
     ADVICE,
     CRITICAL,
@@ -20,6 +19,7 @@ from flota.manager.problems.model import (
 from flota.specs.node_identity import displaced_data, refused_clone, shared_hostname
 from flota.specs.node_names import node_name
 from flota.specs.reboots import is_expected_back
+from flota.specs.rollout.lifecycle import is_in_service
 from flota.v1.node_addresses import node_address
 from flota.v1.node_reach import is_private
 from flota.v1.objects_pb2 import Node
@@ -113,7 +113,9 @@ def down(view: View, node: Node) -> Findings:
         yield DOWN.problem(node, text, fix, pending=is_expected_back(node))
         return
     if is_overdue(node, view.now):
-        services = {task.service_annotations.name for task in view.store.tasks.by("node", node.id) if serves(task)}
+        services = {
+            task.service_annotations.name for task in view.store.tasks.by("node", node.id) if is_in_service(task)
+        }
         if services or not _was_drained(node):
             text = f"node {name} is disconnected: its daemon stopped {utc(seconds(status.since))}"
             text += f", so the state of its tasks is unknown ({', '.join(sorted(services))})" if services else ""

@@ -2,12 +2,14 @@
 
 from collections.abc import Iterable
 
-from flota.manager.orchestrator.tasks import serves
 from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_service
 from flota.manager.problems.rules.deploys import failed_update_id
+from flota.manager.store import tasks_of
+from flota.specs.rollout.lifecycle import is_up
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import REPLICAS
 from flota.v1.types_pb2 import PortConfig
 
 NO_BACKEND = Code(
@@ -31,7 +33,7 @@ def published_ports(view: View, service: Service) -> Findings:
     if not ports or is_idle(service) or is_job(service):
         return
     name = service.spec.annotations.name
-    running = list(filter(serves, view.store.tasks.by("service", service.id)))
+    running = list(filter(is_up, tasks_of(view.store, service.id, REPLICAS)))
     closed = [port for task in running if (port := _closed_port(view, task))]
     if closed and (affected := [one for one in ports if one.target_port == min(closed)]):
         where = f"port {min(closed)} in {closed.count(min(closed))} of {len(running)} tasks of service {name}"

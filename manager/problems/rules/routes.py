@@ -6,7 +6,6 @@ from flota.base.deadlines import PAUSE_AND_RECONNECT
 from flota.manager.availability import may_be_paused
 from flota.manager.controllers.floating_addresses.leases import fits
 from flota.manager.operations.routes import catalog_of, is_served_by_traefik, on_proxy_ports, takes_proxy_port
-from flota.manager.orchestrator.tasks import serves
 from flota.manager.problems.model import (
     CRITICAL,
     SWARM,
@@ -25,6 +24,7 @@ from flota.manager.problems.rules.deploys import failed_update_id
 from flota.specs.constraints import node_fits
 from flota.specs.dashboard import as_service, host_of
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import is_up
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.earlier_releases import outdated_nodes
 from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
@@ -33,7 +33,7 @@ from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_id
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reverse_proxy import DASHBOARD, place_of
-from flota.v1.task_states import is_wanted
+from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import NodeState
 
 NO_BACKEND = Code(
@@ -88,7 +88,7 @@ def backends(view: View, service: Service) -> Findings:
     if route is None:
         return
     name, tasks = service.spec.annotations.name, view.store.tasks.by("service", service.id)
-    running = list(filter(serves, tasks))
+    running = [task for task in tasks if is_replica(task) and is_up(task)]
     if ports := [port for task in running if (port := _closed_port(view, task))]:
         text = f"no program listens at port {ports[0]}, where a route leads, in {len(ports)} of {len(running)} tasks"
         severity = CRITICAL if len(ports) == len(running) else WARNING

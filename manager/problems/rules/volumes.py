@@ -19,8 +19,8 @@ from flota.manager.problems.rules.stalls import STALL_TIMEOUT
 from flota.manager.volumes.backups.verification import open_failure
 from flota.manager.volumes.copies.plan import is_wanted_copied
 from flota.manager.volumes.homes import awaited_copies
-from flota.manager.volumes.moves.groups import is_wanted
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import is_live
 from flota.specs.volumes import backup_status
 from flota.specs.volumes.backup_rules import are_one_set
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP
@@ -187,7 +187,7 @@ async def stalled_moves(view: View) -> AsyncFindings:
 def forgotten_copies(view: View, service: Service) -> Findings:
     if not service.spec.task.container.mounts:
         return
-    waiting = (task for task in view.store.tasks.by("service", service.id) if not task.node_id and is_wanted(task))
+    waiting = (task for task in view.store.tasks.by("service", service.id) if not task.node_id and is_live(task))
     awaited = {name: nodes for task in waiting for name, _, nodes in awaited_copies(task, view.store)}
     for name, nodes in sorted(awaited.items()):
         where = " and ".join(sorted(map(node_name, nodes)))

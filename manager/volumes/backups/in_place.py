@@ -20,12 +20,13 @@ from flota.manager.volumes import homes, lineages
 from flota.manager.volumes.backups import ownership
 from flota.manager.volumes.backups.finder import Finder, restore_request, services_of
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
-from flota.manager.volumes.moves.groups import Group, groups_on, is_wanted
+from flota.manager.volumes.moves.groups import Group, groups_on
 from flota.manager.volumes.moves.readers import is_global_reader, replace_readers
 from flota.manager.volumes.moves.writes import replace_tasks
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.specs.node_names import node_name
 from flota.specs.recovery import is_isolated
+from flota.specs.rollout.lifecycle import is_live
 from flota.v1 import features
 from flota.v1.backups_pb2 import BackupTarget, RestoreVolumeRequest, RestoreVolumeResponse
 from flota.v1.ids import new_id
@@ -215,7 +216,7 @@ class InPlaceRestores(KeyedController[str]):
         if self._store.nodes.get(restore.node_id) is None or any(home.node_id != restore.node_id for home in stored):
             error = "the volume's node was lost"
         elif tasks := [task for group in _groups(restore, self._store) for task in group.placed]:
-            if any(map(is_wanted, tasks)):
+            if any(map(is_live, tasks)):
                 await self._store.update(lambda tx: self._stop_tasks(tx, restore))
             return _POLL_INTERVAL
         else:

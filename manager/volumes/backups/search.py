@@ -17,11 +17,11 @@ from flota.manager.store import Event, ReadTables, Store, Transaction
 from flota.manager.volumes import homes
 from flota.manager.volumes.backups.jobs import NODE_SERVICE
 from flota.manager.volumes.copies.plan import is_ready
-from flota.manager.volumes.moves.groups import is_wanted
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.specs.constraints import task_fits
 from flota.specs.node_names import node_name
 from flota.specs.ownership import queue_owner
+from flota.specs.rollout.lifecycle import is_live
 from flota.specs.volumes.lineage import created_at_of
 from flota.v1.backups_pb2 import BackupSnapshot, BackupTarget, ListBackupsResponse
 from flota.v1.objects_pb2 import BackupSearch, Node, Task
@@ -152,7 +152,7 @@ class BackupSearches(KeyedController[str]):
 
 def _is_pending(task: Task) -> bool:
     is_unplaced = not task.node_id and task.status.state <= TaskState.TASK_STATE_PENDING
-    return is_unplaced and bool(task.spec.container.mounts) and is_wanted(task)
+    return is_unplaced and bool(task.spec.container.mounts) and is_live(task)
 
 
 def _is_directory(target: BackupTarget) -> bool:

@@ -12,10 +12,11 @@ from flota.manager.orchestrator.restart import STOP_TIMEOUT
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
 from flota.manager.volumes.moves import readiness
-from flota.manager.volumes.moves.groups import Group, group_of, is_wanted
+from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.targets import name_of, slot_name
 from flota.specs.constraints import task_fits
 from flota.specs.defaults import STOP_GRACE_SECONDS
+from flota.specs.rollout.lifecycle import is_live
 from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.task_states import is_one_off, task_name
@@ -80,7 +81,7 @@ def decide(move: VolumeMove, tables: ReadTables, now: float, caught_up: bool) ->
         if not why and not move.returning:
             why = disruption.waits_for(group.placed, tables, now)
         return Step(Action.STOP) if caught_up and not why else Step(Action.COPY, why)
-    if any(map(is_wanted, group.placed)):
+    if any(map(is_live, group.placed)):
         # A task was assigned just as the others were being stopped.
         return Step(Action.STOP)
     if not group.placed:
@@ -120,7 +121,7 @@ def _unreachable(node_id: str, tables: ReadTables) -> str:
 def _not_now(group: Group) -> str:
     """Return the job, task or update that must finish before the tasks may be stopped, or an empty string."""
     slots: set[tuple[str, int]] = set()
-    for task in filter(is_wanted, group.placed):
+    for task in filter(is_live, group.placed):
         if task.HasField("job_iteration"):
             return f"job {task.service_annotations.name} to end"
         if is_one_off(task):

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
+from flota.specs.rollout.lifecycle import is_live
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import creation_order
@@ -35,11 +36,6 @@ class Group:
     def placed(self) -> list[Task]:
         """The tasks that may have the volumes mounted."""
         return [task for task in self.tasks if task.status.state >= TaskState.TASK_STATE_ASSIGNED]
-
-
-def is_wanted(task: Task) -> bool:
-    """Whether the task is running or should run."""
-    return task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task)
 
 
 def group_of(home: VolumeHome, tables: ReadTables) -> Group:
@@ -96,7 +92,7 @@ def _slots(service: Service, node_id: str, tables: ReadTables) -> Iterator[tuple
             in_slot.append(task)
     for slot, tasks in sorted(slots.items()):
         tasks.sort(key=lambda task: (creation_order(task.meta), task.id))
-        wanted = [task for task in tasks if is_wanted(task)]
+        wanted = [task for task in tasks if is_live(task)]
         yield wanted[-1] if wanted else _from_spec(service, slot), tasks
 
 

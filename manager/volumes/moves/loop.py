@@ -14,12 +14,13 @@ from flota.manager.store import Event, Store, Transaction
 from flota.manager.volumes import bind_homes, homes
 from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import cause_of, has_turn, retry_at
-from flota.manager.volumes.moves.groups import Group, group_of, groups_on, is_wanted
+from flota.manager.volumes.moves.groups import Group, group_of, groups_on
 from flota.manager.volumes.moves.nodes import TransferNodes
 from flota.manager.volumes.moves.runner import Runner
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.constraints import task_fits
+from flota.specs.rollout.lifecycle import is_live
 from flota.v1 import features
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Node, Task, VolumeHome, VolumeMove
@@ -156,7 +157,7 @@ class Moves(KeyedController[_Key]):
 
     def _nodes_to_leave(self, task: Task) -> Iterator[str]:
         """The nodes that hold volumes of `task` and cannot run it."""
-        if task.evicted or (is_wanted(task) and not task.node_id):
+        if task.evicted or (is_live(task) and not task.node_id):
             for home in homes.homes_of(task, self._store):
                 node = self._store.nodes.get(home.node_id)
                 fits = node is None or (task_fits(task, node) and not _is_drained(node))

@@ -9,15 +9,16 @@ from flota.manager.orchestrator.decision_log import MOVE, note, short
 from flota.manager.orchestrator.restart import schedule
 from flota.manager.orchestrator.slots import World, new_replacement_task
 from flota.manager.orchestrator.task_version import awaits_gate
-from flota.manager.orchestrator.tasks import serves, with_desired_state
+from flota.manager.orchestrator.tasks import with_desired_state
 from flota.manager.store import Transaction
 from flota.manager.volumes.copies.plan import is_wanted_copied
 from flota.manager.volumes.moves import readiness
 from flota.manager.volumes.moves.decide import Action, decide, homes_in, why_no_return
-from flota.manager.volumes.moves.groups import Group, group_of, is_wanted
+from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.readers import replace_readers
 from flota.manager.volumes.moves.targets import name_of
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.rollout.lifecycle import is_in_service, is_live
 from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.task_states import is_one_off, is_terminal
@@ -61,7 +62,7 @@ def stop_tasks(tx: Transaction, move: VolumeMove, now: float, rng: Random) -> No
     stored = homes_in(move, tx)
     group = group_of(stored[0], tx)
     stopping = _in_phase(stored[0].move, VolumeMove.PHASE_STOPPING, now)
-    if (running := list(filter(serves, group.placed))) and not stopping.returning:
+    if (running := list(filter(is_in_service, group.placed))) and not stopping.returning:
         stopping.stopped_at.CopyFrom(timestamp(now))
         if features.supports(next(iter(tx.clusters), None), features.MOVE_BACK):
             known = {(one.service_id, one.slot) for one in stopping.stopped}
@@ -79,8 +80,8 @@ def replace_tasks(
     The `failed` tasks have ended already. Their slots start afresh, even if their restart policy has given up.
     """
     world, afresh = World(tx, now, rng), {(task.service_id, task.slot) for task in failed}
-    replaced_slots = {(task.service_id, task.slot) for task in group.tasks if is_wanted(task) and not task.node_id}
-    for task in (*filter(is_wanted, group.placed), *failed):
+    replaced_slots = {(task.service_id, task.slot) for task in group.tasks if is_live(task) and not task.node_id}
+    for task in (*filter(is_live, group.placed), *failed):
         if task.desired_state < TaskState.TASK_STATE_SHUTDOWN:
             tx.update(with_desired_state(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))
         service = tx.services.get(task.service_id)
@@ -245,7 +246,7 @@ def _write(tx: Transaction, stored: Iterable[VolumeHome], move: VolumeMove) -> N
 
 def _tell_tasks(tx: Transaction, group: Group, text: str, now: float) -> None:
     """Add a note to the group's tasks for `service explain`."""
-    for task in filter(None, (tx.tasks.get(one.id) for one in group.tasks if is_wanted(one))):
+    for task in filter(None, (tx.tasks.get(one.id) for one in group.tasks if is_live(one))):
         if not any(one.text == text[: len(one.text)] for one in task.decisions[-1:]):
             told = Task()
             told.CopyFrom(task)
