@@ -8,7 +8,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.mutation.mutants import Mutant, Switch, mutants_of
+from tests.mutation.mutants import Mutant, mutants_of
+from tests.mutation.switch import Switch
 from tests.mutation.trials import Trials
 
 
@@ -34,7 +35,7 @@ def _sample(paths: str, seed: int, count: int) -> list[Mutant]:
         files = [path] if path.is_file() else sorted(path.rglob("*.py"))
         if not files:
             sys.exit(f"invalid path {str(path)!r}: a Python file or a folder of them is needed")
-        mutants += [mutant for file in files for mutant in mutants_of(file)]
+        mutants += mutants_of(files)
     return Random(seed).sample(mutants, min(count, len(mutants)))
 
 

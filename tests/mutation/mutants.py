@@ -1,34 +1,56 @@
-"""Finds the mutants of a module, and compiles them all into it behind a switch.
+"""Finds the mutants of modules: small, realistic bugs.
 
-A mutant makes a condition always true or always false, or drops one operand of its `and` or `or`. The switch also
-records which mutants would have changed a value, so only the tests that can notice a mutant need to run against it.
+Mutants that mypy would refuse, or that fail at every call, would only raise the score. So no definition of a variable
+is dropped, and only arguments of one type are swapped. Log messages are left alone.
 """
 
 import ast
-import sys
-from collections.abc import Iterator, Sequence
-from importlib.machinery import PathFinder, SourceFileLoader
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from enum import StrEnum, auto
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
+
+_Function = ast.FunctionDef | ast.AsyncFunctionDef
+_MOVED_BOUNDS = {ast.Lt: ast.LtE, ast.LtE: ast.Lt, ast.Gt: ast.GtE, ast.GtE: ast.Gt}
+
+
+class Kind(StrEnum):
+    CONDITION = auto()
+    STATEMENT = auto()
+    TERM = auto()
+    BOUND = auto()
+    ARGUMENTS = auto()
 
 
 class Mutant(NamedTuple):
     file: Path
     span: tuple[int, int, int, int]
-    condition: str
-    value: bool
+    kind: Kind
+    original: str
+    replacement: str
 
     def __str__(self) -> str:
-        return f"{self.file}:{self.span[0]}: `{self.condition}` is always {self.value}"
+        return f"{self.file}:{self.span[0]}: `{self.original}` becomes `{self.replacement}`"
 
 
-def _span(node: ast.expr) -> tuple[int, int, int, int]:
+def span_of(node: ast.expr | ast.stmt) -> tuple[int, int, int, int]:
     return node.lineno, node.col_offset, node.end_lineno, node.end_col_offset
 
 
-def _conditions(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[ast.expr]:
+def _code(parent: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes below `parent`, without nested functions, signatures, annotations and log messages."""
+    for node in parent.body if isinstance(parent, _Function) else ast.iter_child_nodes(parent):
+        is_logging = isinstance(node, ast.Expr) and ast.unparse(node).startswith(("_log.", "log."))
+        if not (is_logging or isinstance(node, _Function) or node is getattr(parent, "annotation", None)):
+            yield node
+            yield from _code(node)
+
+
+def _conditions(function: _Function) -> Iterator[ast.expr]:
     is_predicate = isinstance(function.returns, ast.Name) and function.returns.id == "bool"
-    for node in ast.walk(function):
+    for node in _code(function):
         if isinstance(node, ast.If | ast.IfExp):
             yield node.test
         elif isinstance(node, ast.comprehension):
@@ -47,61 +69,63 @@ def _operands(condition: ast.expr) -> Iterator[tuple[ast.expr, bool]]:
             yield from _operands(operand)
 
 
-def mutants_of(file: Path) -> list[Mutant]:
-    mutants = set()
-    for function in ast.walk(ast.parse(file.read_text())):
-        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
-            for condition in _conditions(function):
-                for node, value in ((condition, True), (condition, False), *_operands(condition)):
-                    mutants.add(Mutant(file, _span(node), ast.unparse(node), value))
-    return sorted(mutants)
+def _is_droppable(node: ast.AST, function: _Function) -> bool:
+    match node:
+        case ast.Expr(ast.Call() | ast.Await() | ast.Yield() | ast.YieldFrom()) | ast.AugAssign() | ast.Delete():
+            return True
+        case ast.Assign([ast.Attribute() | ast.Subscript() | ast.Tuple([ast.Attribute(), *_])]):
+            return function.name != "__init__"
+    return False
 
 
-class Switch:
-    """Decides which of `mutants` is active, in the modules that are imported after `install`."""
-
-    def __init__(self, mutants: Sequence[Mutant]) -> None:
-        self.mutants = mutants
-        self.active: int | None = None
-        # The indexes of the mutants whose condition has had the opposite value.
-        self.reached: set[int] = set()
-        self._files = {mutant.file.resolve(): mutant.file for mutant in mutants}
-
-    def install(self) -> None:
-        sys.meta_path.insert(0, self)
-
-    def evaluate(self, index: int, value: object) -> object:
-        forced = self.mutants[index].value
-        if bool(value) != forced:
-            self.reached.add(index)
-        return forced if index == self.active else value
-
-    def find_spec(self, name, path, target=None):
-        spec = PathFinder.find_spec(name, path)
-        file = spec and spec.origin and self._files.get(Path(spec.origin).resolve())
-        if not file:
-            return None
-        spec.loader = _Loader(name, spec.origin, self, file)
-        return spec
+def _swappable_positions(functions: Iterable[_Function]) -> dict[str, set[int]]:
+    """For each function name, return the positions whose parameter has the type of the next one."""
+    positions = defaultdict(list)
+    for function in functions:
+        # Only `self` and `cls` have no annotation.
+        types = [ast.unparse(parameter.annotation) for parameter in function.args.args if parameter.annotation]
+        positions[function.name].append({index for index, pair in enumerate(pairwise(types)) if len(set(pair)) == 1})
+    return {name: set.intersection(*namesakes) for name, namesakes in positions.items()}
 
 
-class _Loader(SourceFileLoader, ast.NodeTransformer):
-    """Passes the mutants' conditions through the switch. It neither reads nor writes cached bytecode."""
+def _replacements(node: ast.AST, swappable: dict[str, set[int]]) -> Iterator[tuple[Kind, ast.expr]]:
+    match node:
+        case ast.BinOp(left, ast.Sub()):
+            yield Kind.TERM, left
+        case ast.BinOp(left, ast.Add() | ast.BitOr() | ast.BitAnd(), right):
+            yield from ((Kind.TERM, term) for term in (left, right) if not isinstance(term, ast.Constant))
+        case ast.Call(ast.Name("min" | "max"), [_, _, *_] as terms):
+            yield from ((Kind.TERM, term) for term in terms if not isinstance(term, ast.Starred))
+        case ast.Compare(left, operators, others):
+            for index, operator in enumerate(operators):
+                if moved := _MOVED_BOUNDS.get(type(operator)):
+                    yield Kind.BOUND, ast.Compare(left, [*operators[:index], moved(), *operators[index + 1 :]], others)
+        case ast.Call(ast.Name(name) | ast.Attribute(_, name), arguments):
+            for index in swappable.get(name, ()):
+                swapped = [*arguments[:index], *reversed(arguments[index : index + 2]), *arguments[index + 2 :]]
+                yield Kind.ARGUMENTS, ast.Call(node.func, swapped, node.keywords)
 
-    def __init__(self, name: str, path: str, switch: Switch, file: Path) -> None:
-        super().__init__(name, path)
-        self._switch = switch
-        self._spans = [(index, mutant.span) for index, mutant in enumerate(switch.mutants) if mutant.file == file]
 
-    def visit(self, node):
-        self.generic_visit(node)
-        for index, span in self._spans:
-            if isinstance(node, ast.expr) and _span(node) == span:
-                call = ast.Call(ast.Name("__mutant__", ast.Load()), [ast.Constant(index), node], [])
-                node = ast.copy_location(call, node)
-        return node
+def _changes(function: _Function, swappable: dict[str, set[int]]) -> Iterator[tuple[ast.AST, Kind, str]]:
+    for condition in _conditions(function):
+        for node, value in ((condition, True), (condition, False), *_operands(condition)):
+            yield node, Kind.CONDITION, str(value)
+    for node in _code(function):
+        if _is_droppable(node, function):
+            yield node, Kind.STATEMENT, "pass"
+        for kind, replacement in _replacements(node, swappable):
+            yield node, kind, ast.unparse(replacement)
 
-    def exec_module(self, module) -> None:
-        module.__mutant__ = self._switch.evaluate
-        tree = ast.fix_missing_locations(self.visit(ast.parse(self.get_source(self.name))))
-        exec(compile(tree, self.path, "exec"), vars(module))
+
+def mutants_of(files: Iterable[Path]) -> list[Mutant]:
+    """Return the mutants of the files. Arguments are swapped in calls of the functions that these files define."""
+    functions = {
+        node: file for file in files for node in ast.walk(ast.parse(file.read_text())) if isinstance(node, _Function)
+    }
+    swappable = _swappable_positions(functions)
+    mutants = {
+        Mutant(file, span_of(node), kind, ast.unparse(node), replacement)
+        for function, file in functions.items()
+        for node, kind, replacement in _changes(function, swappable)
+    }
+    return sorted(mutant for mutant in mutants if mutant.replacement != mutant.original)

@@ -19,7 +19,8 @@ from typing import IO, NamedTuple
 import pytest
 from _pytest.runner import runtestprotocol
 
-from tests.mutation.mutants import Mutant, Switch
+from tests.mutation.mutants import Mutant
+from tests.mutation.switch import Switch
 
 # A mutant can cause an endless loop that allocates.
 _MAX_MEMORY = 4 << 30

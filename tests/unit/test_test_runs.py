@@ -93,9 +93,21 @@ def test_mutation_testing_names_the_condition_that_no_test_needs(project: Path) 
     test = "from ports import is_valid\ndef test_it(): is_valid(70000); assert is_valid(80) and not is_valid(0)"
     (project / "tests/unit/test_it.py").write_text(test)
     assert [line for line in run(project, "tests.mutation", "ports.py", "--tests=tests")[1].splitlines() if line] == [
-        "survives: ports.py:2: `port < 65536` is always True (reached by 1 tests)",
-        "ports.py: 3 of 4 caught (seed 1)",
+        "survives: ports.py:2: `port < 65536` becomes `port <= 65536` (reached by 1 tests)",
+        "survives: ports.py:2: `port < 65536` becomes `True` (reached by 1 tests)",
+        "ports.py: 4 of 6 caught (seed 1)",
     ]
+
+
+@pytest.mark.parametrize(("check", "caught"), [("is not None", 0), ("== [3]", 3)])
+def test_mutants_drop_statements_and_terms_and_swap_arguments(project: Path, check: str, caught: int) -> None:
+    (project / "tests/mutation").symlink_to(ROOT / "tests/mutation")
+    (project / "sizes.py").write_text(
+        "def free(total: int, used: int) -> int | None: return total - used\n"
+        "def record(sizes: list): sizes.append(free(5, 2)); return sizes\n"
+    )
+    (project / "tests/unit/test_it.py").write_text(f"import sizes\ndef test_it(): assert sizes.record([]) {check}")
+    assert f"sizes.py: {caught} of 3 caught" in run(project, "tests.mutation", "sizes.py", "--tests=tests")[1]
 
 
 def test_a_unit_test_is_not_run_again(project: Path) -> None:
