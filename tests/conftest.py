@@ -21,6 +21,8 @@ from tests.runner import summary
 
 # Characters of a parameter in a test's id. pytest-xdist sends all ids between its processes, several times each.
 _MAX_ID_LENGTH = 60
+# Seconds after which a short unit test hangs. The longest takes a third of that.
+_UNIT_TIMEOUT = 30
 # The speed of generating examples depends on the machine's load, and must not fail a test.
 _IGNORED_CHECKS = [HealthCheck.too_slow, HealthCheck.filter_too_much]
 
@@ -79,13 +81,18 @@ def pytest_pycollect_makeitem(name: str) -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Select the suite, and mark property tests `soak` if FLOTA_SEEDS is set."""
+    """Select the suite. Mark property tests `soak` if FLOTA_SEEDS is set, and otherwise limit short unit tests."""
     suites.select(config, items)
-    if not EXPLORED:
-        return
     for item in items:
-        if getattr(getattr(item, "obj", None), "is_hypothesis_test", False):
-            item.add_marker("soak")
+        if EXPLORED:
+            if getattr(getattr(item, "obj", None), "is_hypothesis_test", False):
+                item.add_marker("soak")
+        elif _is_short_unit_test(item) and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(_UNIT_TIMEOUT))
+
+
+def _is_short_unit_test(item: pytest.Item) -> bool:
+    return item.nodeid.startswith("tests/unit") and suites.suite_of(item) == "short"
 
 
 @pytest.hookimpl(wrapper=True)
