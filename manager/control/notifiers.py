@@ -31,8 +31,8 @@ class Notifiers(ControlBase):
             if HEARTBEAT not in topics and (error := await delivery.url_error(url)):
                 hint = "; a plain webhook is json:// or jsons://" if scheme.startswith("http") else ""
                 raise InvalidArgument.of("URL", f"{scheme}://…", error.rstrip(".") + hint)
-        except delivery.NoAnswer as idle_time:
-            raise FailedPrecondition(f"the URL cannot be checked: {idle_time}") from None
+        except delivery.NoAnswer as error:
+            raise FailedPrecondition(f"the URL cannot be checked: {error}") from None
         made = await self._operate(lambda tx, op: notifiers.create_notifier(tx, op, id, name, url, topics))
         return CreateNotifierResponse(notifier=made)
 

@@ -53,7 +53,7 @@ def requests(lab: Lab) -> Iterator[dict[str, Any]]:
         result |= json.loads(process.communicate()[0])
 
 
-async def idle_time() -> AsyncIterator[WorkerReport]:
+async def no_reports() -> AsyncIterator[WorkerReport]:
     """Simulate the report stream of an idle worker."""
     await asyncio.Event().wait()
     yield WorkerReport()
@@ -64,7 +64,7 @@ def watch(channel: grpc.aio.Channel) -> Any:
 
 
 def reports(channel: grpc.aio.Channel) -> Any:
-    return DispatcherStub(channel).Reports(idle_time())
+    return DispatcherStub(channel).Reports(no_reports())
 
 
 async def refusals(

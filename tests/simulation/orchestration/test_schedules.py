@@ -323,14 +323,14 @@ async def test_a_lost_run_gets_a_replacement_task_which_is_dropped_when_the_firs
         assert (world.runs(), world.running()) == (["01:00 succeeded"], [])
 
 
-@pytest.mark.parametrize(("idle_time", "result"), [(120, "succeeded"), (600, "failed")])
+@pytest.mark.parametrize(("outage_seconds", "result"), [(120, "succeeded"), (600, "failed")])
 @on_virtual_time
-async def test_without_restarts_a_run_executes_at_most_once(idle_time, result):
+async def test_without_restarts_a_run_executes_at_most_once(outage_seconds, result):
     async with jobs() as world:
         world.lasts = 1000
         await world.add(f"{HOURLY} {NO_RESTART}")
         agent, task_id = await cut_off(world)
-        await asyncio.sleep(idle_time)
+        await asyncio.sleep(outage_seconds)
         await report_success(world, agent, task_id)
         assert (world.runs(), len(world.made)) == ([f"01:00 {result}"], 1)
         assert result == "succeeded" or "may have done" in world.service().schedule_status.history[0].message
