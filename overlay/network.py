@@ -42,6 +42,7 @@ from flota.overlay.policy.loader import Policies
 from flota.overlay.probing.data_path.listeners import ListenerCheck
 from flota.overlay.probing.data_path.prober import DataPathProber
 from flota.overlay.probing.diagnostics.node_checks import View
+from flota.overlay.probing.liveness.lost_tasks import LostTasks
 from flota.overlay.probing.liveness.probes import Probes
 from flota.overlay.reconciliation.ingress_namespace import Ingress
 from flota.overlay.reconciliation.kernel_repair import KernelRepair
@@ -108,10 +109,12 @@ class Network:
         self.set_local(())
         await self.wan.start(self._run_directory, self.encryption.implementation)
         self._awaiting = self._start_awaiting_interface()
+        lost_tasks = LostTasks(self._wanted, self.probes.reachable, self._reconcile_all)
         self._running = [
             essential(self._reconciler.run(), "the overlay's reconciler"),
             asyncio.create_task(lasting(self.wan.run, "tunnels between nodes")),
             asyncio.create_task(lasting(self._repair.run, "repair of the overlay's kernel state")),
+            asyncio.create_task(lasting(lost_tasks.run, "probes of withdrawn tasks")),
             asyncio.create_task(lasting(self._remove_unused, "removal of unused networks")),
             asyncio.create_task(lasting(self._attached.create_spares, "namespaces for the next tasks")),
         ]

@@ -121,7 +121,9 @@ class AttachedTasks:
             server.follow(stays, has_uplink=had_uplink and has_uplink)
             kept = old
             try:
-                await self.balancer.update(task_id, wanted.balance_of(new, wanted.balances(joined)), wanted.alive())
+                rules = wanted.balance_of(new, wanted.balances(joined)), wanted.paths(joined)
+                if errors := await self.balancer.update({task_id: rules}):
+                    raise errors[task_id]
                 await self.kernel.call(self.segments.change, old, new, plans, joined, forwardings)
                 kept = new
             finally:
@@ -159,7 +161,7 @@ class AttachedTasks:
                 await self.dns.stop(task_id)
                 await self._drain(task_id)
             await self.kernel.call(self.segments.detach, task_id)
-            if task is not None and task.endpoint.ports:
+            if task is not None and (task.endpoint.ports or self.publisher.flows.may_lead_to(task)):
                 self.reconciler.touch(network.network_id for network in task.networks)
         self._locks.pop(task_id, None)
         if task is not None:
@@ -216,6 +218,8 @@ class AttachedTasks:
 
     async def stop(self) -> None:
         """Close the tasks' listeners and DNS servers. Their namespaces stay for the next worker."""
+        for task_id in self.tasks:
+            self.balancer.forget(task_id)
         await self.proxies.stop()
         await self.dns.stop_all()
 
@@ -273,9 +277,12 @@ class AttachedTasks:
             listening = await self.kernel.call(self.segments.attach, kept, plans, networks, forwardings)
             try:
                 await self.policies.add(kept)
-                await self.balancer.add(task.id, wanted.balance_of(kept, wanted.balances(networks)))
+                await self.balancer.add(
+                    task.id, wanted.balance_of(kept, wanted.balances(networks)), wanted.paths(networks)
+                )
                 await self.proxies.add(kept)
             except BaseException:
+                self.balancer.forget(task.id)
                 self.policies.forget(task.id)
                 await self.proxies.remove(task.id)
                 listening.close()

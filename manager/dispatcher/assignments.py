@@ -432,7 +432,7 @@ class Assignments:
         """`endpoint` is None if the node was removed."""
         able = endpoint is not None and bool(endpoint.vtep) and node.status.state != NodeState.NODE_STATE_DOWN
         moved = self._endpoints.get(node.id) != endpoint
-        if self.backends.set_node(node, removed=endpoint is None) or moved:
+        if self.backends.set_node(node, removed=endpoint is None) or moved or able != (node.id in self._able):
             if endpoint is None:
                 self._endpoints.pop(node.id, None)
             else:

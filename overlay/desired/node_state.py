@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from flota.overlay.desired import published_ports as publish
 from flota.overlay.desired import virtual_addresses as balance
 from flota.overlay.desired.assignments import Model
+from flota.overlay.desired.flows import Paths
 from flota.overlay.desired.forwarding import Forwarding, Viewpoint
 from flota.overlay.desired.per_network import NetworkState
 from flota.overlay.desired.published_ports import Ports, Target
@@ -33,6 +34,15 @@ class DesiredState:
     _states: dict[str, NetworkState] = field(default_factory=dict)
     _current: set[str] = field(default_factory=set)
     _revision: int = -1
+    _lost: frozenset[str] = frozenset()
+
+    def set_lost(self, task_ids: frozenset[str]) -> bool:
+        """Replace the withdrawn tasks that have stopped answering. Returns whether they have changed."""
+        if task_ids == self._lost:
+            return False
+        self._lost = task_ids
+        self._current.clear()
+        return True
 
     def in_use(self) -> set[str]:
         """Return the networks that this node needs: ingress networks, and networks with an attached task."""
@@ -63,6 +73,13 @@ class DesiredState:
             result |= balance.for_client(task.id, *balances[network_id])
         return result
 
+    def paths(self, network_ids: Iterable[str]) -> Paths:
+        """Return the living tasks behind the virtual addresses of these networks."""
+        result: Paths = {}
+        for network_id in network_ids:
+            result |= self._state(network_id).paths
+        return result
+
     def _state(self, network_id: str) -> NetworkState:
         """Return a network's state, updated to the current model."""
         if self._revision != self.model.revision:
@@ -75,7 +92,8 @@ class DesiredState:
         elif network_id in self._current:
             return state
         network = self.model.networks.get(network_id)
-        state.follow(*self.model.by_id(network_id), network.retired.virtual_ips if network is not None else None)
+        former = network.retired.virtual_ips if network is not None else None
+        state.follow(*self.model.by_id(network_id), former, self._lost)
         self._current.add(network_id)
         return state
 
@@ -102,8 +120,16 @@ class DesiredState:
             for network_id in self.ingress()
         }
 
-    def alive(self) -> set[str]:
-        """Return the addresses (without prefix length) of all local and remote tasks on this node's networks."""
-        local = (address for task in self.tasks.values() for one in task.networks for address in one.addresses)
-        known = (self._state(network_id).addresses for network_id in self.in_use())
-        return {address.partition("/")[0] for address in local}.union(*known)
+    def living(self, network_id: str) -> dict[str, str]:
+        """Return the service ID for the address of each living task on a network, local or remote."""
+        return self._state(network_id).living() | self.local_addresses(network_id)
+
+    def local_addresses(self, network_id: str) -> dict[str, str]:
+        """Like `living`, for the attached tasks."""
+        return {
+            address.partition("/")[0]: task.service_id
+            for task in self.tasks.values()
+            for attachment in task.networks
+            if attachment.network_id == network_id
+            for address in attachment.addresses
+        }

@@ -1,20 +1,20 @@
-"""State derived from one network's peers and services: forwarding entries, virtual addresses, used addresses. Pure.
+"""State derived from one network's peers and services: forwarding entries, virtual addresses, living tasks. Pure.
 
 A network may have thousands of peers, and every node on it receives each change. So only the state that depends on a
 changed peer or service is recomputed. The model replaces a message when it changes, so an identity check finds changes.
 """
 
-from collections import Counter
 from collections.abc import Iterable, Mapping, Set
 
 from flota.overlay.desired import virtual_addresses as balance
+from flota.overlay.desired.flows import Paths
 from flota.overlay.desired.forwarding import ForwardingTable, Viewpoint
 from flota.overlay.desired.virtual_addresses import Balance
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 
 
 class NetworkState:
-    """One network as one node sees it. `balance` and `sticky` are replaced, never mutated, so callers may keep them."""
+    """One network as one node sees it. `balance`, `paths` and `sticky` are replaced, never mutated."""
 
     def __init__(self, viewpoint: Viewpoint) -> None:
         self.viewpoint = viewpoint
@@ -24,25 +24,30 @@ class NetworkState:
         self._peers: dict[str, NetworkPeer] = {}
         self._services: dict[str, NetworkService] = {}
         self._former: dict[str, str] = {}
-        self._addresses: Counter[str] = Counter()
-        # By service: its ready peers, and its part of `balance`.
-        self._ready: dict[str, dict[str, NetworkPeer]] = {}
+        self.paths: Paths = {}
+        self._lost: Set[str] = frozenset()
+        # By service: its peers, its part of `balance`, and the addresses of its living tasks.
+        self._members: dict[str, dict[str, NetworkPeer]] = {}
         self._balances: dict[str, Balance] = {}
+        self._living: dict[str, frozenset[str]] = {}
+        # The service of each virtual address. A removed address stays while tasks can finish its connections.
+        self._owners: dict[str, str] = {}
 
-    @property
-    def addresses(self) -> Set[str]:
-        """The addresses of all peers, without prefix length."""
-        return self._addresses.keys()
+    def living(self) -> dict[str, str]:
+        """The service ID for the address of each living peer."""
+        return {address: service_id for service_id, addresses in self._living.items() for address in addresses}
 
     def follow(
         self,
         peers: Mapping[str, NetworkPeer],
         services: Mapping[str, NetworkService],
         former: Mapping[str, str] | None = None,
+        lost: Set[str] = frozenset(),
     ) -> None:
         """Update the state from the network's current peers and services, both keyed by ID.
 
-        `former` maps virtual addresses in retired subnets to their service IDs (RetiredSubnets.virtual_ips).
+        `former` maps virtual addresses in retired subnets to their service IDs (RetiredSubnets.virtual_ips). `lost`
+        holds the IDs of withdrawn tasks that have stopped answering.
         """
         stale = _changed(self._services, services)
         if self._former != (now := dict(former or {})):
@@ -51,42 +56,47 @@ class NetworkState:
         if stale:
             self._services = dict(services)
             self.sticky = balance.sticky_addresses(services.values())
+        affected = {peers[task_id].service_id for task_id in lost ^ self._lost if task_id in peers}
+        self._lost = lost
         for task_id in _changed(self._peers, peers):
-            old, new = self._peers.get(task_id), peers.get(task_id)
+            old, new = self._peers.pop(task_id, None), peers.get(task_id)
             self.table.change(old, new)
             if old is not None:
-                self._remove(old, stale)
+                del self._members[old.service_id][task_id]
+                (stale if old.ready else affected).add(old.service_id)
             if new is not None:
-                self._add(new, stale)
+                self._peers[task_id] = self._members.setdefault(new.service_id, {})[task_id] = new
+                (stale if new.ready else affected).add(new.service_id)
         if stale:
             self._rebalance(stale)
+        if stale or affected:
+            self._update_paths(stale | affected)
 
-    def _add(self, peer: NetworkPeer, stale: set[str]) -> None:
-        self._peers[peer.task_id] = peer
-        for address in _addresses(peer):
-            self._addresses[address] += 1
-        if peer.ready:
-            self._ready.setdefault(peer.service_id, {})[peer.task_id] = peer
-            stale.add(peer.service_id)
-
-    def _remove(self, peer: NetworkPeer, stale: set[str]) -> None:
-        del self._peers[peer.task_id]
-        for address in _addresses(peer):
-            if others := self._addresses.pop(address) - 1:
-                self._addresses[address] = others
-        if peer.ready:
-            del self._ready[peer.service_id][peer.task_id]
-            stale.add(peer.service_id)
+    def _update_paths(self, service_ids: Iterable[str]) -> None:
+        for service_id in service_ids:
+            peers = list(self._members.get(service_id, {}).values())
+            # Until another task is ready, clients lose nothing by waiting for a lost task to return.
+            if self._lost and any(peer.ready for peer in peers):
+                peers = [peer for peer in peers if peer.ready or peer.task_id not in self._lost]
+            self._living[service_id] = frozenset(address for peer in peers for address in _addresses(peer))
+            if not peers:
+                del self._living[service_id]
+                self._members.pop(service_id, None)
+            self._owners |= dict.fromkeys(self._balances.get(service_id, ()), service_id)
+        self._owners = {
+            address: service_id
+            for address, service_id in (self._owners | self._former).items()
+            if address in self.balance or service_id in self._living
+        }
+        self.paths = {address: self._living.get(owner, frozenset()) for address, owner in self._owners.items()}
 
     def _rebalance(self, service_ids: Iterable[str]) -> None:
         for service_id in service_ids:
-            ready = self._ready.get(service_id, {})
-            if not ready:
-                self._ready.pop(service_id, None)
             if (service := self._services.get(service_id)) is None:
                 self._balances.pop(service_id, None)
             else:
-                self._balances[service_id] = balance.wanted([service], ready.values(), self.viewpoint.node_id)
+                peers = self._members.get(service_id, {}).values()
+                self._balances[service_id] = balance.wanted([service], peers, self.viewpoint.node_id)
         self.balance = {address: behind for one in self._services for address, behind in self._balances[one].items()}
         for address, service_id in self._former.items():
             present = self._services[service_id].virtual_ip.partition("/")[0] if service_id in self._services else ""

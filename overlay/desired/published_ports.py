@@ -11,11 +11,9 @@ namespace, because other tasks of that network may use the same port on other no
 """
 
 import re
-import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from random import Random
-from typing import TypeVar
 
 from flota.overlay.addresses import version_of
 from flota.overlay.desired.proxy_protocol import leads_to
@@ -29,8 +27,6 @@ from flota.v1.types_pb2 import Balance, PortConfig
 Port = tuple[str, int]
 # (protocol, port), plus the node address if the port is published on only one address.
 NodePort = tuple[str, int] | tuple[str, int, str]
-
-P = TypeVar("P", Port, NodePort)
 
 _PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", PortConfig.PROTOCOL_SCTP: "sctp"}
 
@@ -219,31 +215,10 @@ def _map_of(port: NodePort, address: str) -> str:
     return "published" if version_of(address) == 4 else "published6"
 
 
-def opened_datagram_ports(
-    old: Mapping[P, Target | tuple[str, ...]], new: Mapping[P, Target | tuple[str, ...]]
-) -> set[tuple[int, int]]:
-    """Return (IP protocol, port) for UDP ports that have just gained a target. TCP clients reconnect anyway."""
-    return {
-        (socket.IPPROTO_UDP, port[1])
-        for port, leads_to in new.items()
-        if port[0] == "udp" and _is_open(leads_to) and not _is_open(old.get(port, ()))
-    }
-
-
-def _is_open(leads_to: Target | tuple[str, ...]) -> bool:
-    return bool(leads_to.addresses if isinstance(leads_to, Target) else leads_to)
-
-
 def network_loaded(listing: str) -> Ports:
     """Parse the ports from a network's table listing. Each gets a dummy target, so the next update reloads it."""
     found = re.findall(r"chain pub_(tcp|udp|sctp)_(\d+) ", listing)
     return {(protocol, int(port)): Target(("?",), 0) for protocol, port in found}
-
-
-def addresses_loaded(listing: str) -> set[str]:
-    """Parse the task addresses from a network's table listing."""
-    pattern = r"(\d+(?:\.\d+){3})(?: \.|:)|\[([0-9a-f:]+)\]:|: ([0-9a-f]*:[0-9a-f:]+) \."
-    return {"".join(found) for found in re.findall(pattern, listing)}
 
 
 def node_loaded(listing: str) -> dict[NodePort, tuple[str, ...]]:

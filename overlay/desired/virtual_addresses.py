@@ -113,8 +113,9 @@ def for_client(client: str, balance: Mapping[str, tuple[str, ...]], sticky: Set[
     }
 
 
-def needs_ipv6(balance: Balance) -> bool:
-    return any(":" in address for address in balance)
+def differing(old: Mapping[str, tuple[str, ...]], new: Mapping[str, tuple[str, ...]]) -> list[str]:
+    """The addresses that were added, changed or removed. This runs for every task, so it avoids a loop in Python."""
+    return sorted({address for address, _ in old.items() ^ new.items()})
 
 
 def change(
@@ -126,12 +127,11 @@ def change(
     """
     commands: list[Command] = []
     rows = dict(rows)
-    for address in sorted(old.keys() - new.keys()):
-        commands.append(Command(Do.REMOVE, address))
-        if rows.pop(address, None) is not None:
-            commands.append(Command(Do.REMOVE_ROW, address))
-    for address in sorted(new):
-        if old.get(address) == new[address]:
+    for address in differing(old, new):
+        if address not in new:
+            commands.append(Command(Do.REMOVE, address))
+            if rows.pop(address, None) is not None:
+                commands.append(Command(Do.REMOVE_ROW, address))
             continue
         if address not in old:
             commands.append(Command(Do.ADD, address))
@@ -199,9 +199,13 @@ def without(old: Balance, wanted: Balance) -> Balance | None:
     Returns None if an address would be left without backends although new ones are wanted. Both changes must then be
     made together.
     """
-    stay = {address: frozenset(wanted.get(address, ())) for address in old}
-    rest = {address: tuple(filter(stay[address].__contains__, behind)) for address, behind in old.items()}
-    return rest if all(behind or not wanted.get(address) for address, behind in rest.items()) else None
+    rest = dict(old)
+    for address in filter(old.__contains__, differing(old, wanted)):
+        stay = frozenset(wanted.get(address, ()))
+        rest[address] = tuple(filter(stay.__contains__, old[address]))
+        if stay and not rest[address]:
+            return None
+    return rest
 
 
 def loaded(listing: str) -> tuple[Balance, Rows]:

@@ -7,22 +7,25 @@ firewalld. `repair` restores the missing parts. segment.py manages the networks'
 Blocking: call it on the overlay's kernel thread.
 """
 
-import socket
 from collections.abc import Mapping, Set
+from functools import partial
 from pathlib import Path
 
 import structlog
 
+from flota.overlay.desired.flows import lacks_masquerade
 from flota.overlay.desired.underlay import Underlay
 from flota.overlay.errors import KernelRefused
+from flota.overlay.firewall import nat_hooks
 from flota.overlay.firewall import rules as firewall
 from flota.overlay.firewall.foreign_firewalls import FirewallExceptions, has_tunnels
 from flota.overlay.firewall.router import Router
-from flota.overlay.kernel import libnftables
-from flota.overlay.kernel.conntrack import end_untranslated
+from flota.overlay.kernel import conntrack, libnftables, nf_tables
 from flota.overlay.kernel.links import loopback_rule, loopback_rule_removal
 from flota.overlay.kernel.netlink import Interface, RouteSocket
+from flota.overlay.kernel.own_addresses import locality_test
 from flota.v1.node_reach import is_tunnel_address
+from flota.v1.packed_addresses import packed_address
 
 _log = structlog.get_logger("overlay")
 
@@ -40,14 +43,16 @@ class NodeNamespace:
         self._lookalikes: Set[str] | None = None
         # The peers in the loaded rules that have a tunnel address.
         self._tunnelled: Set[str] = frozenset()
-        # Tunnelled peers that may still have conntrack entries from before the rules were loaded.
-        self._stale: Set[str] = frozenset()
+        # Whether there may be conntrack entries from before the rules were loaded.
+        self._needs_sweep = False
+        self._hooks: nf_tables.Connection | None = None
         # flota's rules as the kernel lists them.
         self._listing = ""
 
     def make(self) -> None:
         """Set up everything; idempotent. Raises KernelRefused."""
         self._router.forward(4)
+        self._hooks = self._hooks or nat_hooks.hold(has_ipv6=self._underlay.has_ipv6)
         self._load()
         if self._underlay.has_ipv6:
             with RouteSocket() as node:
@@ -64,12 +69,19 @@ class NodeNamespace:
             # Keep the rules, which shield the node's ports from tunnel traffic. A relay node also needs forwarding.
             return
         self.is_ready = False
+        self.close()
         libnftables.load(firewall.remove_table() + firewall.remove_table(firewall.ALLOW_LISTS))
         if self._underlay.has_ipv6:
             with RouteSocket() as node:
                 node.send([loopback_rule_removal()])
         self.firewall_exceptions.end()
         self._router.end()
+
+    def close(self) -> None:
+        """Release what cannot outlive this process. The rules stay."""
+        if self._hooks is not None:
+            self._hooks.close()
+            self._hooks = None
 
     def admit(self, identifiers: Set[int], peers: Set[str]) -> None:
         """Accept VXLAN frames with these identifiers only from `peers`. Raises KernelRefused."""
@@ -99,6 +111,7 @@ class NodeNamespace:
             return False
         _log.warning("flota's nftables rules were changed or removed by another program: restoring them")
         libnftables.load(firewall.remove_table())
+        self._needs_sweep = True
         self._load()
         return True
 
@@ -116,24 +129,25 @@ class NodeNamespace:
         rules += firewall.known_peers(identifiers, peers) + firewall.lookalikes(self._lookalikes)
         libnftables.load(rules + (firewall.checksum_removal(port) if tunnelled else ""))
         self._listing = _listed()
-        self._stale |= tunnelled - self._tunnelled
+        self._needs_sweep |= not tunnelled <= self._tunnelled
         self._tunnelled = tunnelled
         self._end_stale_flows()
 
     def _end_stale_flows(self) -> None:
-        """Delete the conntrack entries of VXLAN flows that began while the rules were missing.
+        """Delete the conntrack entries of flows that began while the rules were missing.
 
         Such flows are not masqueraded, and traffic keeps their entries from expiring. A failure is only logged, because
         the caller must still fill the maps of reloaded rules. `repair` retries.
         """
-        if not self._stale:
+        if not self._needs_sweep:
             return
         try:
-            end_untranslated({(socket.IPPROTO_UDP, self._underlay.port)}, self._stale)
+            tunnelled = set(map(packed_address, self._tunnelled))
+            conntrack.sweep(partial(lacks_masquerade, tunnelled, self._underlay.port, locality_test()))
         except (KernelRefused, OSError) as error:
-            _log.warning("cannot delete stale conntrack entries of VXLAN", reason=str(error))
+            _log.warning("cannot delete stale conntrack entries", reason=str(error))
         else:
-            self._stale = frozenset()
+            self._needs_sweep = False
 
 
 def _listed() -> str:

@@ -17,12 +17,13 @@ from random import Random
 
 from flota.overlay.addresses import network_namespace, version_of
 from flota.overlay.desired import published_ports as publish
+from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.desired.proxy_protocol import leads_to
 from flota.overlay.desired.published_ports import NodePort, Port, Ports, Target, port_of
 from flota.overlay.errors import KernelRefused, PortTaken
 from flota.overlay.ingress import allow_lists
+from flota.overlay.ingress.stale_flows import PortFlows
 from flota.overlay.kernel import libnftables
-from flota.overlay.kernel.conntrack import end_connections, end_untranslated
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.tasks.segments import Uplink, Uplinks
@@ -38,13 +39,11 @@ _SOCKETS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 class _Loaded:
     """The rules that are loaded in a network's namespace.
 
-    `made` is the namespace's generation from Uplinks; a recreated namespace has no rules. `seen` holds the addresses
-    that connections may have been sent to.
+    `made` is the namespace's generation from Uplinks; a recreated namespace has no rules.
     """
 
     made: int
     ports: Ports = field(default_factory=dict)
-    seen: set[str] = field(default_factory=set)
 
 
 @dataclass(frozen=True)
@@ -82,6 +81,7 @@ class Publisher:
         self._threads = threads
         self._random = random
         self._listening = listening or in_use
+        self.flows = PortFlows(run_directory, threads)
         self._lock = asyncio.Lock()
         self._node: dict[NodePort, tuple[str, ...]] = {}
         self._node_made = 0
@@ -97,8 +97,8 @@ class Publisher:
         self._interfaces: dict[str, tuple[str, ...]] = {}
 
     def is_idle(self) -> bool:
-        """Whether nothing is published."""
-        return not self._held and not self._node and self._allowed == {}
+        """Whether nothing is published, and no flow remains."""
+        return not self._held and not self._node and self._allowed == {} and self.flows.is_idle()
 
     def backends(self, network_id: str, port: Port) -> tuple[str, ...]:
         """The addresses of the tasks to which the loaded rules send a port's connections."""
@@ -186,8 +186,8 @@ class Publisher:
             for network_id, (_, made) in ways.networks.items():
                 namespace = network_namespace(self._run_directory, network_id)
                 listing = await self._threads.inside(namespace, lambda: libnftables.load("list table inet flota"))
-                loaded = _Loaded(made, publish.network_loaded(listing), publish.addresses_loaded(listing))
-                self._networks[network_id] = loaded
+                self._networks[network_id] = _Loaded(made, publish.network_loaded(listing))
+            self.flows.adopt(ways.networks)
 
     async def reread_rules(self) -> bool:
         """Reread the node's rules after another program changed the ruleset.
@@ -215,10 +215,10 @@ class Publisher:
         known = self._interfaces
         return bool(known) and await self._threads.inside(None, lambda: _addresses_of(known)) != known
 
-    async def update(self, mesh: Mapping[str, Ports], ways: Uplinks, alive: Set[str]) -> None:
+    async def update(self, mesh: Mapping[str, Ports], ways: Uplinks, desired: DesiredState) -> None:
         """Publish `mesh` (ingress network → its ports) and the host-mode ports, through the uplinks in `ways`.
 
-        Drops connections to addresses that are not in `alive`. Raises OverlayError; the next call resumes the work.
+        Ends the flows that have lost their path. Raises OverlayError; the next call resumes the work.
         """
         async with self._lock:
             named = {target.interface for ports in mesh.values() for target in ports.values() if target.interface}
@@ -248,17 +248,18 @@ class Publisher:
             if self._allowed is not None or allowed:
                 await self._load_allow_lists({**(self._allowed or {}), **allowed})
             loads = (
-                self._load_network(network_id, ways.networks[network_id], ports, alive)
-                for network_id, ports in wanted.items()
+                self._load_network(network_id, ways.networks[network_id], ports) for network_id, ports in wanted.items()
             )
             results = await asyncio.gather(*loads, return_exceptions=True)
             if ways.networks:
                 await self._load_node(node)
                 self._released -= released - held
-            for result in results:
-                if isinstance(result, BaseException):
-                    raise result
-            await self._load_allow_lists(allowed)
+            errors = [result for result in results if result is not None]
+            if not errors:
+                await self._load_allow_lists(allowed)
+            await self.flows.sweep(wanted, node, ways, desired)
+            if errors:
+                raise errors[0]
 
     def _wanted_allow_lists(self, mesh: Mapping[str, Ports], ways: Uplinks) -> allow_lists.AllowLists:
         lists: dict[NodePort, tuple[str, ...]] = {}
@@ -270,7 +271,7 @@ class Publisher:
 
     async def _load_allow_lists(self, lists: allow_lists.AllowLists) -> None:
         if lists != self._allowed:
-            await self._load(None, allow_lists.rules(lists), frozenset())
+            await self._load(None, allow_lists.rules(lists))
             self._allowed = lists
 
     async def withdraw(self, mesh: Mapping[str, Ports]) -> bool:
@@ -288,7 +289,7 @@ class Publisher:
                 if rest is None:
                     return False
                 if rules := publish.network_change(loaded.ports, rest, self._random):
-                    await self._load(network_namespace(self._run_directory, network_id), rules, frozenset())
+                    await self._load(network_namespace(self._run_directory, network_id), rules)
                     loaded.ports = rest
             return True
 
@@ -313,42 +314,32 @@ class Publisher:
                     taken.add((kind, number))
                     self._inner[port] = number
 
-    async def _load_network(self, network_id: str, way_in: Uplink, ports: Ports, alive: Set[str]) -> None:
+    async def _load_network(self, network_id: str, way_in: Uplink, ports: Ports) -> None:
         loaded = self._networks.get(network_id)
         if loaded is None or loaded.made != way_in.made:
+            # Entries may have been created while the rules were missing or outdated.
+            self.flows.recheck(network_id)
             loaded = self._networks[network_id] = _Loaded(way_in.made)
         namespace = network_namespace(self._run_directory, network_id)
         rules = publish.network_change(loaded.ports, ports, self._random)
         if rules:
-            opened = publish.opened_datagram_ports(loaded.ports, ports)
             try:
-                await self._load(namespace, rules, opened, frozenset(way_in.addresses))
+                await self._load(namespace, rules)
             except KernelRefused:
                 # Another program changed the table. The next update reloads everything.
                 del self._networks[network_id]
                 raise
         loaded.ports = dict(ports)
-        loaded.seen.update(address for target in ports.values() for address in target.addresses)
-        gone = loaded.seen - alive
-        if gone:
-            await self._threads.inside(namespace, lambda: end_connections(gone))
-            loaded.seen -= gone
 
     async def _load_node(self, node: dict[NodePort, tuple[str, ...]]) -> None:
         rules = publish.node_change(self._node, node)
         if rules:
-            await self._load(None, rules, publish.opened_datagram_ports(self._node, node))
+            await self._load(None, rules)
+            self.flows.note_node_change(self._node, node)
         self._node = node
 
-    async def _load(
-        self, namespace: Path | None, rules: str, opened: Set[tuple[int, int]], at: Set[str] = frozenset()
-    ) -> None:
-        def there() -> None:
-            libnftables.load(rules)
-            if opened:
-                end_untranslated(opened, at)
-
-        await self._threads.inside(namespace, there)
+    async def _load(self, namespace: Path | None, rules: str) -> None:
+        await self._threads.inside(namespace, lambda: libnftables.load(rules))
 
     def _chosen_port(self, config: PortConfig) -> int:
         """Return the requested port, the first free port of a range, or any free port. It may still be in use."""

@@ -1,17 +1,14 @@
-"""Removes stale conntrack entries, for removed tasks and for ports that have just been published.
+"""Lists and deletes conntrack entries. desired/flows.py decides which ones are stale.
 
-Conntrack would keep sending an old connection's packets to an address that no task has any more. A busy node has very
-many entries, so the kernel's list is read as a stream, and only the needed attributes are decoded
+A busy node has very many entries, so the kernel's list is read as a stream, and only the needed attributes are decoded
 (linux/netfilter/nfnetlink_conntrack.h). Blocking: call it on a thread in the target namespace.
 """
 
 import errno
-import ipaddress
 import os
 import socket
 import struct
-from collections.abc import Callable, Iterator, Set
-from functools import cache
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,73 +31,60 @@ _BUFFER = 256 * 1024
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 
 
-class _Way(NamedTuple):
-    """One direction of a connection: addresses as bytes; port 0 where the protocol has none."""
+class Direction(NamedTuple):
+    """One direction of a flow. Addresses are packed, and ports are 0 where the protocol has none."""
 
     source: bytes
     destination: bytes
     protocol: int
+    source_port: int
     port: int
 
 
-class _Connection(NamedTuple):
+class Flow(NamedTuple):
     """A conntrack entry. `key` identifies it in a delete request: the raw reply tuple, ID and zone.
 
     The key omits the original tuple, because between listing and deleting, a client may reuse its source port for a
     connection to another task.
     """
 
-    original: _Way
-    reply: _Way
-    key: bytes
+    original: Direction
+    reply: Direction
+    key: bytes = b""
+
+    @property
+    def has_dnat(self) -> bool:
+        return self.original.destination != self.reply.source
+
+    @property
+    def has_snat(self) -> bool:
+        return self.original.source != self.reply.destination
+
+    @property
+    def is_udp(self) -> bool:
+        return self.original.protocol == socket.IPPROTO_UDP
 
 
-def end_connections(addresses: Set[str]) -> None:
-    """Delete NAT entries of these tasks: the client's next packet goes to a live task, which resets the connection."""
-    gone = {ipaddress.ip_address(address).packed for address in addresses}
-    # With NAT, the reply's source differs from the original destination.
-    _forget(lambda one: one.reply.source in gone and one.original.destination != one.reply.source)
-
-
-def end_untranslated(ports: Set[tuple[int, int]], addresses: Set[str] = frozenset()) -> None:
-    """Delete the entries without NAT for these (IP protocol, port) pairs on `addresses` (default: all local ones).
-
-    A client that keeps sending datagrams from one port has such an entry from before the port was published, and would
-    never reach a task.
-    """
-    only = {ipaddress.ip_address(address).packed for address in addresses}
-    is_ours = only.__contains__ if only else cache(_is_local)
-
-    def meant(one: _Connection) -> bool:
-        there, back = one.original, one.reply
-        untranslated = (there.source, there.destination) == (back.destination, back.source)
-        return untranslated and (there.protocol, there.port) in ports and is_ours(there.destination)
-
-    _forget(meant)
-
-
-def _is_local(address: bytes) -> bool:
-    """Whether the address belongs to this namespace. Entries for the same port on other machines must be kept."""
-    family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
-    with socket.socket(family, socket.SOCK_DGRAM) as trial:
-        try:
-            trial.bind((socket.inet_ntop(family, address), 0))
-        except OSError as error:
-            return error.errno != errno.EADDRNOTAVAIL
-    return True
-
-
-def _forget(meant: Callable[[_Connection], bool]) -> None:
+def sweep(is_stale: Callable[[Flow], bool]) -> set[tuple[bytes, bytes]]:
+    """Delete the stale entries. Returns the (destination, backend) pairs of the remaining entries with DNAT."""
+    remaining: set[tuple[bytes, bytes]] = set()
     if not _any():
-        return
+        return remaining
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_NETFILTER) as kernel:
         kernel.settimeout(10)
         kernel.bind((0, 0))
-        for one in [one for one in _connections(kernel) if meant(one)]:
-            family = socket.AF_INET if len(one.original.source) == 4 else socket.AF_INET6
-            kernel.send(_request(_DELETE, _ACKNOWLEDGE, family, one.key))
+        stale = []
+        for flow in _connections(kernel):
+            if is_stale(flow):
+                stale.append(flow)
+            elif flow.has_dnat:
+                remaining.add((flow.original.destination, flow.reply.source))
+        for flow in stale:
+            family = socket.AF_INET if len(flow.original.source) == 4 else socket.AF_INET6
+            kernel.send(_request(_DELETE, _ACKNOWLEDGE, family, flow.key))
             # The entry may have expired in the meantime.
             _check(kernel.recv(_BUFFER), errno.ENOENT)
+    return remaining
 
 
 def _any() -> bool:
@@ -122,7 +106,7 @@ def _check(answer: bytes, *fine: int) -> None:
         raise KernelRefused("connection tracking", -number, os.strerror(-number))
 
 
-def _connections(kernel: socket.socket) -> Iterator[_Connection]:
+def _connections(kernel: socket.socket) -> Iterator[Flow]:
     kernel.send(_request(_GET, _DUMP, socket.AF_UNSPEC))
     while True:
         data = kernel.recv(_BUFFER)
@@ -140,20 +124,20 @@ def _connections(kernel: socket.socket) -> Iterator[_Connection]:
             offset += (length + 3) & ~3
 
 
-def _connection(data: bytes, start: int, end: int) -> _Connection | None:
+def _connection(data: bytes, start: int, end: int) -> Flow | None:
     original = reply = None
     key = b""
     for kind, begin, stop in _attributes(data, start, end):
         if kind == _ORIGINAL:
-            original = _way(data, begin, stop)
+            original = _direction(data, begin, stop)
         elif kind == _REPLY:
-            reply = _way(data, begin, stop)
+            reply = _direction(data, begin, stop)
         if kind in (_REPLY, _ZONE, _ID):
             key += data[begin - _ATTRIBUTE.size : (stop + 3) & ~3]
-    return _Connection(original, reply, key) if original is not None and reply is not None else None
+    return Flow(original, reply, key) if original is not None and reply is not None else None
 
 
-def _way(data: bytes, start: int, end: int) -> _Way:
+def _direction(data: bytes, start: int, end: int) -> Direction:
     found: dict[tuple[int, int], bytes] = {}
     for kind, begin, stop in _attributes(data, start, end):
         if kind in (_ADDRESSES, _PROTOCOL):
@@ -161,10 +145,11 @@ def _way(data: bytes, start: int, end: int) -> _Way:
                 found[kind, inner] = data[first:last]
     port = found.get((_PROTOCOL, 3), b"")
     # CTA_IP_V4_SRC and _DST are 1 and 2, those of IPv6 are 3 and 4.
-    return _Way(
+    return Direction(
         found.get((_ADDRESSES, 1)) or found.get((_ADDRESSES, 3), b""),
         found.get((_ADDRESSES, 2)) or found.get((_ADDRESSES, 4), b""),
         found.get((_PROTOCOL, 1), b"\0")[0],
+        int.from_bytes(found.get((_PROTOCOL, 2), b""), "big"),
         int.from_bytes(port, "big"),
     )
 

@@ -20,8 +20,10 @@ _NESTED = 0x8000
 _REQUEST, _CREATE, _APPEND = 0x1, 0x400, 0x800  # NLM_F_…
 _BEGIN, _END, _SUBSYSTEM = 0x10, 0x11, 10  # NFNL_MSG_BATCH_…, NFNL_SUBSYS_NFTABLES
 _NEWTABLE, _NEWCHAIN, _DELCHAIN, _NEWRULE, _DELRULE = 0, 3, 5, 6, 8  # NFT_MSG_…
-_NEWSET, _DELSET, _NEWSETELEM, _DELSETELEM = 9, 11, 12, 14
-_ANONYMOUS, _CONSTANT, _MAP = 0x1, 0x2, 0x8  # NFT_SET_…
+_NEWSET, _DELSET, _NEWSETELEM, _GETSETELEM, _DELSETELEM = 9, 11, 12, 13, 14
+_ANONYMOUS, _CONSTANT, _MAP, _DYNAMIC = 0x1, 0x2, 0x8, 0x20  # NFT_SET_…
+PREROUTING, FORWARD, OUTPUT = 0, 2, 3  # NF_INET_…
+_OWNER = 0x2  # NFT_TABLE_F_OWNER
 _VERDICT, _FIRST, _SECOND = 0, 1, 2  # registers
 _EQUAL, _NOT_EQUAL, _LTE, _GTE = 0, 1, 3, 5  # NFT_CMP_…
 _DROP, _ACCEPT, _GOTO = 0, 1, -4  # NF_DROP, NF_ACCEPT, NFT_GOTO
@@ -104,11 +106,17 @@ def new_table(version: int) -> bytes:
     return _message(_NEWTABLE, version, _name(1, _TABLE), _number(2, 0))
 
 
-def new_chain(version: int, name: str, kind: str = "", priority: int = 0) -> bytes:
-    """Create a regular chain or, with `kind`, a base chain on the output hook."""
-    # NF_INET_LOCAL_OUT, and the policy.
-    base = (_name(7, kind), _number(5, _ACCEPT), _nest(4, _number(1, 3), _number(2, priority))) if kind else ()
-    return _message(_NEWCHAIN, version, _name(1, _TABLE), _name(3, name), *base, how=_CREATE)
+def new_owned_table(version: int, name: str) -> bytes:
+    """Create a table that only the sending socket can change, and that ends with that socket (Linux 5.12)."""
+    return _message(_NEWTABLE, version, _name(1, name), _number(2, _OWNER))
+
+
+def new_chain(
+    version: int, name: str, kind: str = "", priority: int = 0, hook: int = OUTPUT, table: str = _TABLE
+) -> bytes:
+    """Create a regular chain or, with `kind`, a base chain that accepts by default."""
+    base = (_name(7, kind), _number(5, _ACCEPT), _nest(4, _number(1, hook), _number(2, priority))) if kind else ()
+    return _message(_NEWCHAIN, version, _name(1, table), _name(3, name), *base, how=_CREATE)
 
 
 def new_ingress_chain(device: str) -> bytes:
@@ -126,16 +134,17 @@ def flush_chain(version: int, name: str) -> bytes:
     return _message(_DELRULE, version, _name(1, _TABLE), _name(2, name))
 
 
-def new_rule(version: int, chain: str, *expressions: bytes) -> bytes:
-    return _message(_NEWRULE, version, _name(1, _TABLE), _name(2, chain), _nest(4, *expressions), how=_CREATE | _APPEND)
+def new_rule(version: int, chain: str, *expressions: bytes, table: str = _TABLE) -> bytes:
+    return _message(_NEWRULE, version, _name(1, table), _name(2, chain), _nest(4, *expressions), how=_CREATE | _APPEND)
 
 
-def new_address_set(version: int, name: str, to_verdicts: bool = False) -> bytes:
-    """Create a set of addresses, or a verdict map from addresses to chains."""
+def new_address_set(version: int, name: str, to_verdicts: bool = False, *, dynamic: bool = False) -> bytes:
+    """Create a set of addresses, or a verdict map from addresses to chains. Rules can add to a `dynamic` set."""
     about = _VERSIONS[version]
     verdicts = (_number(6, _TO_VERDICT), _number(7, 0)) if to_verdicts else ()
     keys = (_number(4, about.type), _number(5, about.length))
-    attributes = (_name(2, name), _number(3, _MAP if to_verdicts else 0), *keys, *verdicts, _number(10, 1))
+    flags = (_MAP if to_verdicts else 0) | (_DYNAMIC if dynamic else 0)
+    attributes = (_name(2, name), _number(3, flags), *keys, *verdicts, _number(10, 1))
     return _message(_NEWSET, version, _name(1, _TABLE), *attributes, how=_CREATE)
 
 
@@ -193,6 +202,12 @@ def add_address(version: int, name: str, address: str, chain: str = "") -> Itera
 def remove_address(version: int, name: str, address: str) -> Iterator[bytes]:
     key = _nest(1, _attribute(1, packed_address(address)))
     return _elements(_DELSETELEM, version, name, [_nest(1, key)])
+
+
+def get_address(version: int, name: str, address: str, mask: int) -> bytes:
+    """Ask whether `record_destination` has added an address to a set."""
+    masked = (int.from_bytes(packed_address(address)) & mask).to_bytes(_VERSIONS[version].length)
+    return next(_elements(_GETSETELEM, version, name, [_nest(1, _nest(1, _attribute(1, masked)))]))
 
 
 def _expression(name: str, *attributes: bytes) -> bytes:
@@ -267,6 +282,17 @@ def by_destination(version: int, name: str) -> bytes:
     return _destination(version) + found
 
 
+def record_destination(version: int, name: str, mask: int) -> bytes:
+    """`add @NAME { ip daddr & MASK }`"""
+    add = _expression("dynset", _name(1, name), _number(3, 0), _number(4, _FIRST))
+    return _destination(version) + _masked(mask.to_bytes(_VERSIONS[version].length)) + add
+
+
+def _masked(mask: bytes) -> bytes:
+    registers = (_number(1, _FIRST), _number(2, _FIRST), _number(3, len(mask)))
+    return _expression("bitwise", *registers, _nest(4, _attribute(1, mask)), _nest(5, _attribute(1, bytes(len(mask)))))
+
+
 def to_task(version: int, address: str) -> bytes:
     """`dnat to ADDRESS`"""
     return _load(_FIRST, packed_address(address)) + _translate(version)
@@ -290,10 +316,7 @@ def accept_established() -> bytes:
     """`ct state established accept`"""
     established, nothing = struct.pack("=I", 2), bytes(4)
     state = _expression("ct", _number(2, 0), _number(1, _FIRST))
-    registers = (_number(1, _FIRST), _number(2, _FIRST), _number(3, 4))
-    masked = _expression("bitwise", *registers, _nest(4, _attribute(1, established)), _nest(5, _attribute(1, nothing)))
-    accept = _expression("immediate", _number(1, _VERDICT), _nest(2, _nest(2, _number(1, _ACCEPT))))
-    return state + masked + _compare(_NOT_EQUAL, nothing) + accept
+    return state + _masked(established) + _compare(_NOT_EQUAL, nothing) + verdict(accept=True)
 
 
 def refuse(version: int, name: str, with_reset: bool) -> bytes:

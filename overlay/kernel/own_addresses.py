@@ -1,9 +1,11 @@
 """Finds the source address and interface that this machine uses to reach a host. Sends no packet."""
 
 import socket
+from collections.abc import Callable
 
 from flota.overlay.kernel.links import family
 from flota.overlay.kernel.netlink import RouteSocket
+from flota.v1.packed_addresses import packed_address
 
 # The MTU of the Internet, even if a cloud's internal network allows more.
 USUAL_MTU = 1500
@@ -27,3 +29,10 @@ def interface_of(address: str) -> tuple[int, bool]:
         if (mtu := routes.mtu_of_address(address)) is not None:
             return mtu, False
         return min(routes.mtu_of_address(source_toward(address)) or USUAL_MTU, USUAL_MTU), True
+
+
+def locality_test() -> Callable[[bytes], bool]:
+    """Return a test for whether a packed address belongs to the calling thread's namespace. Blocking."""
+    with RouteSocket() as routes:
+        addresses = set(map(packed_address, routes.holders()))
+    return lambda address: address in addresses or (len(address) == 4 and address[0] == 127)

@@ -1,123 +1,186 @@
-"""Loads the rules of desired/virtual_addresses.py into tasks' namespaces, and drops connections to removed tasks."""
+"""Loads the rules of virtual addresses into tasks' namespaces, and deletes their stale conntrack entries.
+
+A change of one service reaches every task on its network. To keep that cheap, each task has an open netlink socket, one
+call on a thread serves all tasks, and only the tasks that have called the service list their conntrack entries.
+"""
 
 import asyncio
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from random import Random
 
 from flota.overlay.addresses import task_namespace
+from flota.overlay.desired import flows
 from flota.overlay.desired import virtual_addresses as balance
+from flota.overlay.desired.flows import Paths
 from flota.overlay.desired.virtual_addresses import Balance, Rows
 from flota.overlay.dns.server import ADDRESS, PORT
-from flota.overlay.kernel import libnftables, nf_tables
-from flota.overlay.kernel.conntrack import end_connections
+from flota.overlay.errors import OverlayError
+from flota.overlay.kernel import conntrack, libnftables, nf_tables
+from flota.overlay.kernel.own_addresses import locality_test
 from flota.overlay.kernel.threads import NamespaceThreads
-from flota.overlay.load_balancing import messages as balance_rules
+from flota.overlay.load_balancing import messages
 from flota.overlay.load_balancing.reload_pacing import may_wait
+from flota.v1.packed_addresses import packed_address
 
 
 @dataclass
-class _Loaded:
-    """The rules loaded in a task's namespace. `seen` holds the addresses that connections may have been sent to."""
+class _Table:
+    """The rules in one task's namespace. The methods block."""
 
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    kernel: nf_tables.Connection
+    # The paths that the conntrack entries agree with.
+    paths: Paths = field(default_factory=dict)
     balance: Balance = field(default_factory=dict)
     rows: Rows = field(default_factory=dict)
-    seen: set[str] = field(default_factory=set)
     has_ipv6: bool = False
+    # The destinations of entries that may be older than the kernel's set `called`. None until they have been listed.
+    destinations: Set[bytes] | None = frozenset()
     # Whether the rules have been compared with the desired state, which may have changed during their first load.
     is_checked: bool = False
 
+    def load(self, wanted: Balance, random: Random, tables: tuple[bytes, ...] = ()) -> None:
+        commands, rows = balance.change(self.balance, wanted, self.rows, random)
+        needs_ipv6 = not self.has_ipv6 and any(":" in command.address for command in commands)
+        if tables or commands:
+            self.kernel.commit((*tables, *(messages.new_table(6) if needs_ipv6 else ()), *messages.messages(commands)))
+        self.balance, self.rows, self.has_ipv6 = wanted, rows, self.has_ipv6 or needs_ipv6
+
+    def read(self) -> None:
+        """Take over the table of an earlier process. Call it in the task's namespace."""
+        self.destinations = None
+        self.has_ipv6 = "table ip6 flota" in libnftables.load("list tables ip6")
+        # List one table per call. In a combined call, libnftables caches only the last table and misses the first.
+        for family in ("ip", "ip6") if self.has_ipv6 else ("ip",):
+            listing = libnftables.load(f"list table {family} flota")
+            addresses, rows = balance.loaded(listing)
+            self.balance |= addresses
+            self.rows |= rows
+            if not messages.has_current_chains(listing):
+                self.kernel.commit(
+                    messages.base_chains(4, ADDRESS, PORT) if family == "ip" else messages.base_chains(6)
+                )
+        self.paths = dict.fromkeys(self.balance, frozenset())
+
+    def may_have_stale_flows(self, paths: Paths) -> bool:
+        return self.destinations is None or any(
+            packed_address(address) in self.destinations or not self.kernel.lacks(messages.call_record(address))
+            for address in flows.narrowed(self.paths, paths)
+        )
+
+    def sweep(self, paths: Paths) -> None:
+        """Call it in the task's namespace."""
+        living = {
+            packed_address(address): set(map(packed_address, paths.get(address, ()))) for address in self.paths | paths
+        }
+        virtual = set(map(packed_address, self.balance))
+        remaining = conntrack.sweep(partial(flows.is_stale_in_task, living, virtual, locality_test()))
+        self.paths, self.destinations = paths, {destination for destination, _ in remaining}
+
 
 class Balancer:
-    """Loads virtual address rules into local tasks' namespaces, concurrently across tasks and in order per task."""
+    """The virtual addresses of all local tasks. Callers must not modify the values that they have passed."""
 
     def __init__(self, run_directory: Path, threads: NamespaceThreads, random: Random) -> None:
         self._run_directory = run_directory
         self._threads = threads
         self._random = random
-        self._tasks: dict[str, _Loaded] = {}
+        self._tables: dict[str, _Table] = {}
+        self._lock = asyncio.Lock()
 
-    async def add(self, task_id: str, wanted: Balance) -> None:
-        """Load the table of a new namespace."""
-        loaded = self._tasks[task_id] = _Loaded()
-        async with loaded.lock:
-            await self._load(task_id, loaded, balance_rules.new_table(4, ADDRESS, PORT), wanted)
+    async def add(self, task_id: str, wanted: Balance, paths: Paths) -> None:
+        """Load the table of a new namespace. Call `forget` if this fails."""
+
+        def create() -> None:
+            table = self._tables[task_id] = _Table(nf_tables.Connection(), paths)
+            table.load(wanted, self._random, messages.new_table(4, ADDRESS, PORT))
+
+        await self._threads.quickly_inside(task_namespace(self._run_directory, task_id), create)
 
     async def adopt(self, task_id: str) -> None:
-        """Take over a namespace of an earlier process. Its table stays as it is until the first `update`."""
-        loaded = self._tasks[task_id] = _Loaded()
-        async with loaded.lock:
+        """Take over a namespace of an earlier process. Its backends stay as they are until the first `update`."""
+
+        def read() -> None:
+            table = self._tables[task_id] = _Table(nf_tables.Connection())
+            table.read()
+
+        async with self._lock:
+            await self._threads.inside(task_namespace(self._run_directory, task_id), read)
+
+    async def update(self, wanted: Mapping[str, tuple[Balance, Paths]]) -> dict[str, Exception]:
+        """Update these tasks' rules, and then delete their stale entries. Returns the kernel's errors by task ID."""
+        errors: dict[str, Exception] = {}
+        callers: dict[str, _Table] = {}
+
+        def load() -> None:
+            for task_id, (backends, paths) in wanted.items():
+                if (table := self._tables.get(task_id)) is None:
+                    continue
+                try:
+                    table.load(backends, self._random)
+                    if table.may_have_stale_flows(paths):
+                        callers[task_id] = table
+                    else:
+                        table.paths = paths
+                except (OverlayError, OSError) as error:
+                    errors[task_id] = error
+
+        async def sweep(task_id: str) -> None:
             namespace = task_namespace(self._run_directory, task_id)
-            tables = await self._threads.inside(namespace, lambda: libnftables.load("list tables ip6"))
-            loaded.has_ipv6 = "table ip6 flota" in tables
-            # List one table per call. In a combined call, libnftables caches only the last table and misses the first.
-            for listed in ("list table ip flota", *(["list table ip6 flota"] if loaded.has_ipv6 else [])):
-                listing = await self._threads.inside(namespace, partial(libnftables.load, listed))
-                addresses, rows = balance.loaded(listing)
-                loaded.balance |= addresses
-                loaded.rows |= rows
+            try:
+                await self._threads.inside(namespace, partial(callers[task_id].sweep, wanted[task_id][1]))
+            except (OverlayError, OSError) as error:
+                errors[task_id] = error
 
-    async def update(self, task_id: str, wanted: Balance, alive: Set[str]) -> None:
-        """Update the rules to `wanted`, and drop connections to addresses that are not in `alive`."""
-        loaded = self._tasks.get(task_id)
-        if loaded is None:
-            return
-        async with loaded.lock:
-            await self._load(task_id, loaded, (), wanted)
-            gone = loaded.seen - alive
-            if gone:
-                namespace = task_namespace(self._run_directory, task_id)
-                await self._threads.inside(namespace, lambda: end_connections(gone))
-                loaded.seen -= gone
+        if wanted:
+            async with self._lock:
+                await self._threads.inside(None, load)
+                await asyncio.gather(*map(sweep, callers))
+        return errors
 
-    async def withdraw(self, task_id: str, wanted: Balance) -> bool:
-        """Remove the task's backends that are not in `wanted`. Returns False if a full `update` is needed."""
-        loaded = self._tasks.get(task_id)
-        if loaded is None:
-            return True
-        async with loaded.lock:
-            rest = balance.without(loaded.balance, wanted)
-            if rest is None:
-                return False
-            await self._load(task_id, loaded, (), rest)
-            return True
+    async def withdraw(self, wanted: Mapping[str, Balance]) -> bool:
+        """Remove these tasks' backends that are not wanted. Returns False if a full `update` is needed.
+
+        Raises OverlayError, OSError.
+        """
+
+        def load() -> bool:
+            is_done = True
+            for task_id, backends in wanted.items():
+                if (table := self._tables.get(task_id)) is None or table.balance == backends:
+                    continue
+                if (rest := balance.without(table.balance, backends)) is None:
+                    is_done = False
+                else:
+                    table.load(rest, self._random)
+            return is_done
+
+        async with self._lock:
+            return await self._threads.inside(None, load)
 
     def is_checked(self, task_id: str) -> bool:
         """Whether `may_wait` or `is_current` has been called for the task's current namespace."""
-        loaded = self._tasks.get(task_id)
-        return loaded is None or loaded.is_checked
+        table = self._tables.get(task_id)
+        return table is None or table.is_checked
 
     def may_wait(self, task_id: str, wanted: Balance) -> bool:
         """Whether the task's loaded rules remain valid, so that the update to `wanted` can be deferred."""
-        loaded = self._tasks.get(task_id)
-        if loaded is None:
+        if (table := self._tables.get(task_id)) is None:
             return True
-        loaded.is_checked = True
-        return not loaded.lock.locked() and may_wait(loaded.balance, wanted)
+        table.is_checked = True
+        return not self._lock.locked() and may_wait(table.balance, wanted)
 
-    def is_current(self, task_id: str, wanted: Balance, alive: Set[str]) -> bool:
+    def is_current(self, task_id: str, wanted: Balance, paths: Paths) -> bool:
         """Whether an `update` would change nothing."""
-        loaded = self._tasks.get(task_id)
-        if loaded is None:
+        if (table := self._tables.get(task_id)) is None:
             return True
-        loaded.is_checked = True
-        return not loaded.lock.locked() and loaded.balance == wanted and loaded.seen <= alive
+        table.is_checked = True
+        is_known = not self._lock.locked() and table.destinations is not None
+        return is_known and table.balance == wanted and table.paths == paths
 
     def forget(self, task_id: str) -> None:
-        """Forget a task whose namespace, including its table, is being removed."""
-        self._tasks.pop(task_id, None)
-
-    async def _load(self, task_id: str, loaded: _Loaded, before: tuple[bytes, ...], wanted: Balance) -> None:
-        needs_ipv6 = not loaded.has_ipv6 and balance.needs_ipv6(wanted)
-        tables = before + (balance_rules.new_table(6) if needs_ipv6 else ())
-        commands, rows = balance.change(loaded.balance, wanted, loaded.rows, self._random)
-        if tables or commands:
-            messages = (*tables, *balance_rules.messages(commands))
-            namespace = task_namespace(self._run_directory, task_id)
-            await self._threads.quickly_inside(namespace, lambda: nf_tables.commit(messages))
-            loaded.has_ipv6 = loaded.has_ipv6 or needs_ipv6
-        loaded.balance, loaded.rows = dict(wanted), rows
-        loaded.seen.update(*(backends for backends in wanted.values() if backends != balance.HELD))
+        """Release a task's namespace."""
+        if (table := self._tables.pop(task_id, None)) is not None:
+            table.kernel.close_soon()

@@ -6,10 +6,12 @@ task. Connections to an address in the set `addresses` are refused if no rule ha
     table ip flota {
         map services { type ipv4_addr : verdict; }
         set addresses { type ipv4_addr; }
+        set called { type ipv4_addr; flags dynamic; }
         chain output {
             type nat hook output priority -100; policy accept;
             ip daddr 127.0.0.11 udp dport 53 dnat to 127.0.0.11:61053
             ip daddr 127.0.0.11 tcp dport 53 dnat to 127.0.0.11:61053
+            add @called { ip daddr & 0.0.15.255 }
             ip daddr vmap @services
         }
         chain refuse {
@@ -18,10 +20,24 @@ task. Connections to an address in the set `addresses` are refused if no rule ha
             ip daddr @addresses meta l4proto tcp reject with tcp reset
             ip daddr @addresses reject with icmp type host-unreachable
         }
+        chain prerouting {
+            type nat hook prerouting priority -100; policy accept;
+            add @called { ip daddr & 0.0.15.255 }
+            ip daddr vmap @services
+        }
+        chain forward {
+            type filter hook forward priority filter; policy accept;
+            ct state established accept
+            ip daddr @addresses meta l4proto tcp reject with tcp reset
+            ip daddr @addresses reject with icmp type host-unreachable
+        }
     }
 
 The first two rules redirect queries for 127.0.0.11 port 53 to the task's DNS server. That server listens on another
-port, so that a container can run its own DNS server.
+port, so that a container can run its own DNS server. The last two chains serve packets that the task forwards.
+
+The set `called` tells whether the task can have conntrack entries for an address, which is far cheaper than listing
+them. It records every destination, because a flow may be older than its virtual address. The mask limits its size.
 """
 
 import socket
@@ -32,7 +48,8 @@ from flota.overlay.desired.virtual_addresses import CHAIN, MAX_HELD_RATE, ROW, C
 from flota.overlay.kernel import nft_messages as nft
 
 _SERVICES, _ADDRESSES = "services", "addresses"
-_OUTPUT, _REFUSE = "output", "refuse"
+_CALLED, _CALLED_MASK = "called", 0xFFF
+_OUTPUT, _REFUSE, _PREROUTING, _FORWARD = "output", "refuse", "prerouting", "forward"
 # The name template for a rule's anonymous map. The kernel fills in the number.
 _ANONYMOUS_ROW = "__map%d"
 
@@ -40,19 +57,41 @@ _ANONYMOUS_ROW = "__map%d"
 @cache
 def new_table(version: int, resolver: str = "", port: int = 0) -> tuple[bytes, ...]:
     """Return the messages that create a task's table, without virtual addresses. DNS goes to `resolver`:`port`."""
-    protocols = (socket.IPPROTO_UDP, socket.IPPROTO_TCP) if resolver else ()
     return (
         nft.new_table(version),
         nft.new_address_set(version, _SERVICES, to_verdicts=True),
         nft.new_address_set(version, _ADDRESSES),
+        *base_chains(version, resolver, port),
+    )
+
+
+def has_current_chains(listing: str) -> bool:
+    """Whether a table has the rules of `base_chains`. Those of releases before 0.6.0 do not."""
+    return f"set {_CALLED} " in listing
+
+
+def base_chains(version: int, resolver: str = "", port: int = 0) -> tuple[bytes, ...]:
+    """Return the messages that add the base chains to a table, or replace those of an earlier release."""
+    protocols = (socket.IPPROTO_UDP, socket.IPPROTO_TCP) if resolver else ()
+    translation = nft.record_destination(version, _CALLED, _CALLED_MASK), nft.by_destination(version, _SERVICES)
+    refusal = nft.accept_established(), *(nft.refuse(version, _ADDRESSES, with_reset) for with_reset in (True, False))
+    return (
+        nft.new_address_set(version, _CALLED, dynamic=True),
         nft.new_chain(version, _OUTPUT, "nat", -100),
         nft.new_chain(version, _REFUSE, "filter", 0),
+        nft.new_chain(version, _PREROUTING, "nat", -100, nft.PREROUTING),
+        nft.new_chain(version, _FORWARD, "filter", 0, nft.FORWARD),
+        *(nft.flush_chain(version, chain) for chain in (_OUTPUT, _REFUSE)),
         *(nft.new_rule(version, _OUTPUT, nft.to_other_port(one, resolver, 53, port)) for one in protocols),
-        nft.new_rule(version, _OUTPUT, nft.by_destination(version, _SERVICES)),
-        nft.new_rule(version, _REFUSE, nft.accept_established()),
-        nft.new_rule(version, _REFUSE, nft.refuse(version, _ADDRESSES, with_reset=True)),
-        nft.new_rule(version, _REFUSE, nft.refuse(version, _ADDRESSES, with_reset=False)),
+        *(nft.new_rule(version, chain, rule) for chain in (_OUTPUT, _PREROUTING) for rule in translation),
+        *(nft.new_rule(version, chain, rule) for chain in (_REFUSE, _FORWARD) for rule in refusal),
     )
+
+
+@lru_cache(maxsize=1024)
+def call_record(address: str) -> bytes:
+    """Return the request for an address's element in the set `called`."""
+    return nft.get_address(_names(address)[0], _CALLED, address, _CALLED_MASK)
 
 
 def messages(commands: Iterable[Command]) -> Iterator[bytes]:

@@ -5,7 +5,7 @@ during the delay; new tasks just get no connections yet. The removal of a servic
 affected tasks belong to that service and are stopping.
 """
 
-from flota.overlay.desired.virtual_addresses import Balance, only_grows
+from flota.overlay.desired.virtual_addresses import Balance, differing, only_grows
 
 # A reload waits QUIET seconds after the first change, and QUIET_AGAIN seconds after each further change. The total
 # delay is at most LONGEST seconds. Managers batch task updates for up to 0.25 s (dispatcher/status.py).
@@ -16,7 +16,8 @@ LONGEST = 2.0
 
 def may_wait(has: Balance, wanted: Balance) -> bool:
     """Whether the loaded rules `has` stay correct, because `wanted` only adds backends or removes services."""
-    return only_grows({address: behind for address, behind in has.items() if address in wanted}, wanted)
+    changed = {address: wanted[address] for address in differing(has, wanted) if address in wanted}
+    return only_grows({address: has[address] for address in changed if address in has}, changed)
 
 
 class Growth:

@@ -14,6 +14,7 @@ This module decides neither the desired state (desired/node_state.py) nor which 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import contextmanager
+from functools import cache
 
 from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.errors import OverlayError
@@ -53,6 +54,8 @@ class Reconciler:
         self._policies = policies
         self._held: set[str] = set()
         self._dirty: set[str] = set()
+        # The tasks whose last update of virtual addresses failed.
+        self._failing: set[str] = set()
         self._wake = asyncio.Event()
         # Networks whose rule updates are deferred, their pacing state, and the timer that ends the delay.
         self._waiting: set[str] = set()
@@ -104,12 +107,9 @@ class Reconciler:
             return False
         async with self._rules:
             balances = self._wanted.balances(self._wanted.in_use())
-            tasks = [
-                self._balancer.withdraw(task.id, self._wanted.balance_of(task, balances))
-                for task in self._wanted.tasks.values()
-            ]
+            tasks = {task.id: self._wanted.balance_of(task, balances) for task in self._wanted.tasks.values()}
             results = await asyncio.gather(
-                *tasks, self._publisher.withdraw(self._wanted.mesh()), return_exceptions=True
+                self._balancer.withdraw(tasks), self._publisher.withdraw(self._wanted.mesh()), return_exceptions=True
             )
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, OverlayError | OSError):
@@ -196,33 +196,30 @@ class Reconciler:
             growth[one].note(balances[one][0], now)
         grow = {one for one in dirty if growth[one].goes_on}
         self._waiting |= grow
-        alive: set[str] | None = None
+        paths = cache(self._wanted.paths)
         updates = {}
         for task in self._wanted.tasks.values():
-            on = {attachment.network_id for attachment in task.networks}
+            on = frozenset(attachment.network_id for attachment in task.networks)
             if not on & dirty:
                 continue
             if all(growth[one].is_all for one in on & dirty) and self._balancer.is_checked(task.id):
                 continue
-            alive = self._wanted.alive() if alive is None else alive
             wanted = self._wanted.balance_of(task, balances)
             if on & dirty <= grow and self._balancer.may_wait(task.id, wanted):
                 continue
-            if not self._balancer.is_current(task.id, wanted, alive):
-                updates[task.id] = (on, self._balancer.update(task.id, wanted, alive))
+            if not self._balancer.is_current(task.id, wanted, paths(on)):
+                updates[task.id] = wanted, paths(on)
         if self._waiting and self._paced is None:
             self._paced = asyncio.get_running_loop().call_later(QUIET, self._end_wait)
-        results = await asyncio.gather(*(update for _, update in updates.values()), return_exceptions=True)
+        errors = await self._balancer.update(updates)
         refused: set[str] = set()
-        for (task_id, (on, _)), result in zip(updates.items(), results, strict=True):
-            # A task that was detached meanwhile has no namespace to change.
-            if isinstance(result, OverlayError | OSError) and task_id not in self._wanted.tasks:
-                continue
-            with self._applying(f"the virtual addresses in task {task_id}") as attempt:
-                if isinstance(result, BaseException):
-                    raise result
-            if attempt.failed:
-                refused |= on
+        # A task that was detached meanwhile has no namespace to change.
+        for task_id in (errors.keys() | (self._failing & updates.keys())) & self._wanted.tasks.keys():
+            with self._applying(f"the virtual addresses in task {task_id}"):
+                if task_id in errors:
+                    refused.update(attachment.network_id for attachment in self._wanted.tasks[task_id].networks)
+                    raise errors[task_id]
+        self._failing = (self._failing - updates.keys() | errors.keys()) & self._wanted.tasks.keys()
         return refused
 
     async def _publish(self, dirty: set[str], ways: Uplinks | None) -> set[str]:
@@ -230,7 +227,7 @@ class Reconciler:
         if ways is None:
             return set()
         with self._applying("published ports") as attempt:
-            await self._publisher.update(self._wanted.mesh(), ways, self._wanted.alive())
+            await self._publisher.update(self._wanted.mesh(), ways, self._wanted)
         return dirty if attempt.failed else set()
 
     @contextmanager

@@ -330,6 +330,7 @@ class Segments:
         for segment in self._segments.values():
             segment.close()
         self._segments.clear()
+        self._node.close()
 
     def make_ready(self) -> None:
         """Load the node's own rules in advance, so that the first network does not have to wait for them."""

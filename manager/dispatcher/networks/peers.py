@@ -75,6 +75,7 @@ def peers_of(
                 ready=ready and is_replica(task),
                 canary=ready and is_canary(task),
                 starting=starting,
+                node_down=node is not None and node.status.state == NodeState.NODE_STATE_DOWN,
                 hostname=hostname,
                 stack=task.service_annotations.labels.get(STACK, ""),
                 tunnel_keys=endpoint.keys if is_encrypted(attachment.network_id) else (),

@@ -55,9 +55,16 @@ class Probes:
 
     async def answering(self, network_id: str, addresses: Iterable[str]) -> set[str]:
         """The IPv4 addresses on a network that answer within TIMEOUT. Raises OverlayError, OSError."""
+        return await self._echo(_MARK, network_id, addresses)
+
+    async def reachable(self, network_id: str, addresses: Iterable[str]) -> set[str]:
+        """Like `answering`, but muted tasks answer too."""
+        return await self._echo(b"", network_id, addresses)
+
+    async def _echo(self, mark: bytes, network_id: str, addresses: Iterable[str]) -> set[str]:
         echoes = [Echo(address) for address in addresses]
         namespace = await self._source(network_id)
-        with closing(EchoBatch(_MARK, echoes)) as batch:
+        with closing(EchoBatch(mark, echoes)) as batch:
             await self._threads.quickly_inside(namespace, batch.send)
             await asyncio.sleep(TIMEOUT)
             return {echoes[position].address for position in batch.answered()}

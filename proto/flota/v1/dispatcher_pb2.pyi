@@ -442,6 +442,7 @@ class NetworkPeer(_message.Message):
     STACK_FIELD_NUMBER: _builtins.int
     NODE_MAC_SUFFIX_FIELD_NUMBER: _builtins.int
     TARGET_PORTS_FIELD_NUMBER: _builtins.int
+    NODE_DOWN_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     task_id: _builtins.str
     """Identifies the peer within its network. For a node peer, this is the node id."""
@@ -468,6 +469,8 @@ class NetworkPeer(_message.Message):
     """The last four bytes of the node's MAC address if the bytes derived from `vtep` collide with another node's;
     otherwise 0.
     """
+    node_down: _builtins.bool
+    """Its node is DOWN. Other nodes end their flows to the task if it does not answer them either. Unset before 0.6.0."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -503,10 +506,11 @@ class NetworkPeer(_message.Message):
         stack: _builtins.str = ...,
         node_mac_suffix: _builtins.int = ...,
         target_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        node_down: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "canary", b"canary", "hostname", b"hostname", "network_id", b"network_id", "node_id", b"node_id", "node_mac_suffix", b"node_mac_suffix", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "stack", b"stack", "starting", b"starting", "target_ports", b"target_ports", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "canary", b"canary", "hostname", b"hostname", "network_id", b"network_id", "node_down", b"node_down", "node_id", b"node_id", "node_mac_suffix", b"node_mac_suffix", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "stack", b"stack", "starting", b"starting", "target_ports", b"target_ports", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

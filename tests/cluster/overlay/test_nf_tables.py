@@ -22,7 +22,7 @@ DESCRIBED = """
 text = "table ip flota {" + balance_rules.__doc__.split("table ip flota {")[1].split("The first two")[0]
 six = [line for line in text.splitlines() if "127.0.0.11" not in line]
 libnftables.load(text + "\\n".join(six).replace("ip ", "ip6 ").replace("ipv4", "ipv6").replace(
-    "icmp type host", "icmpv6 type addr"))
+    "icmp type host", "icmpv6 type addr").replace("0.0.15.255", "::fff"))
 print(listing())
 """
 MADE = """
@@ -42,6 +42,30 @@ try:
         balance.Do.REMOVE_ROW, "fd00::7")])])
 except libnftables.KernelRefused as refusal:
     print(refusal, listing() == before)
+"""
+CALLED = """
+import socket
+subprocess.run("ip link set lo up; ip -6 route add local fd00::/64 dev lo", shell=True, check=True)
+kernel = nf_tables.Connection()
+kernel.commit(balance_rules.new_table(4) + balance_rules.new_table(6))
+for family, prefix in ((socket.AF_INET, "127.9.0."), (socket.AF_INET6, "fd00::")):
+    socket.socket(family, socket.SOCK_DGRAM).sendto(b"", (f"{prefix}5", 9))
+    print(*(kernel.lacks(balance_rules.call_record(f"{prefix}{host}")) for host in (5, 6)))
+"""
+# Reduces the tables to those of release 0.5.0, and upgrades them.
+UPGRADED = """
+libnftables.load("flush chain ip flota output; delete chain ip flota prerouting; delete chain ip flota forward")
+libnftables.load("delete set ip flota called")
+assert not balance_rules.has_current_chains(libnftables.load("list table ip flota"))
+nf_tables.commit(balance_rules.base_chains(4, "127.0.0.11", 61053))
+print(listing())
+"""
+SAVED = """
+from flota.overlay.firewall import nat_hooks
+owner = nat_hooks.hold(has_ipv6=True)
+saved = listing()
+subprocess.run(["nft", "-f", "-"], input="flush ruleset\\n" + saved, text=True, check=True)
+print(saved.count("type nat"), listing() == saved)
 """
 # Occupies the closer threads, and counts the open sockets by their descriptors.
 CROWDED = """
@@ -66,7 +90,15 @@ def _inside(program: str) -> str:
 def test_generated_tables_match_the_docstring() -> None:
     described = _inside(DESCRIBED)
     assert "reject with icmpv6 addr-unreachable" in described
-    assert _inside(MADE) == described
+    assert _inside(MADE + UPGRADED) == 2 * described
+
+
+def test_the_kernel_records_which_addresses_a_task_has_called() -> None:
+    assert _inside(CALLED).splitlines() == ["False True"] * 2
+
+
+def test_a_saved_ruleset_loads_although_it_lists_the_owned_table() -> None:
+    assert _inside(SAVED) == "2 True\n"
 
 
 def test_thousands_of_backends_load_and_a_failed_commit_is_atomic() -> None:

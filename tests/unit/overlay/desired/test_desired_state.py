@@ -83,13 +83,13 @@ def test_only_the_ingress_network_publishes_ports() -> None:
     assert here.wanted.mesh() == {"mesh": {("tcp", 8080): Target(("10.0.0.6",), 80)}}
 
 
-def test_alive_has_the_addresses_of_local_tasks_and_of_peers_on_their_networks() -> None:
+def test_living_has_the_addresses_of_local_tasks_and_of_peers_on_their_networks() -> None:
     here = Here(
         a_network("app"), a_network("other"),
         a_peer("app", "t2", 2, "10.0.1.6/24", "fd00::6/64", ready=False), a_peer("other", "t3", 3, "10.0.2.7/24"),
     )  # fmt: skip
     here.tasks["t1"] = a_task("t1", app="10.0.1.5/24")
-    assert here.wanted.alive() == {"10.0.1.5", "10.0.1.6", "fd00::6"}, "stopping ones too: they finish what they have"
+    assert here.wanted.living("app").keys() == {"10.0.1.5", "10.0.1.6", "fd00::6"}, "stopping ones too"
 
 
 def test_a_peers_invalid_addresses_and_keys_are_dropped() -> None:
@@ -103,3 +103,11 @@ def test_a_peers_invalid_addresses_and_keys_are_dropped() -> None:
     # The invalid peer can still be removed.
     here.model.apply([AssignmentChange(action=AssignmentChange.ACTION_REMOVE, peer=bad)], complete=False)
     assert [peer.task_id for peer in here.model.peers("app")] == ["good"]
+
+
+def test_a_full_assignment_keeps_the_peers_of_local_networks() -> None:
+    container = a_peer("bridge", "c1", 1, "172.18.0.2/16")
+    model = Here(a_network("bridge"), container, a_network("app"), a_peer("app", "t2", 2, "10.0.1.6/24")).model
+    model.local = {"bridge"}
+    assert model.apply([], complete=True) == {"app"}
+    assert list(model.peers("bridge")) == [container]

@@ -49,8 +49,9 @@ def test_incremental_updates_match_a_freshly_built_state(batches, ingress):
         fresh.follow(peers, services)
         assert state.table.wanted() == fresh.table.wanted()
         assert state.balance == balance.wanted(services.values(), peers.values(), "n1")
+        assert state.paths.items() >= fresh.paths.items()
         assert state.sticky == balance.sticky_addresses(services.values())
-        assert state.addresses == {one.partition("/")[0] for peer in peers.values() for one in peer.addresses}
+        assert state.living().keys() == {one.partition("/")[0] for peer in peers.values() for one in peer.addresses}
 
 
 def test_unaffected_parts_are_not_recomputed():

@@ -10,7 +10,6 @@ from flota.overlay.desired.published_ports import (
     Port,
     Ports,
     Target,
-    addresses_loaded,
     ingress_ports,
     inner,
     inner_number,
@@ -19,7 +18,6 @@ from flota.overlay.desired.published_ports import (
     network_loaded,
     node_change,
     node_loaded,
-    opened_datagram_ports,
     without,
 )
 from flota.overlay.errors import PortTaken
@@ -140,22 +138,6 @@ def test_a_port_is_forwarded_for_each_ip_version_of_its_network() -> None:
     ]
 
 
-def test_udp_ports_that_gain_their_first_backend_count_as_opened() -> None:
-    shut, opened = Target((), 53), Target(("10.0.0.5",), 53)
-    more = Target(("10.0.0.5", "10.0.0.6"), 53)
-    udp, tcp = ("udp", 53), ("tcp", 53)
-    assert opened_datagram_ports({}, {udp: opened, tcp: opened}) == {(17, 53)}
-    assert opened_datagram_ports({udp: shut}, {udp: opened}) == {(17, 53)}
-    for old, new in (
-        ({}, {udp: shut}),
-        ({udp: opened}, {udp: more}),
-        ({udp: opened}, {udp: shut}),
-        ({udp: opened}, {}),
-    ):
-        assert opened_datagram_ports(old, new) == set()
-    assert opened_datagram_ports({}, {udp: ("169.254.192.1",), WEB: ("169.254.192.1",)}) == {(17, 53)}
-
-
 keys = st.tuples(st.sampled_from(["tcp", "udp", "sctp"]), st.integers(1, 65535))
 targets = st.builds(
     Target,
@@ -209,7 +191,6 @@ table inet flota {
 def test_rules_loaded_by_an_earlier_process_are_parsed_and_reconciled() -> None:
     loaded = network_loaded(LISTING)
     assert loaded.keys() == {WEB, ("udp", 53)}
-    assert addresses_loaded(LISTING) == {f"{start}{one}" for start in ("10.0.0.", "fd00::") for one in (5, 6, 7)}
     assert network_change(loaded, {WEB: Target((), 80)}, Random(1)).startswith("delete element inet flota published")
     listed = "{ tcp . 8080 : 169.254.192.1, udp . 53 : 169.254.192.3 } … { tcp . 8080 : fd7a:f108::1 }"
     assert node_loaded(listed) == {

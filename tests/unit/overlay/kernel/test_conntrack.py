@@ -1,4 +1,4 @@
-"""Parsing and selecting the kernel's conntrack entries."""
+"""Parsing the kernel's conntrack entries."""
 
 import socket
 import struct
@@ -28,8 +28,8 @@ def test_an_entrys_key_is_its_reply_tuple_zone_and_id() -> None:
     found = conntrack._connection(entry, 0, len(entry))
     assert found is not None
     assert found.key == reply + zone + id
-    assert found.original == (socket.inet_aton("192.0.2.9"), socket.inet_aton("169.254.192.1"), 6, 8080)
-    assert found.reply == (socket.inet_aton("10.0.0.5"), socket.inet_aton("192.0.2.9"), 6, 40000)
+    assert found.original == (socket.inet_aton("192.0.2.9"), socket.inet_aton("169.254.192.1"), 6, 40000, 8080)
+    assert found.reply == (socket.inet_aton("10.0.0.5"), socket.inet_aton("192.0.2.9"), 6, 80, 40000)
 
 
 def test_a_portless_entry_is_parsed_and_an_incomplete_entry_is_skipped() -> None:
@@ -46,15 +46,3 @@ def test_a_kernel_error_is_raised_unless_it_is_expected() -> None:
     conntrack._check(gone, 2)
     with pytest.raises(KernelRefused, match="connection tracking: No such file or directory"):
         conntrack._check(gone)
-
-
-def test_publishing_a_port_keeps_connections_to_that_port_on_other_machines(monkeypatch) -> None:
-    def untranslated(server: str) -> conntrack._Connection | None:
-        entry = way(1, "192.0.2.9", server, 17, (40000, 53)) + way(2, server, "192.0.2.9", 17, (53, 40000))
-        return conntrack._connection(entry, 0, len(entry))
-
-    meant = []
-    monkeypatch.setattr(conntrack, "_forget", meant.append)
-    conntrack.end_untranslated({(17, 53)})
-    assert meant[0](untranslated("127.0.0.1"))
-    assert not meant[0](untranslated("192.0.2.53"))

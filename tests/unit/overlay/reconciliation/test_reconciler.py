@@ -65,17 +65,25 @@ class Parts:
         self.new.discard(task_id)
         return not new and task_id in self.put_off
 
-    def is_current(self, task_id: str, wanted: object, alive: object) -> bool:
+    def is_current(self, task_id: str, wanted: object, paths: object) -> bool:
         self.new.discard(task_id)
         return False
 
-    async def update(self, first: Any, *rest: Any) -> None:
-        # The first argument is the ports for the publisher, and a task ID for the balancer.
-        self._do(f"balance {first}" if isinstance(first, str) else f"publish {' '.join(first)}")
+    # Balancer and Publisher. Only the publisher's `update` has further arguments.
+    async def update(self, first: Any, *rest: Any) -> dict[str, Exception]:
+        errors: dict[str, Exception] = {}
+        if rest:
+            self._do(f"publish {' '.join(first)}")
+            return errors
+        for task_id in first:
+            try:
+                self._do(f"balance {task_id}")
+            except KernelRefused as error:
+                errors[task_id] = error
+        return errors
 
-    # Balancer and Publisher.
-    async def withdraw(self, first: Any, *rest: Any) -> bool:
-        self._do(f"withdraw {first if isinstance(first, str) else 'ports'}")
+    async def withdraw(self, wanted: Any) -> bool:
+        self._do(f"withdraw {' '.join(wanted) or 'ports'}")
         return not self.takes_a_round
 
     # Publisher.
@@ -249,9 +257,9 @@ def test_a_failure_for_a_detached_task_is_not_retried() -> None:
             await asyncio.sleep(0)
             update = machine.parts.update
 
-            async def detached(first: Any, *rest: Any) -> None:
+            async def detached(first: Any, *rest: Any) -> Any:
                 machine.here.tasks.pop("t1", None)
-                await update(first, *rest)
+                return await update(first, *rest)
 
             machine.parts.update = detached  # type: ignore[method-assign]
             machine.parts.gate.set()
@@ -284,10 +292,10 @@ def test_published_ports_do_not_wait_for_virtual_addresses() -> None:
             machine.here.told(a_network("mesh", ingress=True))
             update, go_on = machine.parts.update, asyncio.Event()
 
-            async def slow(first: Any, *rest: Any) -> None:
-                if first == "t1":
+            async def slow(first: Any, *rest: Any) -> Any:
+                if "t1" in first:
                     await go_on.wait()
-                await update(first, *rest)
+                return await update(first, *rest)
 
             machine.parts.update = slow  # type: ignore[method-assign]
             machine.reconciler.touch(["app", "mesh"])

@@ -1,0 +1,131 @@
+"""Deletes the stale conntrack entries of published ports, by the rule of desired/flows.py.
+
+Listing entries is slow, so a namespace is swept only after a change that can have made some of them stale.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cache, partial
+from pathlib import Path
+
+from flota.overlay.addresses import network_namespace
+from flota.overlay.desired import flows
+from flota.overlay.desired.node_state import DesiredState
+from flota.overlay.desired.published_ports import NodePort, Ports
+from flota.overlay.kernel import conntrack
+from flota.overlay.kernel.own_addresses import locality_test
+from flota.overlay.kernel.threads import NamespaceThreads
+from flota.overlay.tasks.segments import Uplinks
+from flota.v1.objects_pb2 import Task
+from flota.v1.packed_addresses import packed_address
+
+NodePorts = Mapping[NodePort, tuple[str, ...]]
+
+
+@dataclass
+class _Swept:
+    """What the entries of a network's namespace agree with."""
+
+    # The service ID for each task address that entries may lead to.
+    tasks: dict[bytes, str | None] = field(default_factory=dict)
+    # The target port and the service of each UDP port. None if the entries are unknown.
+    udp: dict[int, tuple[int, str | None]] | None = field(default_factory=dict)
+
+
+class PortFlows:
+    """The flows through one node's published ports. Owned by the Publisher."""
+
+    def __init__(self, run_directory: Path, threads: NamespaceThreads) -> None:
+        self._run_directory = run_directory
+        self._threads = threads
+        self._networks: dict[str, _Swept] = {}
+        self._serving: set[bytes] = set()
+        self._node_needs_sweep = False
+
+    def is_idle(self) -> bool:
+        """Whether no entry can become stale."""
+        return not self._networks and not self._node_needs_sweep
+
+    def may_lead_to(self, task: Task) -> bool:
+        return any(attachment.network_id in self._networks for attachment in task.networks)
+
+    def adopt(self, network_ids: Iterable[str]) -> None:
+        """Note that a previous worker may have left entries for these networks."""
+        for network_id in network_ids:
+            self._networks[network_id] = _Swept(udp=None)
+            self._node_needs_sweep = True
+
+    def recheck(self, network_id: str) -> None:
+        """Sweep a network again, if it has had ports."""
+        if network_id in self._networks:
+            self._networks[network_id].udp = None
+
+    def note_node_change(self, old: NodePorts, new: NodePorts) -> None:
+        self._node_needs_sweep |= any(port[0] == "udp" for port, _ in old.items() ^ new.items())
+
+    async def sweep(self, networks: Mapping[str, Ports], node: NodePorts, ways: Uplinks, desired: DesiredState) -> None:
+        """Call it after loading the ports. Raises OverlayError, OSError; the next call resumes the work."""
+        for network_id in self._networks.keys() - networks.keys():
+            del self._networks[network_id]
+        for network_id, ports in networks.items():
+            if ports or network_id in self._networks:
+                await self._follow_network(network_id, ports, desired)
+        # The reverse proxy finishes its connections in the ingress network after its ports have closed.
+        used = self._networks.keys() | (desired.ingress().keys() & networks.keys())
+        serving = {packed_address(address) for network_id in used for address in ways.networks[network_id].addresses}
+        self._node_needs_sweep |= not self._serving <= serving
+        self._serving = serving
+        if self._node_needs_sweep:
+            await self._threads.inside(None, partial(_sweep_node, node, serving))
+            self._node_needs_sweep = False
+
+    async def _follow_network(self, network_id: str, ports: Ports, desired: DesiredState) -> None:
+        services = desired.living(network_id)
+        living = {packed_address(address): service_id for address, service_id in services.items()}
+        udp = {
+            number: (target.port, services.get(target.addresses[0]) if target.addresses else None)
+            for (protocol, number), target in ports.items()
+            if protocol == "udp"
+        }
+        swept = self._networks.setdefault(network_id, _Swept())
+        tasks = set(swept.tasks)
+        if swept.udp != udp or not swept.tasks.items() <= living.items():
+            swept.udp = None
+            namespace = network_namespace(self._run_directory, network_id)
+            remaining = await self._threads.inside(namespace, partial(_sweep_network, ports, living))
+            tasks = (tasks & living.keys()) | {backend for _, backend in remaining}
+        backends = set[str]().union(*{target.addresses for target in ports.values()})
+        if udp and network_id in desired.ingress():
+            # A task may send from its port without ever becoming ready.
+            backends.update(desired.local_addresses(network_id))
+        tasks.update(map(packed_address, backends))
+        swept.tasks, swept.udp = {address: living.get(address) for address in tasks}, udp
+        if not ports and not tasks:
+            del self._networks[network_id]
+
+
+def _sweep_network(ports: Ports, living: Mapping[bytes, str]) -> set[tuple[bytes, bytes]]:
+    @cache
+    def udp_backends(number: int) -> dict[bytes, int] | None:
+        if (target := ports.get(("udp", number))) is None:
+            return None
+        return {packed_address(address): target.port_at(address) for address in target.addresses}
+
+    return conntrack.sweep(partial(flows.is_stale_in_network, living, udp_backends))
+
+
+def _sweep_node(node: NodePorts, serving: set[bytes]) -> None:
+    # By (node address, port). The unspecified address stands for all addresses of its IP version.
+    targets: dict[tuple[bytes, int], tuple[bytes, int]] = {}
+    for port, values in node.items():
+        for value in values if port[0] == "udp" else ():
+            address, _, inner = value.partition(" . ")
+            uplink = packed_address(address)
+            at = packed_address(port[2]) if len(port) == 3 else bytes(len(uplink))
+            targets[at, port[1]] = uplink, int(inner or port[1])
+
+    def udp_target(address: bytes, number: int) -> tuple[bytes, int] | None:
+        target = targets.get((address, number)) or targets.get((bytes(len(address)), number))
+        return None if target == (address, number) else target
+
+    conntrack.sweep(partial(flows.is_stale_in_node, serving, udp_target, locality_test()))

@@ -1,0 +1,79 @@
+"""Finds the withdrawn tasks that are lost with their node, so that their flows can move to other tasks.
+
+The managers cannot tell a dead node from one that has only lost them, so its tasks stay peers. Each node therefore asks
+those tasks' kernels, which answer whatever the state of flota and of the program.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+
+from flota.overlay.desired.node_state import DesiredState
+from flota.overlay.errors import OverlayError
+from flota.v1.dispatcher_pb2 import NetworkPeer
+
+# A node is lost after MISSES probes in a row, which outlasts a pause of ten seconds. Probes are counted instead of
+# seconds, so that a pause of this node does not count.
+MISSES = 13
+_INTERVAL = 1.0
+# The number of tasks that are probed at a time for each node.
+_SAMPLE = 4
+
+
+class LostTasks:
+    """`reachable` returns the addresses on a network that answer. `on_change` follows DesiredState.set_lost."""
+
+    def __init__(
+        self,
+        wanted: DesiredState,
+        reachable: Callable[[str, Iterable[str]], Awaitable[set[str]]],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._wanted = wanted
+        self._reachable = reachable
+        self._on_change = on_change
+        self._misses: dict[str, int] = {}
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        revision = -1
+        withdrawn: dict[str, list[NetworkPeer]] = {}
+        while True:
+            if revision != self._wanted.model.revision:
+                revision, withdrawn = self._wanted.model.revision, self._withdrawn()
+            await asyncio.gather(self._probe(withdrawn), asyncio.sleep(_INTERVAL))
+
+    def _withdrawn(self) -> dict[str, list[NetworkPeer]]:
+        """The remote tasks without new connections whose silence would mean that they are lost, by node ID."""
+        found: dict[str, list[NetworkPeer]] = {}
+        for network_id in self._wanted.model.networks:
+            peers, services = self._wanted.model.by_id(network_id)
+            for peer in peers.values():
+                if peer.ready or peer.starting or not peer.addresses or peer.node_id == self._wanted.node_id:
+                    continue
+                if peer.service_id in services and (peer.node_down or services[peer.service_id].answers_probes):
+                    found.setdefault(peer.node_id, []).append(peer)
+        return found
+
+    async def _probe(self, withdrawn: dict[str, list[NetworkPeer]]) -> None:
+        # By network: the node of each address.
+        targets: dict[str, dict[str, str]] = {}
+        for node_id, peers in withdrawn.items():
+            start = self._misses.get(node_id, 0) * _SAMPLE % len(peers)
+            for peer in (peers[start:] + peers[:start])[:_SAMPLE]:
+                targets.setdefault(peer.network_id, {})[peer.addresses[0].partition("/")[0]] = node_id
+        probed: set[str] = set()
+        answered: set[str] = set()
+
+        async def probe(network_id: str, nodes: dict[str, str]) -> None:
+            try:
+                addresses = await self._reachable(network_id, nodes)
+            except (OverlayError, OSError):
+                return
+            probed.update(nodes.values())
+            answered.update(nodes[address] for address in addresses)
+
+        await asyncio.gather(*(probe(*target) for target in targets.items()))
+        self._misses = {node: self._misses.get(node, 0) + (node in probed) for node in withdrawn.keys() - answered}
+        lost = (peer.task_id for node, misses in self._misses.items() if misses >= MISSES for peer in withdrawn[node])
+        if self._wanted.set_lost(frozenset(lost)):
+            self._on_change()

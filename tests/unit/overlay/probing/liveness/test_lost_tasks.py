@@ -1,0 +1,47 @@
+"""When the flows to a withdrawn task end. The tests run in virtual time."""
+
+import asyncio
+
+import pytest
+
+from flota.base.background import cancel
+from flota.overlay.probing.liveness.lost_tasks import LostTasks
+from flota.v1.dispatcher_pb2 import NetworkService
+from tests.simulation.virtual_time import run
+from tests.unit.overlay.inputs import Here, a_network, a_peer
+
+
+@pytest.mark.parametrize(
+    ("silent_seconds", "node_down", "is_replaced", "ends"),
+    [
+        pytest.param(20, True, True, True, id="lost"),
+        pytest.param(11, True, True, False, id="paused"),
+        pytest.param(0, True, True, False, id="without managers"),
+        pytest.param(20, True, False, False, id="not replaced"),
+        pytest.param(20, False, True, False, id="stops behind its own firewall"),
+    ],
+)
+def test_flows_end_only_if_the_task_stays_silent_and_another_is_ready(silent_seconds, node_down, is_replaced, ends):
+    old = a_peer("app", "old", 2, "10.0.1.6/24", ready=False)
+    old.node_down = node_down
+    service = NetworkService(network_id="app", service_id="web", virtual_ip="10.0.1.2")
+    wanted = Here(a_network("app"), service, old, a_peer("app", "new", 3, "10.0.1.7/24", ready=is_replaced)).wanted
+    has_path = []
+
+    def record():
+        has_path.append("10.0.1.6" in wanted.paths(["app"])["10.0.1.2"])
+
+    async def story():
+        silence = asyncio.create_task(asyncio.sleep(silent_seconds))
+
+        async def reachable(network_id, addresses):
+            return set(addresses) if silence.done() else set(addresses) - {"10.0.1.6"}
+
+        record()
+        probing = asyncio.create_task(LostTasks(wanted, reachable, record).run())
+        await asyncio.sleep(60)
+        await cancel(probing)
+
+    run(story())
+    assert all(has_path) is not ends
+    assert has_path[-1]
