@@ -188,6 +188,7 @@ class Network:
         is_first = complete and not self._model.complete
         changes = list(changes)
         touched = self._model.apply(changes, complete)
+        self._attached.dns.follow(changes, complete)
         self._note_lookalikes(changes, complete)
         if self._model.apply_nodes(changes, complete) or is_first:
             self.wan.follow(self._node_id)

@@ -20,7 +20,7 @@ from flota.base.conditions import Code
 from flota.overlay.addresses import task_namespace
 from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.dns.resolver import links_of
-from flota.overlay.dns.server import Sockets
+from flota.overlay.dns.sockets import Sockets
 from flota.overlay.dns.task_servers import TaskServers
 from flota.overlay.errors import NotAttached, OverlayError
 from flota.overlay.firewall import rules as firewall
@@ -183,14 +183,18 @@ class AttachedTasks:
             if task.id in keep:
                 attachments.note_net_admin(keep[task.id], task)
         reopened = await self.kernel.call(self.segments.take_over, keep, set(self.tasks))
+        # The standby DNS server has left the queries to these sockets, so serve them before anything slow.
+        for task_id, listening in reopened.items():
+            if isinstance(listening, Sockets):
+                self.dns.start(keep[task_id], listening)
         if self.segments.linger:
             await self.kernel.call(self.segments.make_ready)
         await self.publisher.adopt(await self.kernel.call(self.segments.uplinks))
         for task_id, listening in reopened.items():
-            if isinstance(listening, OSError):
+            if isinstance(listening, Exception):
                 _report_not_restored(task_id, listening)
                 continue
-            self._serve(keep[task_id], listening)
+            self.tasks[task_id] = keep[task_id]
             self.publisher.hold_again(keep[task_id])
             try:
                 await self.policies.adopt(task_id)
@@ -241,7 +245,8 @@ class AttachedTasks:
             or not networks <= self.wanted.in_use()
             or any(model.networks[one].retired.subnets for one in networks)
         )
-        self._serve(kept, listening)
+        self.tasks[kept.id] = kept
+        self.dns.start(kept, listening)
         if revision != model.revision:
             # During the attach, this node may have acknowledged an allowed client that the task's rules still lack.
             await self.policies.follow(networks)
@@ -292,10 +297,6 @@ class AttachedTasks:
             self.publisher.release_ports(task.id)
             raise
         return kept, listening
-
-    def _serve(self, task: Task, listening: Sockets) -> None:
-        self.tasks[task.id] = task
-        self.dns.start(task, listening)
 
     async def _wait_for_ports(self, task: Task) -> None:
         """Wait until a standalone container's ports are open or closed, as users expect after start and stop."""

@@ -21,6 +21,7 @@ import structlog
 from flota.base import conditions, memory_budgets
 from flota.base.background import cancel, essential, lasting
 from flota.overlay import Network
+from flota.overlay.dns.standby_launcher import StandbyLauncher
 from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.network import NO_ENDPOINT, VXLAN_PORT
 from flota.overlay.probing.diagnostics.node_checks import NetworkChecks
@@ -255,6 +256,7 @@ class Worker:
         await self._network.start()
         stack.push_async_callback(self._network.stop)
         await self._adopt(stack)
+        dns_standby = StandbyLauncher(Path(self.config.run_directory))
         await self._snapshots.start()
         stack.push_async_callback(self._snapshots.stop)
         await self._serve(stack)
@@ -275,6 +277,7 @@ class Worker:
         )
         shares = partial(self._runtime.maintain_shares, self._running)
         stack.push_async_callback(cancel, asyncio.create_task(lasting(shares, "the stacks' shares")))
+        stack.push_async_callback(lambda: dns_standby.hand_over(has_tasks=bool(self._network.attached())))
 
     async def become(self, config: WorkerConfig) -> None:
         """Apply a new configuration after the machine joined or left a cluster.

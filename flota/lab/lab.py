@@ -278,6 +278,10 @@ class Lab:
         if not python.exists() or blocking_programs.run(check, timeout=300).code:
             raise LabError(f"invalid environment {str(environment)!r}: a virtual environment with flota is needed")
         before = one.daemon
+        if layout.interpreter(one.disk) != str(python):
+            # As the package's postinst does, for releases that do not start the standby DNS server themselves.
+            standby = [str(python), "-P", "-m", "flota.overlay.dns_standby", "/run/flota", "--wait"]
+            one.exec(["sh", "-c", 'setsid -f "$@" 2>/dev/null', "sh", *standby], check=False)
         layout.set_interpreter(one.disk, python)
         (one.disk / "ends").unlink(missing_ok=True)
         os.kill(process, signal.SIGHUP)

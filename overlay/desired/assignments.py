@@ -18,7 +18,7 @@ from flota.v1.objects_pb2 import Network
 from flota.v1.packed_addresses import packed_address
 
 _log = structlog.get_logger("overlay")
-_KINDS = ("network", "peer", "service")
+KINDS = ("network", "peer", "service")
 
 
 class Model:
@@ -38,7 +38,7 @@ class Model:
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> set[str]:
         """Apply assignment changes, and return the IDs of the affected networks."""
-        relevant = [change for change in changes if change.WhichOneof("item") in _KINDS]
+        relevant = [change for change in changes if change.WhichOneof("item") in KINDS]
         touched = {touched for change in relevant for touched in self._apply_one(change)}
         if complete:
             self.complete = True
@@ -75,11 +75,11 @@ class Model:
         """Return a network's peers and services by ID. An unchanged peer or service keeps its object identity."""
         return self._peers.get(network_id, {}), self._services.get(network_id, {})
 
-    def assignments(self) -> Iterator[AssignmentChange]:
-        """Yield a full assignment that recreates this model, without the node-local networks."""
+    def assignments(self, *, with_local: bool = False) -> Iterator[AssignmentChange]:
+        """Yield a full assignment that recreates this model, by default without the node-local networks."""
         yield from (AssignmentChange(wan_node=node) for node in self.wan_nodes.values())
         for network_id, network in self.networks.items():
-            if network_id not in self.local:
+            if with_local or network_id not in self.local:
                 yield AssignmentChange(network=network)
                 yield from (AssignmentChange(service=service) for service in self.services(network_id))
                 yield from (AssignmentChange(peer=peer) for peer in self.peers(network_id))

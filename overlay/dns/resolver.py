@@ -26,6 +26,8 @@ Links = Mapping[str, Sequence[tuple[str, str]]]
 
 # Size of the record cache, in names; when it is full, it is cleared.
 _MAX_CACHED_NAMES = 4096
+# The record types that say where a name leads. For its own names, the swarm alone answers them.
+_ADDRESS_KINDS = frozenset((wire.A, wire.AAAA, wire.ANY, wire.PTR, wire.CNAME, wire.SVCB, wire.HTTPS))
 
 
 @lru_cache(maxsize=65536)
@@ -43,6 +45,18 @@ def _records(kind: int, addresses: Iterable[str]) -> list[bytes]:
     return []
 
 
+def may_be_public(question: wire.Question, answer: bytes) -> bool:
+    """Whether upstream servers may have records that the swarm's `answer` lacks: an alias can be a real domain."""
+    if question.kind in _ADDRESS_KINDS or wire.has_records(answer):
+        return False
+    return "." in _service_name(question.name).removeprefix("tasks.")
+
+
+def _service_name(name: str) -> str:
+    """Return NAME of `_PORT._PROTOCOL.NAME`, or else the whole name."""
+    return name.split(".", 2)[-1] if name.startswith("_") else name
+
+
 def links_of(task: Task) -> Links:
     """Return the link aliases of all of a task's networks, in lower case."""
     links: dict[str, list[tuple[str, str]]] = {}
@@ -56,7 +70,7 @@ class Resolver:
     """Names as seen by tasks on this node. `random` shuffles the answers."""
 
     def __init__(self, model: Model, random: Random) -> None:
-        self._model = model
+        self.model = model
         self._shuffle: Callable[[list[bytes]], None] = random.shuffle
         # The record cache, valid for this revision of the model.
         self._revision = -1
@@ -67,6 +81,10 @@ class Resolver:
         # When each address record was last part of an answer.
         self._answered_at: dict[bytes, float] = {}
 
+    def use(self, model: Model) -> None:
+        """Answer from another model."""
+        self.model, self._revision = model, -1
+
     def cached_tasks(self) -> list[str]:
         """The ids of the tasks that get no traffic, but whose addresses a client may still have in its cache."""
         expired = time.monotonic() - DNS_CACHE_TIMEOUT
@@ -75,8 +93,8 @@ class Resolver:
             return []
         return [
             peer.task_id
-            for network_id in self._model.networks
-            for peer in self._model.peers(network_id)
+            for network_id in self.model.networks
+            for peer in self.model.peers(network_id)
             if not peer.ready
             and any(_record(address.partition("/")[0]) in self._answered_at for address in peer.addresses)
         ]
@@ -115,13 +133,15 @@ class Resolver:
     ) -> bytes | None:
         """Return the answer for a task on `networks`, or None if the query must go upstream.
 
-        `limit` is the maximum size in bytes; None means unlimited.
+        `limit` is the maximum size in bytes; None means TCP.
         """
+        if question.record_class not in (wire.IN, wire.ANY):
+            return None
         if question.kind == wire.PTR:
             return self._reverse(question, networks, limit)
         stack = self._stack_of(task_id, networks)
         if question.kind == wire.SRV:
-            service = question.name.split(".", 2)[-1] if question.name.startswith("_") else question.name
+            service = _service_name(question.name)
             places = self._find(question.name, networks, NameTable.service, self._holders(service, networks, stack))
             if places is None:
                 return None
@@ -132,8 +152,8 @@ class Resolver:
         if known is None:
             known = self._known(question.kind, question.name, networks, stack)
         if known is None:
-            # Before the first full assignment an unknown name may still exist, so answer SERVFAIL, not NXDOMAIN.
-            if not self._model.complete and "." not in question.name:
+            # With neither saved names nor a full assignment, an unknown name may still exist: avoid NXDOMAIN.
+            if not self.model.complete and "." not in question.name:
                 return wire.reply(question, wire.SERVFAIL)
             return None
         self._answered_at.update(dict.fromkeys(known, time.monotonic()))
@@ -149,7 +169,7 @@ class Resolver:
     def _with_itself(self, question: wire.Question, known: list[bytes], task: Task, is_checked: bool) -> list[bytes]:
         """If the query is for the task's own service, put the task's address first and drop the virtual address."""
         for place in task.networks:
-            peers, services = self._model.by_id(place.network_id)
+            peers, services = self.model.by_id(place.network_id)
             own, service = peers.get(task.id), services.get(task.service_id)
             if service is None or not (service.single_replica or (is_checked and not (own and own.ready))):
                 continue
@@ -166,7 +186,7 @@ class Resolver:
     def _starting_tasks(self, name: str, networks: Sequence[str], task_id: str) -> list[str]:
         """If `name` resolves to the tasks of the client's own service, return the addresses of its starting tasks."""
         for network_id in networks:
-            peers, services = self._model.by_id(network_id)
+            peers, services = self.model.by_id(network_id)
             if (own := peers.get(task_id)) is None:
                 continue
             names = names_of_all_tasks(own, services.get(own.service_id))
@@ -178,7 +198,7 @@ class Resolver:
     def _stack_of(self, task_id: str, networks: Sequence[str]) -> str:
         # A plain loop for speed, because every query runs this code.
         for network_id in networks:
-            if (peer := self._model.by_id(network_id)[0].get(task_id)) is not None:
+            if (peer := self.model.by_id(network_id)[0].get(task_id)) is not None:
                 return peer.stack
         return ""
 
@@ -206,9 +226,9 @@ class Resolver:
 
         The result is cached until the model changes, so callers must not modify it.
         """
-        if self._revision != self._model.revision or len(self._records) >= _MAX_CACHED_NAMES:
+        if self._revision != self.model.revision or len(self._records) >= _MAX_CACHED_NAMES:
             self._records.clear()
-            self._revision = self._model.revision
+            self._revision = self.model.revision
         key = (kind, name, tuple(networks), stack)
         try:
             return self._records[key]
@@ -231,11 +251,11 @@ class Resolver:
     def _places(self, name: str, networks: Sequence[str]) -> Iterator[tuple[NameTable, str]]:
         """Yield (table, name) for each network, and also the name without its `.NETWORK` suffix if it has one."""
         for network_id in networks:
-            table = self._model.names(network_id)
+            table = self.model.names(network_id)
             if table is None:
                 continue
             yield table, name
-            network = self._model.networks.get(network_id)
+            network = self.model.networks.get(network_id)
             suffix = f".{network.spec.annotations.name.lower()}" if network else ""
             if len(suffix) > 1 and name.endswith(suffix):
                 yield table, name[: -len(suffix)]
@@ -245,8 +265,8 @@ class Resolver:
         if address is None:
             return None
         for network_id in networks:
-            table = self._model.names(network_id)
-            network = self._model.networks.get(network_id)
+            table = self.model.names(network_id)
+            network = self.model.networks.get(network_id)
             name = table.reverse(address) if table else None
             if name is not None:
                 full = f"{name}.{network.spec.annotations.name}" if network else name

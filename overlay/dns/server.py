@@ -1,61 +1,27 @@
 """The DNS server of one task: two sockets in its namespace, served on the worker's event loop.
 
-`open_sockets` creates the sockets on the overlay's kernel thread, inside the namespace. The Server then owns them.
+The server never refuses a query for lack of capacity, because resolvers give up after SERVFAIL or a closed connection.
 """
 
 import asyncio
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Any
 
 from flota.base.background import cancel
 from flota.overlay.dns import wire
-from flota.overlay.dns.resolver import Links, Resolver
+from flota.overlay.dns.resolver import Links, Resolver, may_be_public
+from flota.overlay.dns.sockets import Client, Sockets
 from flota.overlay.dns.upstream import HostConfiguration, Upstream
 
-ADDRESS = "127.0.0.11"
-# The listening port, which is above the ephemeral range. balance.base_rules redirects port 53 to it.
-PORT = 61053
 # The number of queries to read from one socket before serving other tasks.
 _BURST = 32
 _IDLE = 10.0
-_CONNECTIONS = 64
-# The maximum pending upstream queries per task, so that a flooding task does not starve the others.
-_WAITING = 128
-_RECEIVE_BUFFER = 1 << 20
-
-
-@dataclass(frozen=True)
-class Sockets:
-    """A DNS server's sockets. `has_uplink` says whether their namespace had an uplink when they were opened."""
-
-    datagram: socket.socket
-    stream: socket.socket
-    has_uplink: bool
-
-    def close(self) -> None:
-        self.datagram.close()
-        self.stream.close()
-
-
-def open_sockets(*, has_uplink: bool) -> Sockets:
-    """Bind the UDP and TCP sockets in the calling thread's namespace. Its loopback interface must be up."""
-    datagram = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-    stream = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-    try:
-        datagram.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
-        stream.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        datagram.bind((ADDRESS, PORT))
-        stream.bind((ADDRESS, PORT))
-        stream.listen(_CONNECTIONS)
-    except BaseException:
-        datagram.close()
-        stream.close()
-        raise
-    return Sockets(datagram, stream, has_uplink)
+# Further TCP connections wait in the backlog.
+_CONNECTIONS = 256
+# The maximum pending upstream queries per task, so that a flood does not starve other tasks. Further ones are dropped.
+_WAITING = 1024
 
 
 class Server:
@@ -88,65 +54,77 @@ class Server:
         self._tcp_queries: set[asyncio.Task[None]] = set()
         self._forwards: set[asyncio.Task[None]] = set()
         self._loop.add_reader(sockets.datagram, self._readable)
-        self._loop.add_reader(sockets.stream, self._connectable)
+        self._accept()
 
     def follow(self, networks: Sequence[str], *, has_uplink: bool) -> None:
         """Update the task's networks and uplink status."""
         self._networks = networks
         self.has_uplink = has_uplink
 
+    async def drain(self) -> None:
+        """Stop reading datagrams, and wait for the pending upstream queries."""
+        self._loop.remove_reader(self._sockets.datagram)
+        await asyncio.gather(*self._forwards)
+
     async def close(self) -> None:
         """Stop serving; pending upstream queries are dropped."""
         self._loop.remove_reader(self._sockets.datagram)
-        self._loop.remove_reader(self._sockets.stream)
+        if self._sockets.stream is not None:
+            self._loop.remove_reader(self._sockets.stream)
         self._sockets.close()
         work = [*self._tcp_queries, *self._forwards]
         await cancel(*work)
 
     def _readable(self) -> None:
-        datagram = self._sockets.datagram
         for _ in range(_BURST):
             try:
-                data, asker = datagram.recvfrom(4096)
+                data, client = self._sockets.receive()
             except OSError:
                 return
             try:
                 question = wire.parse(data)
             except wire.Malformed as error:
                 if error.reply is not None:
-                    self._send(error.reply, asker)
+                    self._send(error.reply, client)
                 continue
             answer = self._resolver.answer(question, self._networks, question.limit, self.links, self.task_id)
-            if answer is not None:
-                self._send(answer, asker)
-            elif len(self._forwards) >= _WAITING:
-                self._send(wire.reply(question, wire.SERVFAIL), asker)
-            else:
-                _keep(self._forwards, self._loop.create_task(self._forward(data, question, asker)))
+            if answer is not None and not may_be_public(question, answer):
+                self._send(answer, client)
+            elif len(self._forwards) < _WAITING:
+                _keep(self._forwards, self._forward(data, question, answer, client))
 
-    def _send(self, answer: bytes, asker: Any) -> None:
+    def _send(self, answer: bytes, client: Client) -> None:
         # Ignore a full buffer or a vanished client: clients retry their queries.
         with suppress(OSError):
-            self._sockets.datagram.sendto(answer, asker)
+            self._sockets.send(answer, client)
 
-    async def _forward(self, data: bytes, question: wire.Question, asker: Any) -> None:
-        self._send(await self._upstream.ask(data, question, await self._servers(), stream=False), asker)
+    async def _forward(self, data: bytes, question: wire.Question, local: bytes | None, client: Client) -> None:
+        self._send(await self._ask_upstream(data, question, local, stream=False), client)
 
-    async def _servers(self) -> Sequence[str]:
-        if self._nameservers:
-            return self._nameservers
-        return (await self._host.read()).nameservers if self.has_uplink else ()
+    async def _ask_upstream(self, data: bytes, question: wire.Question, local: bytes | None, *, stream: bool) -> bytes:
+        """`local` is the empty answer for a name of the swarm, which exists whatever the upstream servers say."""
+        if self._nameservers or not self.has_uplink:
+            answer = await self._upstream.ask(data, question, self._nameservers, stream)
+        elif servers := (await self._host.read()).nameservers:
+            answer = await self._upstream.ask(data, question, servers, stream)
+        else:
+            answer = await self._upstream.ask_localhost(data, question, stream)
+        return answer if local is None or wire.response_code(answer) == wire.NOERROR else local
 
-    def _connectable(self) -> None:
+    def _accept(self) -> None:
+        if (listener := self._sockets.stream) is not None and listener.fileno() >= 0:
+            self._loop.add_reader(listener, self._connectable, listener)
+
+    def _connectable(self, listener: socket.socket) -> None:
+        if len(self._tcp_queries) >= _CONNECTIONS:
+            self._loop.remove_reader(listener)
+            return
         try:
-            connection, _asker = self._sockets.stream.accept()
+            connection, _client = listener.accept()
         except OSError:
             return
         connection.setblocking(False)
-        if len(self._tcp_queries) >= _CONNECTIONS:
-            connection.close()
-            return
-        _keep(self._tcp_queries, self._loop.create_task(self._serve_tcp(connection)))
+        _keep(self._tcp_queries, self._serve_tcp(connection)).add_done_callback(lambda _: self._accept())
 
     async def _serve_tcp(self, connection: socket.socket) -> None:
         reader, writer = await asyncio.open_connection(sock=connection)
@@ -172,11 +150,13 @@ class Server:
         except wire.Malformed as error:
             return error.reply
         answer = self._resolver.answer(question, self._networks, None, self.links, self.task_id)
-        if answer is None:
-            answer = await self._upstream.ask(data, question, await self._servers(), stream=True)
+        if answer is None or may_be_public(question, answer):
+            answer = await self._ask_upstream(data, question, answer, stream=True)
         return answer
 
 
-def _keep(tasks: set[asyncio.Task[None]], task: asyncio.Task[None]) -> None:
+def _keep(tasks: set[asyncio.Task[None]], work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+    task = asyncio.create_task(work)
     tasks.add(task)
     task.add_done_callback(tasks.discard)
+    return task

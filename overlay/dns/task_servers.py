@@ -1,31 +1,52 @@
 """The DNS servers of this node's tasks, one in each task's namespace."""
 
 import socket
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import Random
 
 from flota.overlay.addresses import task_namespace
 from flota.overlay.desired.assignments import Model
 from flota.overlay.dns.resolver import Resolver, links_of
-from flota.overlay.dns.server import ADDRESS, Server, Sockets
+from flota.overlay.dns.saved_names import SavedNames
+from flota.overlay.dns.server import Server
+from flota.overlay.dns.sockets import ADDRESS, Sockets
 from flota.overlay.dns.upstream import HostConfiguration, Open, Upstream, make_socket
 from flota.overlay.kernel.threads import NamespaceThreads
+from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
 
 
 class TaskServers:
-    """The servers by task id. They share one resolver, and the node's upstream servers unless a task has its own."""
+    """The servers by task id. They share one resolver, and the node's upstream servers unless a task has its own.
+
+    Until `model` is complete, they answer from the names that the last worker saved.
+    """
 
     def __init__(self, run_directory: Path, model: Model, threads: NamespaceThreads, host: HostConfiguration) -> None:
         self.host = host
         self._run_directory = run_directory
         self._threads = threads
-        self.resolver = Resolver(model, Random())
+        self._model = model
+        self._saved = SavedNames(run_directory)
+        self.resolver = Resolver(self._saved.load(), Random())
         self._upstream = Upstream()
         self._servers: dict[str, Server] = {}
 
     def __getitem__(self, task_id: str) -> Server:
         return self._servers[task_id]
+
+    def __iter__(self) -> Iterator[Server]:
+        return iter(self._servers.values())
+
+    def follow(self, changes: Sequence[AssignmentChange], complete: bool) -> None:
+        """Serve and save the changes that have just been applied to the model."""
+        if complete:
+            self.resolver.use(self._model)
+        elif not self._model.complete:
+            self.resolver.model.apply(changes, complete=False)
+        if self.resolver.model.complete:
+            self._saved.save(self.resolver.model, changes, complete)
 
     def start(self, task: Task, sockets: Sockets) -> None:
         """Answer the task's queries on these sockets."""

@@ -31,7 +31,7 @@ _QUARANTINE = 10.0
 _CACHED = 4096
 # Bytes. Larger answers are rare, and not cached.
 _LARGEST_CACHED = 4096
-_IN_FLIGHT = 512
+_IN_FLIGHT = 2048
 _PORT = 53
 # Seconds between two checks of resolv.conf, and for which a query waits for a check.
 _RELOAD_INTERVAL = 0.01
@@ -110,7 +110,11 @@ class HostConfiguration:
 
 
 def _is_error(answer: bytes) -> bool:
-    return answer[3] & 0x0F in (wire.SERVFAIL, wire.REFUSED)
+    return wire.response_code(answer) in (wire.SERVFAIL, wire.REFUSED)
+
+
+def _without_servers(question: wire.Question) -> bytes:
+    return wire.reply(question, wire.SERVFAIL if "." in question.name else wire.NXDOMAIN)
 
 
 class Upstream:
@@ -137,8 +141,7 @@ class Upstream:
     async def ask(self, data: bytes, question: wire.Question, servers: Sequence[str], stream: bool) -> bytes:
         """The answer to the query `data` over UDP, or TCP if `stream`; SERVFAIL when no server answers."""
         if not servers:
-            code = wire.SERVFAIL if "." in question.name else wire.NXDOMAIN
-            return wire.reply(question, code)
+            return _without_servers(question)
         # The question section holds name, type and class, and names are case-insensitive. The rest of the query (EDNS
         # size, DNSSEC flag, cookie) affects the answer, so it is part of the cache key too.
         rest = data[12 + len(question.section) :]
@@ -146,8 +149,6 @@ class Upstream:
         cached = self._cached(key, question)
         if cached is not None and (stream or len(cached) <= question.limit):
             return cached
-        if self._slots.locked():
-            return wire.reply(question, wire.SERVFAIL)
         unanswered: set[str] = set()
         async with self._slots:
             answer = await self._first_good(data, self._in_order(servers), stream, unanswered)
@@ -163,6 +164,11 @@ class Upstream:
             return wire.reply(question, wire.SERVFAIL)
         self._keep(key, question, answer)
         return answer
+
+    async def ask_localhost(self, data: bytes, question: wire.Question, stream: bool) -> bytes:
+        """Ask the default server of a resolv.conf(5) that names none. Its absence is no outage."""
+        async with self._slots:
+            return await self._first_good(data, ["127.0.0.1"], stream, set()) or _without_servers(question)
 
     def _in_order(self, servers: Sequence[str]) -> list[str]:
         """Sort the servers so that those with a recent timeout come last."""
@@ -196,14 +202,14 @@ class Upstream:
         """Query one server; None on failure. A server that fails or exceeds STAGGER is marked as unreachable."""
         query = struct.pack("!H", secrets.randbits(16)) + data[2:]
         unanswered.add(server)
-        idle_time = asyncio.get_running_loop().call_later(STAGGER, self._mark_unreachable, server)
+        slow_timer = asyncio.get_running_loop().call_later(STAGGER, self._mark_unreachable, server)
         try:
             answer = await (self._over_tcp(query, server) if stream else self._over_udp(query, server))
         except (OSError, EOFError, ValueError):
             self._mark_unreachable(server)
             return None
         finally:
-            idle_time.cancel()
+            slow_timer.cancel()
         self._unreachable_until.pop(server, None)
         unanswered.discard(server)
         if not _is_error(answer):

@@ -11,12 +11,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 A, PTR, SOA, AAAA, SRV, OPT, ANY = 1, 12, 6, 28, 33, 41, 255
+CNAME, SVCB, HTTPS = 5, 64, 65
 IN = 1
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED = 0, 1, 2, 3, 4, 5
+BADVERS = 16
 
 # Answers without EDNS fit into this many bytes over UDP.
 PLAIN_SIZE = 512
 _LARGEST_UDP = 4096
+_LARGEST_TCP = 65535
 _MAX_NAME = 255
 _QR, _AA, _TC, _RD, _RA = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080
 _OPCODE = 0x7800
@@ -39,6 +42,7 @@ class Question:
     section: bytes
     limit: int
     edns: bool
+    record_class: int = IN
 
 
 class Malformed(ValueError):
@@ -69,7 +73,7 @@ def parse(data: bytes) -> Question:
                 raise refusal
             labels.append(data[offset + 1 : offset + 1 + length])
             offset += 1 + length
-        kind, _class = struct.unpack_from("!HH", data, offset + 1)
+        kind, record_class = struct.unpack_from("!HH", data, offset + 1)
     except (IndexError, struct.error):
         raise refusal from None
     end = offset + 5
@@ -79,24 +83,36 @@ def parse(data: bytes) -> Question:
         edns = True
         limit = min(max(PLAIN_SIZE, int.from_bytes(data[end + 3 : end + 5], "big")), _LARGEST_UDP)
     name = b".".join(labels).decode("latin-1").lower()
-    return Question(identifier, flags, name, kind, data[12:end], limit, edns)
+    question = Question(identifier, flags, name, kind, data[12:end], limit, edns, record_class)
+    # Only EDNS version 0 exists (RFC 6891, 6.1.3).
+    if edns and any(data[end + 6 : end + 7]):
+        raise Malformed(reply(question, BADVERS))
+    return question
 
 
 def reply(question: Question, code: int = NOERROR, records: Sequence[bytes] = (), limit: int | None = None) -> bytes:
-    """Build an answer. Records that do not fit into `limit` bytes are omitted, and the TC flag is set."""
-    extra = b"\x00\x00\x29" + struct.pack("!HIH", _LARGEST_UDP, 0, 0) if question.edns else b""
-    flags = _QR | _AA | _RA | (question.flags & _RD) | code
+    """Build an answer. Records that do not fit into `limit` bytes (None: into a TCP message) are omitted."""
+    extra = b"\x00\x00\x29" + struct.pack("!HIH", _LARGEST_UDP, code >> 4 << 24, 0) if question.edns else b""
+    flags = _QR | _AA | _RA | (question.flags & _RD) | (code & 0x0F)
     count = len(records)
-    if limit is not None:
-        available = limit - 12 - len(question.section) - len(extra)
-        for fits, record in enumerate(records):
-            available -= len(record)
-            if available < 0:
-                flags |= _TC
-                count = fits
-                break
+    available = (limit or _LARGEST_TCP) - 12 - len(question.section) - len(extra)
+    for fits, record in enumerate(records):
+        available -= len(record)
+        if available < 0:
+            # Over TCP the client has no larger transport to try, and some discard a truncated answer.
+            flags |= _TC if limit else 0
+            count = fits
+            break
     header = _HEADER.pack(question.id, flags, 1, count, 0, 1 if question.edns else 0)
     return b"".join((header, question.section, *records[:count], extra))
+
+
+def response_code(answer: bytes) -> int:
+    return answer[3] & 0x0F
+
+
+def has_records(answer: bytes) -> bool:
+    return any(answer[6:8])
 
 
 @dataclass(frozen=True, slots=True)

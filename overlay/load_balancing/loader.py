@@ -16,7 +16,7 @@ from flota.overlay.desired import flows
 from flota.overlay.desired import virtual_addresses as balance
 from flota.overlay.desired.flows import Paths
 from flota.overlay.desired.virtual_addresses import Balance, Rows
-from flota.overlay.dns.server import ADDRESS, PORT
+from flota.overlay.dns.sockets import ADDRESS, PORT
 from flota.overlay.errors import OverlayError
 from flota.overlay.kernel import conntrack, libnftables, nf_tables
 from flota.overlay.kernel.own_addresses import locality_test

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from flota.overlay.dns.server import ADDRESS
+from flota.overlay.dns.sockets import ADDRESS
 from flota.overlay.dns.upstream import HostResolver
 from flota.v1.host_lines import DOMAIN, with_node
 from flota.v1.network_options import HOST

@@ -19,7 +19,7 @@ from flota.base.format_versions import message_bytes, parse_message
 from flota.overlay.addresses import interface, task_namespace, version_of
 from flota.overlay.desired.proxy_protocol import proxied
 from flota.overlay.desired.underlay import Underlay, gateways, network_mtu, other_subnets, versions
-from flota.overlay.dns.server import Sockets, open_sockets
+from flota.overlay.dns.sockets import Sockets, open_sockets
 from flota.overlay.errors import BadAddress, KernelRefused, UnknownNetwork
 from flota.overlay.kernel import namespaces, netlink
 from flota.overlay.kernel.announcements import announce

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from flota.overlay.addresses import task_namespace, uplink_index, version_of
 from flota.overlay.desired.forwarding import Forwarding
 from flota.overlay.desired.underlay import Underlay, versions
-from flota.overlay.dns.server import Sockets
+from flota.overlay.dns.sockets import Sockets
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall.foreign_firewalls import FirewallExceptions
 from flota.overlay.firewall.node_namespace import NodeNamespace
@@ -272,7 +272,7 @@ class Segments:
             },
         )
 
-    def take_over(self, keep: Mapping[str, Task], served: Collection[str]) -> dict[str, Sockets | OSError]:
+    def take_over(self, keep: Mapping[str, Task], served: Collection[str]) -> dict[str, Sockets | Exception]:
         """Adopt the tasks in `keep` and their networks after a restart, and remove all other tasks and networks.
 
         Tasks in `served` are left alone. Returns new DNS server sockets for each task in `keep`, or the error that
@@ -309,11 +309,11 @@ class Segments:
             self._admit()
         else:
             self._node.remove()
-        reopened: dict[str, Sockets | OSError] = {}
+        reopened: dict[str, Sockets | Exception] = {}
         for task_id in keep:
             try:
                 reopened[task_id] = attachments.reopen(task_id, self._run_directory, self._underlay)
-            except OSError as error:
+            except (KernelRefused, OSError) as error:
                 reopened[task_id] = error
         return reopened
 

@@ -71,7 +71,7 @@ LAYERS = {
         errors addresses kernel desired
         dns firewall wireguard wan vxlan tasks load_balancing policy ingress reconciliation
         probing.packets probing.echo probing.liveness probing.data_path probing.diagnostics probing
-        task_lifecycle network
+        task_lifecycle network dns_standby
     """.split(),  # noqa: SIM905
     "flota.worker": """
         chroot labels metrics overlayfs private_directories tars engine_events engine_metrics kept_packages
@@ -91,7 +91,7 @@ LAYERS = {
 # Programs of other packages that a package starts as child processes. An import check cannot see these dependencies.
 STARTS = {
     "flota.cli": {"flota.lab", "flota.node", "flota.simulation"},
-    "flota.lab": {"flota.cli", "flota.node"},
+    "flota.lab": {"flota.cli", "flota.node", "flota.overlay"},
     "flota.manager": {"flota.checkout"},
 }
 

@@ -4,7 +4,7 @@ import ipaddress
 import socket
 import time
 
-from flota.overlay.dns.server import ADDRESS
+from flota.overlay.dns.sockets import ADDRESS
 
 # The timeout of each query, in seconds.
 _LIMIT = 3.0

@@ -1,5 +1,7 @@
 """Networks across two nodes: reachability, names, isolation, withdrawal, restarts. Needs root."""
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -230,6 +232,20 @@ def test_a_complete_assignment_replaces_all_earlier_state(machines: Machines, no
     assert "192.0.2.2" not in inner(a, APP, "bridge fdb")
 
 
+UNANSWERED_QUERIES = """
+import socket
+for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):
+    client = socket.socket(type=kind)
+    client.settimeout(0.1)
+    try:
+        client.connect(("127.0.0.11", 53))
+        client.send(b"?")
+        client.recv(1)
+    except OSError as error:
+        print(type(error).__name__)
+"""
+
+
 def test_a_restarted_worker_adopts_its_tasks_networks(machines: Machines, nodes: list[Node]) -> None:
     a, b = nodes
     stale = task("stale", "stale", 1, (APP, "10.90.1.9/24"), (OTHER, "10.90.2.9/24"))
@@ -239,13 +255,22 @@ def test_a_restarted_worker_adopts_its_tasks_networks(machines: Machines, nodes:
     server = b.background(DB, ECHO)
     try:
         a.crash()
-        # Containers keep their connectivity without the worker. Only DNS depends on it.
+        # Containers keep their connectivity without the worker.
         assert a.pings(WEB, "10.90.1.6")
-        a.start()
-        a.call("adopt", tasks=[WEB.id])
+        assert a.python(WEB, UNANSWERED_QUERIES).split() == ["TimeoutError"] * 2
+        program = [sys.executable, "-P", "-m", "flota.overlay.dns_standby", str(a.run_directory)]
+        with subprocess.Popen(["nsenter", f"--net=/run/netns/{a.name}", *program], stdout=subprocess.PIPE) as standby:
+            try:
+                standby.stdout.read()
+                assert a.resolve(WEB, "db") == ["10.90.1.6"]
+                a.start()
+                a.call("adopt", tasks=[WEB.id])
+                assert standby.wait(60) == 0
+            finally:
+                standby.kill()
         assert a.pings(WEB, "10.90.1.6")
-        # DNS returns SERVFAIL until a manager has sent assignments.
-        assert a.resolve(WEB, "db") == ["SERVFAIL"]
+        # Until a manager has sent assignments, DNS has the names from before the crash.
+        assert a.resolve(WEB, "db") == a.resolve(WEB, "tasks.db") == ["10.90.1.6"]
         # DB was withdrawn while the worker was down: entries missing from the complete assignment are removed.
         a.apply(update(APP), update(peer(WEB, a, APP)), complete=True)
         assert not a.pings(WEB, "10.90.1.6")

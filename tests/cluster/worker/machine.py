@@ -203,6 +203,9 @@ class Machine:
     def close(self) -> None:
         """Remove the machine, including the leftovers of a dead worker."""
         self._end_processes()
+        # The standby DNS server ends with the tasks' namespaces.
+        if self._watchdog.poll() is None:
+            run(*self.entering("sh", "-c", 'umount -l "$0"/netns/*', str(self.run_directory)), check=False)
         self._watchdog.kill()
         self._watchdog.wait()
         assert self._watchdog.stdout is not None

@@ -173,6 +173,25 @@ def test_an_oversized_reply_is_truncated_and_sets_tc(edns: int, fit: int) -> Non
     assert (whole.header.tc, len(whole.rr)) == (0, 200)
 
 
+def test_an_answer_over_tcp_has_the_records_that_fit_its_length_field() -> None:
+    answer = wire.reply(question("web"), wire.NOERROR, [wire.address_record("10.0.0.1", 2)] * 5000)
+    assert 65535 - 16 < len(answer) <= 65535
+
+
+def test_an_unknown_edns_version_gets_badvers() -> None:
+    query = DNSRecord.question("web")
+    query.add_ar(EDNS0(version=1))
+    with pytest.raises(wire.Malformed) as caught:
+        wire.parse(bytes(query.pack()))
+    answer = DNSRecord.parse(caught.value.reply)
+    assert (answer.header.rcode, answer.ar[0].edns_rcode, answer.ar[0].edns_ver) == (0, 1, 0)
+
+
+def test_the_swarm_has_no_names_in_other_classes() -> None:
+    chaos = wire.parse(bytes(DNSRecord.question("web", "A", "CH").pack()))
+    assert Resolver(a_model(("n1", "web", "10.0.1.5/24")), Random(1)).answer(chaos, ["n1"], None) is None
+
+
 def test_a_task_sees_the_names_of_its_networks_only() -> None:
     model = a_model(("n1", "web", "10.0.1.5/24"), ("n2", "web", "10.0.2.5/24"), ("n2", "db", "10.0.2.6/24"))
     assert ask(model, "web", networks=["n1"]) == ("NOERROR", ["10.0.1.5"])

@@ -1,0 +1,93 @@
+"""A task's DNS server on loopback sockets, and the names that it saves."""
+
+import asyncio
+import socket
+from contextlib import asynccontextmanager
+from pathlib import Path
+from random import Random
+
+import pytest
+from dnslib import DNSRecord
+
+from flota.overlay.dns import wire
+from flota.overlay.dns.resolver import Resolver
+from flota.overlay.dns.saved_names import SavedNames
+from flota.overlay.dns.server import Server
+from flota.overlay.dns.sockets import Sockets
+from flota.overlay.dns.upstream import HostConfiguration, Upstream
+from flota.v1.dispatcher_pb2 import AssignmentChange
+from flota.worker.saved_networks import SavedNetworks
+from tests.unit.overlay.dns.test_dns import a_model, ask, serving
+
+
+@asynccontextmanager
+async def client_of_server(**behaviour):
+    """Yield a socket that is connected to a server, and the upstream server, which is resolv.conf's default."""
+    model = a_model(("n1", "web", "10.0.1.5/24"), ("n1", "mail.example.org", "10.0.1.6/24"))
+    datagram, client = (socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) for _ in range(2))
+    datagram.bind(("127.0.0.1", 0))
+    client.connect(datagram.getsockname())
+    async with serving("127.0.0.1", **behaviour) as (upstream, port), asyncio.timeout(30):
+        sockets, host = Sockets(datagram, None, has_uplink=True), HostConfiguration(Path("/dev/null"))
+        server = Server(sockets, ["n1"], (), Resolver(model, Random(1)), Upstream(port=port), host)
+        try:
+            yield client, upstream
+        finally:
+            client.close()
+            await server.close()
+
+
+async def next_answer(client):
+    answer = DNSRecord.parse(await asyncio.get_running_loop().sock_recv(client, 4096))
+    return answer.header.rcode, len(answer.rr)
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "records"),
+    [
+        ("mail.example.org", "TXT", 1),
+        ("_imap._tcp.mail.example.org", "SRV", 1),
+        ("mail.example.org", "AAAA", 0),
+        ("tasks.web", "TXT", 0),
+        ("_imap._tcp.web", "SRV", 0),
+    ],
+)
+async def test_a_real_domain_keeps_all_records_but_its_addresses(name, kind, records):
+    async with client_of_server() as (client, _):
+        client.send(DNSRecord.question(name, kind).pack())
+        assert await next_answer(client) == (wire.NOERROR, records)
+
+
+async def test_an_upstream_server_cannot_deny_a_name_of_the_swarm():
+    async with client_of_server(tamper=lambda answer: answer[:3] + b"\x83" + answer[4:]) as (client, _):
+        client.send(DNSRecord.question("web.app", "MX").pack())
+        assert await next_answer(client) == (wire.NOERROR, 0)
+
+
+async def test_queries_beyond_the_limit_are_not_refused(monkeypatch):
+    monkeypatch.setattr("flota.overlay.dns.server._WAITING", 5)
+    monkeypatch.setattr("flota.overlay.dns.upstream._IN_FLIGHT", 2)
+    async with client_of_server() as (client, _):
+        for number in range(10):
+            client.send(DNSRecord.question(f"site{number}.test").pack())
+        assert [await next_answer(client) for _ in range(5)] == [(wire.NOERROR, 1)] * 5
+
+
+def test_saved_names_are_current_and_small_and_have_no_secrets(tmp_path, monkeypatch):
+    monkeypatch.setattr("flota.overlay.dns.saved_names._MIN_GROWTH", 0)
+    model, saved = a_model(("n1", "web", "10.0.1.5/24")), SavedNames(tmp_path)
+    assert not saved.load().complete
+    [peer], secret = model.peers("n1"), AssignmentChange(secret={"spec": {"data": b"password"}})
+    for action in [AssignmentChange.ACTION_REMOVE, AssignmentChange.ACTION_UPDATE] * 20:
+        changes = [AssignmentChange(action=action, peer=peer), secret]
+        model.apply(changes, complete=False)
+        saved.save(model, changes, complete=False)
+        assert ask(saved.load(), "web", networks=["n1"]) == ask(model, "web", networks=["n1"])
+        assert b"password" not in (tmp_path / "dns-names").read_bytes()
+    assert (tmp_path / "dns-names").stat().st_size < 500
+
+
+def test_the_names_that_an_older_release_has_saved_since_take_precedence(tmp_path):
+    SavedNames(tmp_path).save(a_model(("n1", "web", "10.0.1.5/24")), [], complete=True)
+    SavedNetworks(tmp_path).save(a_model(("n1", "web", "10.0.1.6/24")).assignments())
+    assert ask(SavedNames(tmp_path).load(), "web", networks=["n1"]) == ("NOERROR", ["10.0.1.6"])
