@@ -62,6 +62,7 @@ nav:
           - guides/backups.md
           - guides/recovery.md
           - guides/volume-failover.md
+          - guides/restore-a-snapshot.md
           - guides/move-volumes.md
       - Operate:
           - guides/high-availability.md

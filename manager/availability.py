@@ -32,6 +32,8 @@ def is_given_up(node: Node) -> bool:
     """Whether an unreachable node counts as dead: it announced a shutdown, or was drained after becoming
     unreachable.
     """
+    if runs_without_daemon(node):
+        return False
     drained = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
     return node.description.shutting_down or (drained and not node.status.drained_before)
 
@@ -39,6 +41,11 @@ def is_given_up(node: Node) -> bool:
 def is_restarting(node: Node) -> bool:
     """Whether the node's daemon stopped gracefully and is expected back. Its containers stay in service."""
     return node.status.state == NodeState.NODE_STATE_DISCONNECTED and node.status.HasField("back_by")
+
+
+def runs_without_daemon(node: Node) -> bool:
+    """Whether the node is DOWN only because its daemon was stopped. Its machine still answers probes."""
+    return node.status.daemon_stopped and node.status.may_serve
 
 
 def is_overdue(node: Node, now: float) -> bool:

@@ -62,6 +62,7 @@ from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.restore_tests import RestoreTests
+from flota.manager.volumes.copies.later_states import LaterStates
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.nodes import CalledNodes
 from flota.manager.volumes.copies.service import VolumeCopies
@@ -153,7 +154,7 @@ class Manager:
         self._sleeping_services = SleepingServices(self.store, self._clock)
         self._load_controller = LoadController(self.store, self._clock)
         self._log_broker = LogBroker(self.store)
-        self._copies = Copies(self.store, clock, CalledNodes(self._node_calls))
+        self._copies = Copies(self.store, clock, CalledNodes(self._node_calls, self.store), rng)
         self._audit = Audit(self.store, clock)
         registry = WorkerRegistry(self._node_calls, config.node_id, self._dispatcher.credentials)
         self._operations = Operations(
@@ -403,6 +404,7 @@ class Manager:
             servicers=[
                 self._leases,
                 self._copies,
+                LaterStates(self.store, self._clock, CalledNodes(self._node_calls, self.store)),
                 self._sleeping_services,
                 self._load_controller,
                 self._log_broker,

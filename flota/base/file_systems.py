@@ -20,15 +20,23 @@ def file_systems(state: Path, *others: Path) -> list[FileSystem]:
     directories = [str(state)]
     with suppress(OSError), os.scandir(state) as entries:
         directories += sorted(entry.path for entry in entries if entry.is_dir())
-    found: dict[tuple[int, bool], FileSystem] = {}
+    found: dict[tuple[int, int], FileSystem] = {}
     for directory in (*directories, *map(str, others)):
         with suppress(OSError):
             device, usage = os.stat(directory).st_dev, os.statvfs(directory)
             # A bind mount can be read-only on a writable file system.
-            is_read_only = bool(usage.f_flag & os.ST_RDONLY)
-            if (device, is_read_only) not in found:
-                found[device, is_read_only] = FileSystem(directory, usage, is_read_only or _has_failed(device))
+            key = device, usage.f_flag & os.ST_RDONLY
+            if key not in found:
+                found[key] = FileSystem(directory, usage, is_read_only(directory))
     return list(found.values())
+
+
+def is_read_only(directory: Path | str) -> bool:
+    """Whether the directory is known to be on a file system that refuses writes. Blocks."""
+    try:
+        return bool(os.statvfs(directory).f_flag & os.ST_RDONLY) or _has_failed(os.stat(directory).st_dev)
+    except OSError:
+        return False
 
 
 def mount_point(directory: str) -> str:

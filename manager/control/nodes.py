@@ -9,18 +9,21 @@ from collections.abc import Iterable
 from typing import Any
 
 from flota.manager.access.audit import describing
-from flota.manager.availability import is_restarting, set_spec
+from flota.manager.availability import is_restarting, runs_without_daemon, set_spec
 from flota.manager.ca.service import refusing
 from flota.manager.control.base import ControlBase
-from flota.manager.controllers.reboots.checks import Facts, tasks_on
+from flota.manager.controllers.reboots.checks import Facts, short_name, tasks_on
 from flota.manager.findings import nodes as node_findings
 from flota.manager.operations.lookup import find, matching, name_of
 from flota.manager.operations.operation import check_version
 from flota.manager.operations.rules import check_annotations
+from flota.manager.orchestrator.lost_nodes.replacing import may_have_started
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.findings import to_message
+from flota.specs.volumes.copies import lease_of
+from flota.specs.volumes.writers import written_storage
 from flota.v1 import features
 from flota.v1.control_pb2 import (
     GetNodeRequest,
@@ -36,6 +39,7 @@ from flota.v1.objects_pb2 import ManagerStatus, Node, Service, Task
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 
+_SAFE_REMOVAL = "drain it and run `flota swarm leave` on it first, or use force"
 _RESERVATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 
 
@@ -118,6 +122,8 @@ class Nodes(ControlBase):
                 return None
             node = find(tx.nodes, "node", request.node_id)
             check_removal(node, self._members(), request.force)
+            if not request.force:
+                _check_no_second_writer(node, tasks_on(node, tx))
             cluster = next(iter(tx.clusters), None)
             if cluster is not None:
                 tx.update(refusing(cluster, node, self._clock.now()))
@@ -178,9 +184,20 @@ def check_removal(node: Node, members: list[MemberStatus], force: bool) -> None:
         )
     if node.status.state != NodeState.NODE_STATE_DOWN and not is_restarting(node) and not force:
         state = NodeState.Name(node.status.state).removeprefix("NODE_STATE_").lower()
-        raise FailedPrecondition(
-            f"node {name_of(node) or node.id} is {state}, not down: stop flota on it first, or use force"
-        )
+        raise FailedPrecondition(f"node {name_of(node) or node.id} is {state}, not down: {_SAFE_REMOVAL}")
+
+
+def _check_no_second_writer(node: Node, tasks: Iterable[tuple[Service, Task]]) -> None:
+    """Raise FailedPrecondition if a stopped daemon has left a task running that must not run twice."""
+    if not (is_restarting(node) or runs_without_daemon(node)):
+        return
+    for service, task in tasks:
+        is_unique = service.spec.lost_after.never or bool(written_storage(service.spec))
+        if task.slot and may_have_started(task) and is_unique and not lease_of(task.spec.container.mounts):
+            raise FailedPrecondition(
+                f"node {name_of(node) or node.id} is stopped, not down: task {short_name(task)} runs on without flota, "
+                f"and would run twice. Start flota there, {_SAFE_REMOVAL}"
+            )
 
 
 def with_member(node: Node, members: Iterable[MemberStatus]) -> Node:

@@ -15,7 +15,7 @@ from typing import TypeAlias
 import structlog
 
 from flota.base.deadlines import PAUSE_AND_RECONNECT, TOLERATED_PAUSE
-from flota.manager.availability import is_lost_again
+from flota.manager.availability import is_lost_again, is_restarting
 from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.dispatcher import sanitizing
 from flota.manager.dispatcher.identity.clones import note_machine
@@ -209,6 +209,8 @@ def _move(node: Node, change: StatusChange, now: float) -> None:
         if _was_paused(status, change, now):
             status.losses -= 1
     status.may_serve = change.silent_since is not None and not node.description.shutting_down
+    # A restart that is given up before its deadline has lost its machine.
+    status.daemon_stopped = status.may_serve and is_restarting(node) and now > seconds(status.back_by) - TOLERATED_PAUSE
     status.state = change.state
     status.since.CopyFrom(timestamp(now))
 

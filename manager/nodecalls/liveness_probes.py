@@ -3,6 +3,7 @@
 The leader first opens a TCP connection to the worker's image port. That fails behind a firewall or a NAT, and while no
 worker process exists. It therefore also has other nodes send echo requests to the node's tasks, like the indirect
 probes of SWIM (Das, Gupta, Motivala, 2002). A refused connection proves nothing, because a firewall may have sent it.
+After a graceful stop of the daemon it counts all the same, since the containers are then presumed to run.
 """
 
 import asyncio
@@ -10,6 +11,7 @@ from collections.abc import Callable, Mapping
 from ipaddress import ip_address
 
 from flota.base.background import cancel
+from flota.manager.availability import is_restarting, runs_without_daemon
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.rpc.errors import FlotaError
 from flota.v1.checks_pb2 import ProbeTasksRequest, ProbeTasksResponse
@@ -45,6 +47,8 @@ async def _accepts_connections(node: Node) -> bool:
         return False
     try:
         transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, address, IMAGE_PORT)
+    except ConnectionRefusedError:
+        return is_restarting(node) or runs_without_daemon(node)
     except OSError:
         return False
     transport.close()

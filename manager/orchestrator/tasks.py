@@ -168,6 +168,7 @@ def is_news_for_tasks(old: Node, node: Node) -> bool:
         or is_down(old) != is_down(node)
         or old.status.replace_after != node.status.replace_after
         or is_restarting(old) != is_restarting(node)
+        or is_given_up(old) != is_given_up(node)
         or awaits_reboot(old) != awaits_reboot(node)
         # Constraints can refer to the node's address.
         or old.status.address != node.status.address

@@ -79,6 +79,7 @@ def _hold(service: Service, tasks: Sequence[Task]) -> None:
 def _forget_copies(home: VolumeHome) -> None:
     home.ClearField("move")
     home.ClearField("copies")
+    home.ClearField("later_states")
     home.ClearField("copy_trouble")
     home.ClearField("former_homes")
     home.ClearField("promoted")

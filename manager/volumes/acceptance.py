@@ -47,7 +47,7 @@ def is_needed(name: str, node_id: str, tables: ReadTables) -> bool:
             features.refusal(next(iter(tables.clusters), None), features.VOLUME_LINEAGE, "--accept")
         )
     if own := next((home for home in tables.volume_homes.by("name", name) if home.node_id == node_id), None):
-        return not lineages.has_volume(own, node)
+        return bool(own.later_states) or not lineages.has_volume(own, node)
     if home := _intact_home(name, tables):
         raise FailedPrecondition(
             f"volume {name} is on {home.hostname}: use `flota volume move`, or first remove it or that node"

@@ -14,6 +14,30 @@ def is_stored(tables: ReadTables) -> bool:
     return any(features.supports(cluster, features.VOLUME_LINEAGE) for cluster in tables.clusters)
 
 
+def compares_histories(tables: ReadTables) -> bool:
+    """Whether all managers can offer the choice between a home and a later state."""
+    return any(features.supports(cluster, features.VOLUME_HISTORIES) for cluster in tables.clusters)
+
+
+def chosen_epoch(home: VolumeHome) -> int:
+    """Return `home.chosen_epoch`, which the promotions of earlier releases did not set."""
+    return max(home.chosen_epoch, home.promoted.epoch + 1 if home.HasField("promoted") else 0)
+
+
+def is_read_only(node: Node) -> bool:
+    """Whether the node cannot write to its volumes."""
+    return any(volume.is_read_only for volume in node.description.volumes[:1])
+
+
+def why_given_up(home: VolumeHome, node: Node) -> str:
+    """Return why a copy has to replace a home that still has its data, phrased like `fault`; or an empty string."""
+    if not home.copies:
+        return ""
+    if home.abandoned_epoch == home.epoch > 0:
+        return "was given up for a later state"
+    return "is read-only" if is_read_only(node) else ""
+
+
 def reported(node: Node, name: str) -> Volume | None:
     """The node's volume of that name."""
     return next((volume for volume in node.description.volumes if volume.name == name), None)
@@ -26,6 +50,8 @@ def fault(home: VolumeHome, node: Node) -> str:
     """
     if (volume := reported(node, home.name)) is None:
         return ""
+    if why := why_given_up(home, node):
+        return why
     if volume.storage_fault or not _can_compare(home, node, volume) or _is_replacement(home, node, volume):
         return volume.storage_fault
     return difference(lineage_of(volume), home.lineage)
@@ -78,6 +104,8 @@ def follow(home: VolumeHome, node: Node) -> None:
         start_anew(home)
     elif difference(lineage_of(volume), home.lineage):
         return
+    # Only managers that were restored from a snapshot know an earlier epoch than the home's node.
+    home.epoch = max(home.epoch, volume.epoch)
     _record(home, node, volume)
 
 
@@ -99,6 +127,7 @@ def start_anew(home: VolumeHome) -> None:
     """Clear the home's lineage and copies, in place. The next sync cycle renames the copies of the former data."""
     home.ClearField("lineage")
     home.lineage_node_id = ""
+    del home.later_states[:]
     if home.copies:
         del home.copies[:]
         # Bump the epoch, so that the result of a sync cycle in progress is discarded.

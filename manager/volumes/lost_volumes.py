@@ -12,7 +12,7 @@ from flota.v1.objects_pb2 import BackupSearch, Node, VolumeHome
 class Cause(Enum):
     """Why a task waits."""
 
-    # The home's node was removed, or is ready but lacks the volume.
+    # The home's node was removed, or is ready but lacks the volume or cannot write to it.
     LOST = auto()
     # The home node has a volume of that name, but not with the expected data.
     SWAPPED = auto()
@@ -55,6 +55,9 @@ def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> W
     """
     name, node = home.name, tables.nodes.get(home.node_id)
     fault = lineages.fault(home, node) if node is not None else ""
+    if node is not None and fault and lineages.why_given_up(home, node):
+        promote = "go on from a copy", f"flota volume promote {name}"
+        return Wait(Cause.LOST, name, (home.hostname,), f"its storage {fault}", (promote,))
     remedies = [("mount its disk", "")] if node is not None else []
     others = [other for other in lineages.data_holders(name, tables) if other.id != home.node_id]
     for other in sorted(map(node_name, others)):

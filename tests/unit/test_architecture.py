@@ -79,7 +79,7 @@ LAYERS = {
         runtime.capabilities runtime.container runtime.limits runtime.machine runtime.mounts runtime.processes
         runtime.network_shares runtime.user_namespace
         images volumes.users volumes.copy_up volumes.driver_mounts volumes.record volumes.storage_markers
-        volumes.identities
+        volumes.identities volumes.histories
         volumes.filling volumes.origins
         volumes.store volumes.leases
         runtime volumes tasks disk restore_tests building calls standalone

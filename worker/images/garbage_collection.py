@@ -141,7 +141,10 @@ class ImageReferences:
         going = _going(match.name, record)
         is_last = going >= record.tags | record.digests
         if services := await self.services_of([*sorted(going & record.tags), *[match.image.id] * is_last]):
-            raise ImageInUse(f"image {text} is in use by {services}, and no registry has it: --force removes it anyway")
+            raise ImageInUse(
+                f"image {text} is in use by {services}, and no registry has it: push it first; "
+                "--force removes it anyway"
+            )
 
     async def _remove_unused(self, image_id: str) -> None:
         async with self._index.changing:

@@ -137,6 +137,9 @@ def all_described(volumes: Volumes) -> list[types.Volume]:
     """All volumes, for the node's description."""
     pairs = [(volume, without_credentials(described(volume))) for volume in volumes.all()]
     volumes.identities.describe(pairs)
+    if volumes.is_read_only():
+        for _, shown in pairs:
+            shown.is_read_only = True
     return [shown for _, shown in pairs]
 
 

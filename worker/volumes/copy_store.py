@@ -19,10 +19,16 @@ from flota.base.background import in_thread, to_the_end
 from flota.base.durable_files import write_durably
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.volumes.history import lacks, needs_choice
 from flota.v1.volume_moves import MOVE_SERIALS
-from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, ReceiveVolumeRequest, RetireVolumeRequest
+from flota.v1.volume_transfers_pb2 import (
+    AdoptCopyRequest,
+    MeasureVolumesResponse,
+    ReceiveVolumeRequest,
+    RetireVolumeRequest,
+)
 from flota.worker.runtime import mounts
-from flota.worker.volumes import space, storage_markers
+from flota.worker.volumes import histories, space, storage_markers
 from flota.worker.volumes.identities import refusal
 from flota.worker.volumes.store import BrokenVolume, Volume, VolumeInUse, VolumeNotFound, Volumes, check_name
 from flota.worker.volumes.transfer import fallback, journal, sessions
@@ -62,6 +68,14 @@ class Copies:
         if not as_copy and mounts.is_mounted(self.volumes.mountpoint(volume.name)):
             return f"a disk is mounted at volume {volume.name}"
         return ""
+
+    def state(self, volume: Volume) -> MeasureVolumesResponse.Use:
+        """Return what identifies the state of a volume or copy. Blocks."""
+        use = MeasureVolumesResponse.Use(created=volume.created, epoch=volume.epoch, serial=volume.serial)
+        # Other storage may hang, and is never copied.
+        if not self.obstacle(volume, bool(volume.copy_of)):
+            use.history.CopyFrom(histories.read(self.volumes.mountpoint(volume.name)))
+        return use
 
     def source(self, name: str, epoch: int) -> Path:
         """Return the data directory of a volume whose home is this node in `epoch`."""
@@ -110,6 +124,7 @@ class Copies:
         """Provide a receiver for the volume's copy, creating the copy if needed. Stops any earlier receiver."""
         name = copy_name(request.name)
         check_name(request.name)
+        await asyncio.to_thread(self._refuse_if_later, request.name, request)
         await self.retire(
             RetireVolumeRequest(name=request.name, home_id=request.home_id, epoch=request.epoch, undo=True)
         )
@@ -130,11 +145,12 @@ class Copies:
 
     async def _prepare(self, request: ReceiveVolumeRequest) -> None:
         name = copy_name(request.name)
+        if await asyncio.to_thread((self.volumes.directory / name / journal.JOURNAL).exists):
+            await sessions.replay(self.volumes.directory / name)
+        await asyncio.to_thread(self._refuse_if_later, name, request)
         copy = await asyncio.to_thread(self._plain, name, as_copy=True)
         if copy is not None and await asyncio.to_thread(self._is_irreplaceable, copy, request):
-            await sessions.replay(self.volumes.directory / name)
-            free_name = await asyncio.to_thread(self._free_name, request.name, copy.epoch)
-            await self._rename(copy, free_name, copy_of="")
+            await self._keep_as_diverged(copy, request.name)
             copy = None
         created = request.created or datetime.now(UTC).isoformat()
         wanted = replace(copy or Volume(name, created), labels=dict(request.labels), copy_of=request.home_id)
@@ -142,8 +158,20 @@ class Copies:
             await asyncio.to_thread(self.volumes.create_files if copy is None else self.volumes.write, wanted)
             self.volumes.changed()
 
+    async def _keep_as_diverged(self, copy: Volume, name: str) -> None:
+        await sessions.replay(self.volumes.directory / copy.name)
+        await self._rename(copy, await asyncio.to_thread(self._free_name, name, copy.epoch), copy_of="")
+
+    def _refuse_if_later(self, name: str, request: ReceiveVolumeRequest) -> None:
+        """Leave a later state as it is, so that a user can still promote it."""
+        volume = self.volumes.get(name)
+        if volume is not None and needs_choice(request.sender, self.state(volume), request.chosen_epoch):
+            raise FailedPrecondition(f"it has a later state of volume {request.name}, which is kept: see flota status")
+
     def _is_irreplaceable(self, copy: Volume, request: ReceiveVolumeRequest) -> bool:
         """Whether the copy belongs to an earlier volume of this name, or has writes that the sender lacks."""
+        if lacks(request.sender, self.state(copy)):
+            return True
         is_whole = bool(copy.serial) or fallback.exists(self.volumes.directory / copy.name)
         is_other = bool(request.created) and copy.created != request.created
         was_passed_over = copy.epoch == request.promoted_epoch and copy.serial > request.promoted_serial > 0
@@ -164,7 +192,8 @@ class Copies:
             await asyncio.to_thread(space.release_for_promotion, self.volumes.directory / copy_name(name))
             there = await asyncio.to_thread(self._plain, name)
             copy = await asyncio.to_thread(self._plain, copy_name(name), as_copy=True)
-            if copy is None and there is not None and (there.epoch, there.serial) in (state, new_state):
+            is_outdated = copy is None or (is_promotion and copy.epoch < request.epoch)
+            if is_outdated and there is not None and (there.epoch, there.serial) in (state, new_state):
                 copy, there = there, None
             elif copy is not None and (
                 await self._release(copy.name, request.serial)
@@ -199,7 +228,10 @@ class Copies:
             if volume is None or not await asyncio.to_thread(self._may_retire, request):
                 return
             if (older := await asyncio.to_thread(self._plain, copy_name(name), as_copy=True)) is not None:
-                await asyncio.to_thread(mounts.delete, self.volumes.directory / older.name)
+                if lacks(await asyncio.to_thread(self.state, volume), await asyncio.to_thread(self.state, older)):
+                    await self._keep_as_diverged(older, name)
+                else:
+                    await asyncio.to_thread(mounts.delete, self.volumes.directory / older.name)
             if request.undo:
                 # After a promotion that was not committed, the managers still rely on this serial.
                 serial = volume.serial if volume.serial <= MOVE_SERIALS else 0
@@ -279,6 +311,7 @@ class Copies:
                 os.close(descriptor)
             self.volumes.write(renamed)
 
+        self.volumes.branches.end(self.volumes.mountpoint(name))
         await to_the_end(asyncio.to_thread(rename))
         self.volumes.changed()
 

@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
 
+from flota.base import file_systems
 from flota.base.background import in_thread
 from flota.base.durable_files import write_durably
 from flota.base.format_versions import Unreadable, json_text, read_json, to_dataclass
@@ -35,7 +36,7 @@ from flota.worker import private_directories
 from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import BadContainer, ContainerError, WrongStorage
 from flota.worker.runtime.user_namespace import UserNamespace
-from flota.worker.volumes import driver_mounts, storage_markers
+from flota.worker.volumes import driver_mounts, histories, storage_markers
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.filling import copy_up, note_seed
 from flota.worker.volumes.identities import Identities, is_marked, refusal
@@ -68,6 +69,8 @@ class Volumes:
         self.receiving: set[str] = set()
         self.directory = directory
         self.identities = Identities(directory)
+        self.branches = histories.Branches()
+        self._was_read_only = False
         self._stamp: tuple[int, int, int] | None = None
         # A lock exists as long as a task holds it or waits for it.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -138,6 +141,9 @@ class Volumes:
                 await network_shares.call(
                     directory / "_data", partial(storage_markers.advance, directory, bool(volume.options))
                 )
+                if not volume.options:
+                    data = directory / "_data"
+                    await network_shares.call(data, partial(self.branches.note_writer, data))
         self.changed()
         if fault:
             # WrongStorage makes the task wait on this node. A volume without driver options has a home node, so its
@@ -270,7 +276,12 @@ class Volumes:
         with suppress(OSError):
             status = self.directory.stat()
             self._stamp = status.st_dev, status.st_ino, status.st_ctime_ns
-        return self._stamp != before or self.identities.have_changed()
+        was_read_only, self._was_read_only = self._was_read_only, self.is_read_only()
+        return self._stamp != before or was_read_only != self._was_read_only or self.identities.have_changed()
+
+    def is_read_only(self) -> bool:
+        """Whether no writer can start, because the disk of the volumes or of the state directory is read-only."""
+        return any(map(file_systems.is_read_only, (self.directory, self.directory.parent)))
 
     def users(self, name: str) -> set[str]:
         """The containers that use a volume."""
@@ -332,6 +343,7 @@ class Volumes:
                 lineage = await asyncio.to_thread(self.identities.lineage, volume)
             await network_shares.call(("unmount", name), partial(mounts.unmount_below, self.directory / name))
             await asyncio.to_thread(mounts.delete, self.directory / name)
+            self.branches.end(self.mountpoint(name))
             if lineage is not None:
                 await asyncio.to_thread(self.identities.note_removed, name, lineage)
         self.changed()

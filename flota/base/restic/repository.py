@@ -6,7 +6,7 @@ import json
 import os
 import re
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -126,6 +126,7 @@ class Repository:
         """
         tags = [f"node={snapshot.node}", f"origin={snapshot.origin}", f"size={snapshot.size_bytes}"]
         tags += [f"epoch={snapshot.epoch}", f"generation={snapshot.generation}"] if snapshot.generation else []
+        tags += [f"branch={snapshot.branch_id}", f"state={snapshot.branch_count}"] if snapshot.branch_count else []
         tags += [f"continues={origin}" for origin in snapshot.former_origins]
         tags += [f"services={'+'.join(snapshot.users.services)}"] if snapshot.HasField("users") else []
         tags += [f"holes={snapshot.hole_bytes}"] if snapshot.hole_bytes else []
@@ -197,11 +198,13 @@ class Repository:
         check: bool,
         full_check: bool = False,
         protected: Collection[str] = (),
+        has_diverged: Callable[[BackupSnapshot], bool] = lambda backup: False,
     ) -> None:
         """After a backup: if `check`, verify a tenth of the data, or all with `full_check`. Then apply the retention.
 
         Records the outcome in `made`. Retention applies only to backups of the same swarm and service, and of
-        the new backup's origin or `former_origins`. It keeps the backups whose ids are `protected`.
+        the new backup's origin or `former_origins`. It keeps the backups whose ids are `protected`, and those
+        that have diverged from the volume.
         """
         counts = {period: count for period in _PERIODS if (count := getattr(plan, f"keep_{period}"))}
         among = ["--host", made.snapshot.cluster_id]
@@ -216,7 +219,7 @@ class Repository:
                 made.fully_checked = full_check
             failure = "the removal of old ones failed"
             if counts and scheduled_by:
-                await self._apply_retention(made.snapshot.id, among, counts, protected)
+                await self._apply_retention(made, among, counts, protected, has_diverged)
         except ResticError as error:
             made.error = "; ".join(filter(None, [f"the backup is written, but {failure}: {error}", made.error]))
 
@@ -233,14 +236,25 @@ class Repository:
         return ""
 
     async def _apply_retention(
-        self, id: str, among: Sequence[str], counts: Mapping[str, int], protected: Collection[str]
+        self,
+        made: BackUpResponse,
+        among: Sequence[str],
+        counts: Mapping[str, int],
+        protected: Collection[str],
+        has_diverged: Callable[[BackupSnapshot], bool],
     ) -> None:
-        """Remove the selected snapshots that have expired, now that the snapshot `id` is written."""
+        """Remove the selected snapshots that have expired, now that the backup `made` is written."""
         listed = await self._run(["--no-lock", "snapshots", "--json", *among], _STALL_TIMEOUT)
         times = {one["id"]: datetime.fromisoformat(one["time"]) for one in _parsed(listed) or ()}
+        if diverged := [backup.id for backup in map(_snapshot, _parsed(listed) or ()) if has_diverged(backup)]:
+            protected = [*protected, *diverged]
+            note = (
+                f"retention keeps backups with writes that the volume lacks: {len(diverged)}, up to {diverged[-1][:8]}"
+            )
+            made.warning = "; ".join(filter(None, [made.warning, note]))
         # If the clock was set back, older backups have later dates, and restic would remove the new backup first. The
         # retention counts are therefore raised by the number of such backups.
-        later = _count_later(id, times)
+        later = _count_later(made.snapshot.id, times)
         # Skip `forget` if no swarm backup can have expired. It takes an exclusive lock, which a crashed leader would
         # leave behind, and the swarm is backed up often.
         if not self._access.volume and len(times) <= counts.get("last", 1):
@@ -373,6 +387,8 @@ def _snapshot(listed: Any) -> BackupSnapshot:
         hole_bytes=_number(tags.get("holes", "")),
         epoch=_number(tags.get("epoch", "")),
         generation=_number(tags.get("generation", "")),
+        branch_id=_number(tags.get("branch", "")),
+        branch_count=_number(tags.get("state", "")),
         scheduled="plan" in tags,
         set_id=tags.get("set", ""),
         other_volumes=filter(None, tags.get("with", "").split("+")),

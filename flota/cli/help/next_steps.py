@@ -47,7 +47,11 @@ _STEPS = (
         "Write - KEY=VALUE, or KEY: VALUE without the dash",
     ),
     ("service create", r"service (\S+) does not converge: [^;]*", r"Correct it with: flota service update OPTIONS \1"),
-    ("node rm", r"node (\S+) is \w+, not down: .* use force", r"That is: flota node rm --force \1"),
+    (
+        "node rm",
+        r"node (\S+) is \w+, not down: .* use force",
+        r"That is: flota node update --availability drain \1, or as a last resort: flota node rm --force \1",
+    ),
     ("node rm", r"node (\S+) is a manager .* demote it to worker first", r"That is: flota node demote \1"),
     (".*", "demote the last manager of the swarm", "Make another manager first: flota node promote NODE"),
     ("swarm join", "invalid join token: .*", "To see the command, run on a manager: flota swarm join-token worker"),

@@ -1,4 +1,4 @@
-"""Probes the nodes whose heartbeats are late (nodecalls/liveness_probes.py), and no others.
+"""Probes the nodes whose heartbeats are late or whose daemons restart (nodecalls/liveness_probes.py), and no others.
 
 An answer keeps a node from being marked DOWN (presence.py). Once the node is DOWN, answers keep `NodeStatus.may_serve`
 set, so that the last replicas of services keep their traffic.
@@ -66,21 +66,28 @@ class LateNodes:
         if self._probe is None:
             return
         late = [*self._presence.late(now), *self._may_serve_until]
-        self._probed_at = {node_id: self._probed_at.get(node_id, 0.0) for node_id in late}
-        for node_id in heapq.nsmallest(_BATCH_SIZE, self._probed_at, key=self._probed_at.__getitem__):
+        restarting = self._presence.restarting()
+        self._probed_at = {node_id: self._probed_at.get(node_id, 0.0) for node_id in (*late, *restarting)}
+        # Late nodes go first, because their deadlines are near.
+        batch = heapq.nsmallest(_BATCH_SIZE, late, key=self._probed_at.__getitem__)
+        batch += heapq.nsmallest(_BATCH_SIZE - len(batch), restarting, key=self._probed_at.__getitem__)
+        for node_id in batch:
             node = self._store.nodes.get(node_id)
             if node is not None and now >= self._probed_at[node_id] + _INTERVAL:
                 self._probed_at[node_id] = now
                 group.create_task(self._check(self._probe, node), name="dispatcher: probe")
 
     async def _check(self, probe: Probe, node: Node) -> None:
+        has_answered = False
         with suppress(TimeoutError):
             async with asyncio.timeout(NODE_PROBE_TIMEOUT):
-                if not await probe(node, partial(self._indirect_probes, node.id)):
-                    return
+                has_answered = await probe(node, partial(self._indirect_probes, node.id))
+        if has_answered:
             self._presence.answered_probe(node.id, self._time())
             if node.id in self._may_serve_until:
                 self._may_serve_until[node.id] = self._time() + LAST_REPLICA_TIMEOUT
+        elif not node.description.shutting_down:
+            self._presence.missed_probe(node.id, self._time())
 
     def _indirect_probes(self, node_id: str) -> dict[str, ProbeTasksRequest]:
         """Choose punctual nodes that can reach tasks of the late node."""

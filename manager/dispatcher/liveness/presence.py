@@ -3,7 +3,7 @@
     UNKNOWN        has not connected to this leader yet; becomes DOWN after a longer grace period
     READY          has a session and sends heartbeats
     DISCONNECTED   its session's stream broke; it must return within three heartbeat periods, or within
-                   minutes if it announced a restart
+                   minutes if it announced a restart and its machine does not stop answering probes
     DOWN           its heartbeats have timed out, or it ended its session
 
 A late daemon is no dead machine: a node that answers probes (late_nodes.py) keeps its state for LATE_DAEMON_TIMEOUT.
@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple, TypeAlias
 
-from flota.base.deadlines import LATE_DAEMON_TIMEOUT, RESTART_TIMEOUT, RecentDelay, allowing_for
+from flota.base.deadlines import LATE_DAEMON_TIMEOUT, RESTART_TIMEOUT, TOLERATED_PAUSE, RecentDelay, allowing_for
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.dispatcher.liveness.suspicion import AT_ONCE, Suspicion, is_most
 from flota.manager.dispatcher.session import Session
@@ -97,6 +97,8 @@ class _Node:
     alive_until: float = -math.inf
     restarts: bool = False
     restarted_at: float = -math.inf
+    # During a restart: since when probes fail. None until one is answered, because a firewall may drop them all.
+    unanswered_since: float | None = None
     loss: Loss | None = None
     # These fields apply to a node that became unreachable together with most others. `turn` is when its tasks may be
     # replaced. `second_chance` is whether `_expect_doubted` has already given it extra time to reconnect.
@@ -170,6 +172,7 @@ class Presence:
         node = self._nodes[session.node_id]
         self.missing -= _is_missing(node)
         node.state, node.session, node.restarts, node.heard = NodeState.NODE_STATE_DISCONNECTED, None, True, now
+        node.unanswered_since = None
         self._put(session.node_id, node, now + RESTART_TIMEOUT)
 
     def wait_for_reconnects(self, until: float) -> None:
@@ -315,9 +318,22 @@ class Presence:
             if node.state != NodeState.NODE_STATE_DOWN and not node.restarts
         ]
 
+    def restarting(self) -> list[str]:
+        """Return the nodes that have announced a restart."""
+        return [node_id for node_id, node in self._nodes.items() if node.restarts]
+
+    def missed_probe(self, node_id: str, now: float) -> None:
+        """Expire a restarting node whose machine has stopped answering for longer than a pause explains."""
+        node = self._nodes.get(node_id)
+        if node is not None and node.restarts and node.unanswered_since is not None:
+            node.unanswered_since = min(node.unanswered_since, now)
+            if now > node.unanswered_since + TOLERATED_PAUSE:
+                self._put(node_id, node, min(node.deadline, now))
+
     def answered_probe(self, node_id: str, now: float) -> None:
         """Record that the node's machine is alive."""
         if (node := self._nodes.get(node_id)) is not None:
+            node.unanswered_since = math.inf
             limit = max(node.heard, node.quiet, node.expected) + LATE_DAEMON_TIMEOUT
             node.alive_until = min(now + GRACE * self.asked_period, limit)
 

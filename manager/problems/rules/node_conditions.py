@@ -90,8 +90,8 @@ DISK_READ_ONLY = Code(
     "disk",
     CRITICAL,
     meaning="A file system that flota writes to is read-only. The kernel does that after an I/O error.",
-    remedy="Read `dmesg` on the node. After an I/O error, drain the node and check the disk. Otherwise mount the file "
-    "system writable again.",
+    remedy="Read `dmesg` on the node. After an I/O error, promote the copies of its volumes, drain it and check the "
+    "disk. A volume without a copy stays until the disk is repaired. Otherwise mount the file system writable again.",
 )
 FIREWALL_DROPS = Code(
     conditions.Code.FIREWALL_DROPS.value,

@@ -17,7 +17,7 @@ LOST = Code(
     "volume-lost",
     "copies",
     WARNING,
-    meaning="A task waits because the node of its volume was removed, or no longer has the volume.",
+    meaning="A task waits because the node of its volume was removed, no longer has the volume, or cannot write.",
     remedy="Mount the node's disk, promote a copy, or restore a backup. The last command that the problem prints "
     "starts the task on an empty volume.",
 )
@@ -182,7 +182,7 @@ def changed_storage(view: View, node: Node) -> Findings:
     faults = {volume.name: volume.storage_fault or volume.last_refusal for volume in node.description.volumes}
     for home in view.store.volume_homes.by("node", node.id):
         # The node's report may still show a volume that a move or a promotion has renamed.
-        if home.lineage_node_id == node.id:
+        if home.lineage_node_id == node.id and not lineages.why_given_up(home, node):
             faults[home.name] = faults.get(home.name) or lineages.fault(home, node)
     for name, fault in sorted(faults.items()):
         if fault:

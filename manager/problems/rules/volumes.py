@@ -40,6 +40,15 @@ COPIES_BEHIND = Code(
     "service may run, so check its constraints.",
     short_id=True,
 )
+HOME_BEHIND = Code(
+    "volume-home-behind",
+    "copies",
+    CRITICAL,
+    meaning="Another node has a state of a volume that its home lacks, as after the "
+    "[restore of a snapshot](../guides/restore-a-snapshot.md). The service may be running on old data.",
+    remedy="Go on from the later state with `flota volume promote --node NODE VOLUME`, or from the home's with "
+    "`flota volume create --accept --node HOME VOLUME`. The other state is kept.",
+)
 ONLY_COPY_LEFT = Code(
     "volume-only-copy-left",
     "copies",
@@ -155,6 +164,14 @@ _BEFORE_BACKUP = {
 @whole_swarm("volume_home", every=300)
 async def copies_and_moves(view: View) -> AsyncFindings:
     async for home in each(view.store.volume_homes):
+        if home.later_states:
+            later = home.later_states[0].hostname
+            text = f"volume {home.name} on its home {home.hostname} is behind: {later} has a later state"
+            fix = (
+                f"go on from that state: flota volume promote --node {later} {home.name}; "
+                f"or from the home's: flota volume create --accept --node {home.hostname} {home.name}"
+            )
+            yield HOME_BEHIND.problem(_volume(view, home), text, fix)
         if home.copy_trouble:
             text = f"the copies of volume {home.name} are behind: {home.copy_trouble}"
             yield COPIES_BEHIND.problem(_volume(view, home), text, f"flota volume inspect {home.name}")

@@ -249,7 +249,7 @@ def _finish(tx: Transaction, restore: VolumeRestore, error: str, now: float) -> 
         changed.restore.active, changed.restore.error = False, error
         if not error:
             # Raise the epoch, so that copies of the former data rank as older than copies of the restored data.
-            changed.epoch += 1
+            changed.chosen_epoch = changed.epoch = home.epoch + 1
             replace_readers(tx, home.node_id, [home.name], f"volume {home.name} was restored", now)
             _request_backups(tx, home)
         tx.update(changed)

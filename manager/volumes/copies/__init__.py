@@ -1,5 +1,5 @@
 """Copies of volumes on other nodes (docs/reference/volume-copies.md).
 
 plan.py and promotion.py decide, sync_cycles.py keeps one group of volumes copied, loop.py runs it all on the leader,
-nodes.py calls the nodes, and service.py answers users.
+later_states.py finds homes that went back in time, nodes.py calls the nodes, and service.py answers users.
 """

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Hashable
 from enum import Enum
 from functools import partial
+from random import Random
 
 import structlog
 
@@ -13,16 +14,20 @@ from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import ANY_COPIED
-from flota.manager.volumes.copies import plan, promotion, rediscovery
+from flota.manager.volumes import lineages
+from flota.manager.volumes.copies import later_states, plan, promotion, rediscovery
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.sync_cycles import Rounds
-from flota.rpc.errors import FlotaError
+from flota.manager.volumes.moves.groups import group_of
+from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.volumes.copies import lease_of
-from flota.v1.objects_pb2 import VolumeHome
+from flota.v1.objects_pb2 import Node, VolumeHome
 
 _log = structlog.get_logger("copies")
 # Seconds between polls while any volume has copies.
 _POLL_INTERVAL = 0.5
+# Seconds for which one attempt at a promotion waits for the writers on the former home to stop.
+_STOP_TIMEOUT = 120.0
 
 
 class _Job(Enum):
@@ -49,9 +54,10 @@ class Copies(KeyedController[_Key]):
     batch_delay = _POLL_INTERVAL
     retry_delays = _POLL_INTERVAL, 2.0
 
-    def __init__(self, store: Store, clock: Clock, nodes: CopyNodes) -> None:
+    def __init__(self, store: Store, clock: Clock, nodes: CopyNodes, rng: Random) -> None:
         super().__init__(store, clock)
         self._nodes = nodes
+        self._rng = rng
         # The groups that the last poll found, and the ids of their homes.
         self._groups: dict[Hashable, plan.Group] = {}
         self._copied: set[str] = set()
@@ -175,8 +181,15 @@ class Copies(KeyedController[_Key]):
         """See `rediscovery.lost_homes`."""
         return await rediscovery.lost_homes(name, node_id, self._store, self._nodes)
 
+    async def abandoned_homes(self, home: VolumeHome, node: Node) -> list[VolumeHome]:
+        """See `later_states.abandoned`. The other volumes of the home's task go with it."""
+        copied = (group.homes for group in self.groups() if home in group.homes)
+        moved = [other for other in group_of(home, self._store).homes if other.later_states]
+        return await later_states.abandoned(next(copied, moved), node, self._nodes)
+
     async def promote(self, choose: Callable[[], promotion.Promotion], unattended: bool) -> promotion.Promotion:
         """Promote the chosen copy to be the volume. Raises FlotaError, StoreError."""
+        await self._stop_writers(choose)
         async with self._promoting:
             await self._store.catch_up()
             chosen = choose()
@@ -189,6 +202,16 @@ class Copies(KeyedController[_Key]):
                 self._promoted = set()
         _log.warning("a copy was promoted", volume=chosen.homes[0].name, node=chosen.copy.hostname)
         return chosen
+
+    async def _stop_writers(self, choose: Callable[[], promotion.Promotion]) -> None:
+        deadline = asyncio.get_running_loop().time() + _STOP_TIMEOUT
+        while (chosen := choose()).awaits_stop:
+            if asyncio.get_running_loop().time() > deadline:
+                raise FailedPrecondition(f"the tasks on {chosen.homes[0].hostname} are still stopping: try again")
+            await self._store.update(
+                partial(promotion.stop_writers, promotion=chosen, now=self._clock.now(), rng=self._rng)
+            )
+            await asyncio.sleep(_POLL_INTERVAL)
 
     def _needs_tidying(self, home_id: str) -> bool:
         home = self._store.volume_homes.get(home_id)
@@ -204,7 +227,7 @@ class Copies(KeyedController[_Key]):
         home = self._store.volume_homes.get(home_id) or VolumeHome()
         for former in (one for one in home.former_homes if one.epoch == epoch):
             node = self._store.nodes.get(former.node_id)
-            if node is not None and not plan.is_ready(node):
+            if node is not None and (not plan.is_ready(node) or lineages.is_read_only(node)):
                 continue
             if node is not None and former.node_id != home.node_id:
                 await self._nodes.set_aside(home, former)

@@ -6,11 +6,14 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Protocol
 
 from flota.base.background import cancel
+from flota.base.deadlines import MAX_DELAY
 from flota.manager.nodecalls import NodeCalls
+from flota.manager.store import ReadTables
 from flota.manager.volumes.free_space import transfer_shortage
+from flota.manager.volumes.receive_requests import receive_request
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
-from flota.v1.volume_moves import newest_state, recorded_serial
+from flota.v1.volume_moves import MOVE_SERIALS, newest_state
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
@@ -18,7 +21,6 @@ from flota.v1.volume_transfers_pb2 import (
     MeasureVolumesRequest,
     MeasureVolumesResponse,
     ReceiveVolumeMessage,
-    ReceiveVolumeRequest,
 )
 
 _TRANSFERS, _ROUNDS = "/flota.v1.VolumeTransfers/", "/flota.v1.VolumeRounds/"
@@ -28,6 +30,9 @@ _TIMEOUT = 300.0
 
 class Link(Protocol):
     """The connections from a home to the nodes with its copies."""
+
+    # The serial of the home's last sync cycle. Managers that were restored from a snapshot know only an earlier one.
+    last_serial: int
 
     async def round(self, homes: Sequence[VolumeHome], serial: int, pause: float, rate: int) -> RoundOutcome:
         """Run one sync cycle: capture the volumes' state and send it at `rate` bytes a second (0 = no limit).
@@ -51,6 +56,10 @@ class CopyNodes(Protocol):
         """Return the size and state of these volumes and of their copies on the node."""
         ...
 
+    async def states(self, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
+        """Like `measure`, but cheap, and without sizes."""
+        ...
+
     async def adopt(self, home: VolumeHome, copy: VolumeCopy) -> None:
         """Make the copy's node turn the copy into the volume, with the next epoch."""
         ...
@@ -72,7 +81,8 @@ def round_request(homes: Sequence[VolumeHome], serial: int, pause: float) -> Rou
 class CalledNodes:
     """CopyNodes through NodeCalls."""
 
-    def __init__(self, calls: NodeCalls) -> None:
+    def __init__(self, calls: NodeCalls, tables: ReadTables) -> None:
+        self._tables = tables
         self._calls = calls
 
     async def link(self, homes: Sequence[VolumeHome], node_ids: Sequence[str], stack: AsyncExitStack) -> Link:
@@ -83,6 +93,7 @@ class CalledNodes:
         for home in homes:
             if obstacle := source.volumes[home.name].obstacle:
                 raise FailedPrecondition(obstacle)
+        link.last_serial = max((use.serial for use in source.volumes.values() if use.serial < MOVE_SERIALS), default=0)
         for node_id in node_ids:
             try:
                 if why := transfer_shortage("the copy", source, await self.measure(node_id, names)):
@@ -101,14 +112,20 @@ class CalledNodes:
         request = MeasureVolumesRequest(names=names)
         return await self._calls.ask(node_id, f"{_TRANSFERS}MeasureVolumes", request, MeasureVolumesResponse)
 
+    async def states(self, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
+        """See CopyNodes."""
+        request = MeasureVolumesRequest(names=names, states_only=True)
+        try:
+            async with asyncio.timeout(MAX_DELAY):
+                return await self._calls.ask(node_id, f"{_TRANSFERS}MeasureVolumes", request, MeasureVolumesResponse)
+        except TimeoutError:
+            raise Unavailable(f"node {node_id} has not read its volumes within {MAX_DELAY:g} s") from None
+
     async def _receive(
         self, home: VolumeHome, use: MeasureVolumesResponse.Use, node_id: str, held: bool, stack: AsyncExitStack
     ) -> ReceiveVolumeMessage:
-        request = ReceiveVolumeRequest(
-            name=home.name, home_id=home.id, epoch=home.epoch, sender_node_id=home.node_id, whole=True,
-            labels=use.labels, created=use.created, held=held, recorded_serial=recorded_serial(home, node_id),
-            promoted_epoch=home.promoted.epoch, promoted_serial=home.promoted.serial,
-        )  # fmt: skip
+        request = receive_request(home, use, node_id, self._tables)
+        request.whole, request.held = True, held
         answers = self._calls.call(node_id, f"{_TRANSFERS}ReceiveVolume", _only(request.SerializeToString()))
         await stack.enter_async_context(aclosing(answers))
         first = ReceiveVolumeMessage.FromString(await _next(answers))
@@ -135,6 +152,7 @@ class CalledNodes:
 
 class _CalledLink:
     def __init__(self, calls: NodeCalls, node_id: str, stack: AsyncExitStack) -> None:
+        self.last_serial = 0
         self.targets: list[RoundRequest.Target] = []
         self.refusals: dict[str, str] = {}
         self._requests: asyncio.Queue[bytes] = asyncio.Queue()

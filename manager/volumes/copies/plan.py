@@ -97,6 +97,8 @@ def is_active(node: Node) -> bool:
 
 def why_no_failover(task: Task, node: Node, tables: ReadTables) -> str:
     """Return why the task could not start from a copy on the node, or an empty string."""
+    if lineages.is_read_only(node):
+        return "its disk is read-only"
     return why_excluded(task, node, tables) or ("" if is_active(node) else "it is not active")
 
 

@@ -7,7 +7,9 @@ tasks that were left on the former home. No task starts with the volume in betwe
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from random import Random
 
+from flota.manager.availability import is_restarting
 from flota.manager.clock import seconds
 from flota.manager.scheduler.eligibility import next_task
 from flota.manager.store import ReadTables, Transaction
@@ -15,10 +17,12 @@ from flota.manager.volumes import lineages
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.homes import mounting
 from flota.manager.volumes.leases import rules as leases
+from flota.manager.volumes.moves.groups import group_of
 from flota.manager.volumes.moves.readers import replace_readers
+from flota.manager.volumes.moves.writes import replace_tasks
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.task_templates import expand
-from flota.specs.volumes.copies import every
+from flota.specs.volumes.copies import every, lease_of
 from flota.v1.objects_pb2 import Node, Task, VolumeCopy, VolumeHome
 from flota.v1.task_states import is_terminal, task_name
 from flota.v1.types_pb2 import NodeState, OnLoss, TaskState
@@ -37,14 +41,35 @@ class Promotion:
     homes: tuple[VolumeHome, ...]
     copy: VolumeCopy
     writers: tuple[Task, ...]
+    # The former home answers, and has to stop its writers first.
+    awaits_stop: bool = False
 
 
 def is_lost(homes: Sequence[VolumeHome], tables: ReadTables) -> bool:
-    """Whether the homes' node is down or removed, or is ready but lacks one of the volumes."""
+    """Whether the homes' node is down or removed, renews no lease, or is ready but cannot use one of the volumes."""
     node = tables.nodes.get(homes[0].node_id)
     if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
         return True
+    if is_restarting(node):
+        # A stopped daemon renews no lease, so the writer dies. `choose` waits for that.
+        services = filter(None, map(tables.services.by_name, homes[0].writers))
+        return any(lease_of(service.spec.task.container.mounts) for service in services)
     return plan.is_ready(node) and not all(lineages.has_volume(home, node) for home in homes)
+
+
+def _must_stop_writers(homes: Sequence[VolumeHome], tables: ReadTables) -> bool:
+    """Whether tasks still run on a home that answers, but that a copy has to replace."""
+    node = tables.nodes.get(homes[0].node_id) or Node()
+    is_given_up = plan.is_ready(node) and any(lineages.why_given_up(home, node) for home in homes)
+    return is_given_up and bool(_writers(homes, tables))
+
+
+def stop_writers(tx: Transaction, promotion: Promotion, now: float, rng: Random) -> None:
+    """Replace the tasks on the former home. Their replacements get no node until the promotion is stored."""
+    homes = [stored for home in promotion.homes if (stored := tx.volume_homes.get(home.id)) is not None]
+    if homes and _must_stop_writers(homes, tx):
+        why = f"volume {homes[0].name} goes on from the copy on {promotion.copy.hostname}"
+        replace_tasks(tx, group_of(homes[0], tx), why, now, rng)
 
 
 def _writers(homes: Sequence[VolumeHome], tables: ReadTables) -> tuple[Task, ...]:
@@ -64,6 +89,8 @@ def choose(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str = "") -
         raise FailedPrecondition(
             f"the home {former} of volume {name} is not lost: `flota volume move` changes it and loses no write"
         )
+    if _must_stop_writers(homes, tables):
+        return Promotion(tuple(homes), _copy(homes, tables, node_id), (), awaits_stop=True)
     writers = _writers(homes, tables)
     for task in writers:
         if task.holds_lease:
@@ -120,6 +147,8 @@ def is_awaited(group: plan.Group, tables: ReadTables, now: float) -> bool:
     node = tables.nodes.get(group.node_id)
     if node is not None and now < max(reboot_deadline(group, tables), seconds(node.status.replace_after)):
         return False
+    if _must_stop_writers(group.homes, tables):
+        return True
     tasks = mounting(group.homes[0].name, tables.tasks.by("slot", (group.service.id, group.slot)))
     return any(not task.node_id and task.desired_state <= TaskState.TASK_STATE_COMPLETE for task in tasks)
 
@@ -135,6 +164,9 @@ def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current
     advice = f"`flota volume promote {name}` goes on from the copy"
     if promotion.writers:
         raise FailedPrecondition(f"{task_name(promotion.writers[0])} has no lease, and may still write; {advice}")
+    for later in (home.later_states for home in group.homes):
+        if later and all(state.node_id != copy.node_id for state in later):
+            raise FailedPrecondition(f"{later[0].hostname} has a later state than the copy; {advice}")
     if why := _why_no_start(group.homes[0], copy, tables):
         raise FailedPrecondition(f"{copy.hostname}, which has the copy, may not run the service: {why}; {advice}")
     node = tables.nodes.get(group.node_id)
@@ -159,7 +191,7 @@ def promote(tx: Transaction, promotion: Promotion, unattended: bool, now: float)
     if [home.epoch for home in homes] != [home.epoch for home in promotion.homes]:
         raise FailedPrecondition(f"the home of volume {promotion.homes[0].name} has changed meanwhile")
     present = choose(homes, tx, copy.node_id)
-    if present.copy != copy or (unattended and present.writers):
+    if present.copy != copy or present.awaits_stop or (unattended and present.writers):
         raise FailedPrecondition(f"the home of volume {homes[0].name} was back meanwhile")
     if (former := tx.nodes.get(former_id)) is not None:
         # Fail if the former home has returned meanwhile, since it may have been given a task.
@@ -175,6 +207,8 @@ def _promoted(home: VolumeHome, copy: VolumeCopy) -> VolumeHome:
     written = plan.changed(home)
     written.node_id, written.hostname, written.epoch = copy.node_id, copy.hostname, home.epoch + 1
     written.promoted.CopyFrom(copy)
+    written.chosen_epoch = written.epoch
+    del written.later_states[:]
     written.former_homes.add(node_id=home.node_id, hostname=home.hostname, epoch=home.epoch)
     del written.copies[:]
     # Drop newer copies, because they contain writes that the promoted volume will never have.

@@ -5,12 +5,13 @@ from typing import Any
 from flota.manager.clock import Clock, timestamp
 from flota.manager.store import Store, Transaction
 from flota.manager.volumes import lineages
-from flota.manager.volumes.copies import promotion
+from flota.manager.volumes.copies import plan, promotion
 from flota.manager.volumes.copies.loop import Copies
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.volume_copies_pb2 import ListHomesRequest, ListHomesResponse, PromoteVolumeRequest, PromoteVolumeResponse
 from flota.v1.volume_copies_pb2_grpc import VolumeCopiesServicer
+from flota.v1.volume_moves import is_unfinished
 
 
 class VolumeCopies(VolumeCopiesServicer):
@@ -36,12 +37,16 @@ class VolumeCopies(VolumeCopiesServicer):
 
         await self._store.catch_up()
         is_forgotten = not self._store.volume_homes.by("name", request.name)
-        lost = await self._copies.lost_homes(request.name, request.node_id) if is_forgotten else []
+        lost = (
+            await self._copies.lost_homes(request.name, request.node_id)
+            if is_forgotten
+            else await self._behind(request)
+        )
         if request.dry_run:
             chosen = promotion.choose(lost, self._store, request.node_id) if lost else choose()
         else:
             if lost:
-                await self._store.update(lambda tx: _create_homes(tx, lost))
+                await self._store.update(lambda tx: (_create_homes if is_forgotten else _abandon_homes)(tx, lost))
             chosen = await self._copies.promote(choose, False)
         return PromoteVolumeResponse(
             names=[home.name for home in chosen.homes],
@@ -50,6 +55,15 @@ class VolumeCopies(VolumeCopiesServicer):
             now=timestamp(self._clock.now()),
             writer_may_run=bool(chosen.writers),
         )
+
+    async def _behind(self, request: PromoteVolumeRequest) -> list[VolumeHome]:
+        """Return the homes to abandon, if the request chooses a later state. A lost home's default is its own copy."""
+        for home in self._store.volume_homes.by("name", request.name):
+            for state in home.later_states:
+                is_default = not request.node_id and not (home.copies and promotion.is_lost([home], self._store))
+                if (is_default or state.node_id == request.node_id) and (node := self._store.nodes.get(state.node_id)):
+                    return await self._copies.abandoned_homes(home, node)
+        return []
 
     def _together(self, name: str) -> tuple[VolumeHome, ...]:
         """Return the volume's home, and the homes that were copied in the same sync cycles."""
@@ -70,6 +84,15 @@ class VolumeCopies(VolumeCopiesServicer):
 def _rounds(home: VolumeHome) -> list[tuple[str, int, int]]:
     """Identify each copy's sync cycle. Epochs are left out, as they differ if a volume was added after a move."""
     return [(copy.node_id, copy.serial, copy.taken_at.ToNanoseconds()) for copy in home.copies]
+
+
+def _abandon_homes(tx: Transaction, abandoned: list[VolumeHome]) -> None:
+    for home in abandoned:
+        stored = tx.volume_homes.get(home.id)
+        if stored is None or stored.epoch >= home.epoch or is_unfinished(stored.move) or stored.restore.active:
+            raise FailedPrecondition(f"volume {home.name} is being moved or restored: try again")
+        home.meta.CopyFrom(stored.meta)
+        tx.update(plan.changed(home))
 
 
 def _create_homes(tx: Transaction, lost: list[VolumeHome]) -> None:

@@ -118,7 +118,7 @@ class Rounds:
         )
         # Include the store's index, so that serials keep increasing after a leader change even if no sync cycle was
         # recorded.
-        self._serial = serial = max(self._serial, recorded, self._store.index) + 1
+        self._serial = serial = max(self._serial, recorded, link.last_serial, self._store.index) + 1
         began, at = time(), self._clock.now()
         outcome = await link.round(group.homes, serial, pause(group.mount), self._rate)
         faults = (f"{self._targets[id].description.hostname}: {why}" for id, why in sorted(outcome.faults.items()))

@@ -17,6 +17,7 @@ Clocks are never compared; they only have to run at about the same speed.
 import copy
 from collections.abc import Iterable
 
+from flota.manager.availability import is_restarting
 from flota.manager.clock import timestamp
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.store.schema import leased_volumes
@@ -117,5 +118,5 @@ def _is_timed(task: Task, tables: ReadTables) -> bool:
     if task.holds_lease:
         return True
     node = tables.nodes.get(task.node_id)
-    is_down = node is None or node.status.state == NodeState.NODE_STATE_DOWN
-    return is_down and task.status.state < TaskState.TASK_STATE_RUNNING
+    is_away = node is None or node.status.state == NodeState.NODE_STATE_DOWN or is_restarting(node)
+    return is_away and task.status.state < TaskState.TASK_STATE_RUNNING

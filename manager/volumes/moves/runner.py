@@ -19,15 +19,15 @@ from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import Action, Step, decide, homes_in
 from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.nodes import Pass, TransferNodes, images_of
+from flota.manager.volumes.receive_requests import receive_request
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.specs.services.task_images import for_node
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
-from flota.v1.volume_moves import MOVE_SERIALS, recorded_serial
+from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     PassProgress,
-    ReceiveVolumeRequest,
     RetireVolumeRequest,
     VolumeMoveStatus,
 )
@@ -136,12 +136,7 @@ class Runner:
         began, before = loop.time(), float("inf")
         self._begin_pass()
         for home in group.homes:
-            use = measured.volumes[home.name]
-            request = ReceiveVolumeRequest(
-                name=home.name, home_id=home.id, epoch=home.epoch, sender_node_id=move.source_id,
-                labels=use.labels, created=use.created, recorded_serial=recorded_serial(home, move.target_id),
-                promoted_epoch=home.promoted.epoch, promoted_serial=home.promoted.serial,
-            )  # fmt: skip
+            request = receive_request(home, measured.volumes[home.name], move.target_id, self._store)
             transfer = self._nodes.transfer(move.target_id, request, move.bytes_per_second)
             passes.append(await stack.enter_async_context(transfer))
             await self._pass(passes[-1], 0)

@@ -143,7 +143,8 @@ def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> s
             return f"volume {name} is used by {user}, which cannot move with it"
     for home in group.homes:
         if fault := lineages.fault(home, tables.nodes.get(home.node_id) or Node()):
-            return f"the storage of volume {home.name} {fault}"
+            advice = f"; `flota volume promote {home.name}` goes on from a copy" if home.copies else ""
+            return f"the storage of volume {home.name} {fault}{advice}"
         if (source.volumes[home.name].epoch, source.volumes[home.name].serial) < newest_state(home):
             return f"volume {home.name} is older there than its copy, which it would replace"
     return ""

@@ -336,6 +336,8 @@ class BackupSnapshot(_message.Message):
     FORMER_ORIGINS_FIELD_NUMBER: _builtins.int
     TEST_STATE_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
+    BRANCH_ID_FIELD_NUMBER: _builtins.int
+    BRANCH_COUNT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """restic's snapshot id."""
     cluster_id: _builtins.str
@@ -360,6 +362,9 @@ class BackupSnapshot(_message.Message):
     """The part of `size_bytes` that is holes in sparse files, which take no disk space."""
     test_state: Global___BackupSnapshot.TestState.ValueType
     """Not stored: the leader sets it in responses, from BackupStatus.test_results."""
+    branch_id: _builtins.int
+    """The state in the volume's history (VolumeHistory.Branch). Zero in backups by releases before 0.6.0."""
+    branch_count: _builtins.int
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -403,10 +408,12 @@ class BackupSnapshot(_message.Message):
         former_origins: _abc.Iterable[_builtins.str] | None = ...,
         test_state: Global___BackupSnapshot.TestState.ValueType = ...,
         users: Global___BackupUsers | None = ...,
+        branch_id: _builtins.int = ...,
+        branch_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time", "users", b"users"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "former_origins", b"former_origins", "generation", b"generation", "hole_bytes", b"hole_bytes", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "test_state", b"test_state", "time", b"time", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_count", b"branch_count", "branch_id", b"branch_id", "cluster_id", b"cluster_id", "epoch", b"epoch", "former_origins", b"former_origins", "generation", b"generation", "hole_bytes", b"hole_bytes", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "test_state", b"test_state", "time", b"time", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -109,6 +109,7 @@ VERSION_STANDING = Feature(7, "remembering that a version has failed")
 SERVICES_TO_JOBS = Feature(6, "turning a service into a job")
 GO_SLICES = Feature(6, "Go's meaning of the template function slice")
 STACK_CGROUPS = Feature(6, "a control group for each stack")
+VOLUME_HISTORIES = Feature(8, "comparing the histories of a volume")
 LEASE_EXTENSIONS = Feature(7, "extending a lease without a leader")
 SERVICE_IMAGE_COPIES = Feature(7, "a copy of a registry's image that a node keeps for a service")
 

@@ -556,6 +556,7 @@ class NodeStatus(_message.Message):
     RETURNED_AT_FIELD_NUMBER: _builtins.int
     DRAINED_BEFORE_FIELD_NUMBER: _builtins.int
     MAY_SERVE_FIELD_NUMBER: _builtins.int
+    DAEMON_STOPPED_FIELD_NUMBER: _builtins.int
     state: _types_pb2.NodeState.ValueType
     message: _builtins.str
     address: _builtins.str
@@ -568,6 +569,8 @@ class NodeStatus(_message.Message):
     """If DOWN: the machine may only be paused, or it still answers probes. Its tasks keep their traffic if their service
     has no ready task on another node.
     """
+    daemon_stopped: _builtins.bool
+    """With `may_serve`: the daemon stopped gracefully and has not returned, so the containers probably still run."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When the node entered this state."""
@@ -604,10 +607,11 @@ class NodeStatus(_message.Message):
         returned_at: _timestamp_pb2.Timestamp | None = ...,
         drained_before: _builtins.bool = ...,
         may_serve: _builtins.bool = ...,
+        daemon_stopped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["back_by", b"back_by", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "back_by", b"back_by", "drained_before", b"drained_before", "losses", b"losses", "may_serve", b"may_serve", "message", b"message", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "back_by", b"back_by", "daemon_stopped", b"daemon_stopped", "drained_before", b"drained_before", "losses", b"losses", "may_serve", b"may_serve", "message", b"message", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2809,6 +2813,9 @@ class VolumeHome(_message.Message):
     COPY_TROUBLE_FIELD_NUMBER: _builtins.int
     FORMER_HOMES_FIELD_NUMBER: _builtins.int
     PROMOTED_FIELD_NUMBER: _builtins.int
+    LATER_STATES_FIELD_NUMBER: _builtins.int
+    CHOSEN_EPOCH_FIELD_NUMBER: _builtins.int
+    ABANDONED_EPOCH_FIELD_NUMBER: _builtins.int
     LINEAGE_FIELD_NUMBER: _builtins.int
     LINEAGE_NODE_ID_FIELD_NUMBER: _builtins.int
     COPY_TEST_FIELD_NUMBER: _builtins.int
@@ -2825,6 +2832,10 @@ class VolumeHome(_message.Message):
     """The epoch in which a task has run with the volume and its node has reported it; 0 once no writer mounts it."""
     copy_trouble: _builtins.str
     """Why there are too few copies, or why they are too old; empty if they satisfy the writer's mount options."""
+    chosen_epoch: _builtins.int
+    """The epoch that the last promotion or restore in place began. It gave up the writes that only earlier epochs have."""
+    abandoned_epoch: _builtins.int
+    """While this equals `epoch`, the home counts as lost, because a user has chosen a later state."""
     lineage_node_id: _builtins.str
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
@@ -2849,6 +2860,12 @@ class VolumeHome(_message.Message):
     @_builtins.property
     def promoted(self) -> Global___VolumeCopy:
         """The copy that was promoted last."""
+
+    @_builtins.property
+    def later_states(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeCopy]:
+        """The states on other nodes that have writes which the home lacks, latest first. Their times are by those nodes'
+        clocks. Feature level 8.
+        """
 
     @_builtins.property
     def lineage(self) -> _types_pb2.VolumeLineage:
@@ -2878,6 +2895,9 @@ class VolumeHome(_message.Message):
         copy_trouble: _builtins.str = ...,
         former_homes: _abc.Iterable[Global___VolumeCopy] | None = ...,
         promoted: Global___VolumeCopy | None = ...,
+        later_states: _abc.Iterable[Global___VolumeCopy] | None = ...,
+        chosen_epoch: _builtins.int = ...,
+        abandoned_epoch: _builtins.int = ...,
         lineage: _types_pb2.VolumeLineage | None = ...,
         lineage_node_id: _builtins.str = ...,
         copy_test: Global___RestoreTest | None = ...,
@@ -2885,7 +2905,7 @@ class VolumeHome(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copy_test", b"copy_test", "lineage", b"lineage", "meta", b"meta", "move", b"move", "promoted", b"promoted", "restore", b"restore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "hostname", b"hostname", "id", b"id", "lineage", b"lineage", "lineage_node_id", b"lineage_node_id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "restore", b"restore", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_epoch", b"abandoned_epoch", "chosen_epoch", b"chosen_epoch", "copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "hostname", b"hostname", "id", b"id", "later_states", b"later_states", "lineage", b"lineage", "lineage_node_id", b"lineage_node_id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "restore", b"restore", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1279,6 +1279,7 @@ class Volume(_message.Message):
     IS_REQUESTED_FIELD_NUMBER: _builtins.int
     STORAGE_FAULT_FIELD_NUMBER: _builtins.int
     LAST_REFUSAL_FIELD_NUMBER: _builtins.int
+    IS_READ_ONLY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     """"local" """
@@ -1305,6 +1306,8 @@ class Volume(_message.Message):
     """How the volume's storage differs from the recorded storage, such as "is not mounted, or was replaced"."""
     last_refusal: _builtins.str
     """The storage fault at the volume's last use, for storage that may hang and is therefore not polled."""
+    is_read_only: _builtins.bool
+    """The file system of the node's volumes, or of its state directory, is read-only. From 0.6.0 on."""
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The options of mount(8): type, device and o."""
@@ -1342,10 +1345,11 @@ class Volume(_message.Message):
         is_requested: _builtins.bool = ...,
         storage_fault: _builtins.str = ...,
         last_refusal: _builtins.str = ...,
+        is_read_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "epoch", b"epoch", "generation", b"generation", "is_copy", b"is_copy", "is_empty", b"is_empty", "is_requested", b"is_requested", "labels", b"labels", "last_refusal", b"last_refusal", "mountpoint", b"mountpoint", "name", b"name", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "storage_fault", b"storage_fault", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "epoch", b"epoch", "generation", b"generation", "is_copy", b"is_copy", "is_empty", b"is_empty", "is_read_only", b"is_read_only", "is_requested", b"is_requested", "labels", b"labels", "last_refusal", b"last_refusal", "mountpoint", b"mountpoint", "name", b"name", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "storage_fault", b"storage_fault", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1996,6 +2000,54 @@ class VolumeLineage(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeLineage: _TypeAlias = VolumeLineage  # noqa: Y015
+
+@_typing.final
+class VolumeHistory(_message.Message):
+    """VolumeHistory lists the states through which a volume's data has passed. It is stored beside the data."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Branch(_message.Message):
+        """A run of states that one worker process has made."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        ID_FIELD_NUMBER: _builtins.int
+        COUNT_FIELD_NUMBER: _builtins.int
+        id: _builtins.int
+        """Random."""
+        count: _builtins.int
+        """The number of the branch's last state. Numbers rise across branches."""
+        def __init__(
+            self,
+            *,
+            id: _builtins.int = ...,
+            count: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "id", b"id"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    BRANCHES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def branches(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeHistory.Branch]:
+        """The most recent branches, oldest first."""
+
+    def __init__(
+        self,
+        *,
+        branches: _abc.Iterable[Global___VolumeHistory.Branch] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branches", b"branches"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeHistory: _TypeAlias = VolumeHistory  # noqa: Y015
 
 @_typing.final
 class RemovedVolume(_message.Message):

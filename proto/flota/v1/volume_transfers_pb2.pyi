@@ -26,16 +26,20 @@ class MeasureVolumesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMES_FIELD_NUMBER: _builtins.int
+    STATES_ONLY_FIELD_NUMBER: _builtins.int
+    states_only: _builtins.bool
+    """Leave out the sizes, which take a walk of each tree."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         names: _abc.Iterable[_builtins.str] | None = ...,
+        states_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "states_only", b"states_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -80,6 +84,7 @@ class MeasureVolumesResponse(_message.Message):
         HELD_SERIAL_FIELD_NUMBER: _builtins.int
         HAS_JOURNAL_FIELD_NUMBER: _builtins.int
         SYNCED_AT_FIELD_NUMBER: _builtins.int
+        HISTORY_FIELD_NUMBER: _builtins.int
         bytes: _builtins.int
         """Disk space, without holes."""
         files: _builtins.int
@@ -104,6 +109,10 @@ class MeasureVolumesResponse(_message.Message):
         def synced_at(self) -> _timestamp_pb2.Timestamp:
             """For a copy: when it recorded its state, by its node's clock. Workers before 0.4.0 do not report this."""
 
+        @_builtins.property
+        def history(self) -> _types_pb2.VolumeHistory:
+            """Workers before 0.6.0 leave this unset."""
+
         def __init__(
             self,
             *,
@@ -118,10 +127,11 @@ class MeasureVolumesResponse(_message.Message):
             held_serial: _builtins.int = ...,
             has_journal: _builtins.bool = ...,
             synced_at: _timestamp_pb2.Timestamp | None = ...,
+            history: _types_pb2.VolumeHistory | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["synced_at", b"synced_at"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "synced_at", b"synced_at"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "files", b"files", "has_journal", b"has_journal", "held_serial", b"held_serial", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "synced_at", b"synced_at", "users", b"users"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "files", b"files", "has_journal", b"has_journal", "held_serial", b"held_serial", "history", b"history", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "synced_at", b"synced_at", "users", b"users"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -237,6 +247,8 @@ class ReceiveVolumeRequest(_message.Message):
     RECORDED_SERIAL_FIELD_NUMBER: _builtins.int
     PROMOTED_EPOCH_FIELD_NUMBER: _builtins.int
     PROMOTED_SERIAL_FIELD_NUMBER: _builtins.int
+    SENDER_FIELD_NUMBER: _builtins.int
+    CHOSEN_EPOCH_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The volume's name. The data is written to its copy, NAME.copy."""
     home_id: _builtins.str
@@ -260,9 +272,16 @@ class ReceiveVolumeRequest(_message.Message):
     that the volume lacks.
     """
     promoted_serial: _builtins.int
+    chosen_epoch: _builtins.int
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The volume's labels and creation time."""
+
+    @_builtins.property
+    def sender(self) -> Global___MeasureVolumesResponse.Use:
+        """The volume on the sender. A node that has a later state refuses the call, or renames a copy from before
+        `chosen_epoch` (VolumeHome). Feature level 8.
+        """
 
     def __init__(
         self,
@@ -278,10 +297,12 @@ class ReceiveVolumeRequest(_message.Message):
         recorded_serial: _builtins.int = ...,
         promoted_epoch: _builtins.int = ...,
         promoted_serial: _builtins.int = ...,
+        sender: Global___MeasureVolumesResponse.Use | None = ...,
+        chosen_epoch: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "epoch", b"epoch", "held", b"held", "home_id", b"home_id", "labels", b"labels", "name", b"name", "promoted_epoch", b"promoted_epoch", "promoted_serial", b"promoted_serial", "recorded_serial", b"recorded_serial", "sender_node_id", b"sender_node_id", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen_epoch", b"chosen_epoch", "created", b"created", "epoch", b"epoch", "held", b"held", "home_id", b"home_id", "labels", b"labels", "name", b"name", "promoted_epoch", b"promoted_epoch", "promoted_serial", b"promoted_serial", "recorded_serial", b"recorded_serial", "sender", b"sender", "sender_node_id", b"sender_node_id", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 
 from flota.lab import Lab
 from flota.lab.lab import LabNode
-from flota.worker.volumes import origins, storage_markers
+from flota.worker.volumes import histories, origins, storage_markers
 from tests.cluster.backups import servers
 from tests.cluster.backups.servers import PASSWORD, S3_KEYS, target
 from tests.cluster.dashboard.scene import chromium, dashboard, visit
@@ -65,6 +65,7 @@ def described(root: Path) -> dict[str, object]:
         # Each backup increments the generation in the volume's storage marker.
         attributes.pop(storage_markers.ATTRIBUTE, None)
         # A restore records the origins that the volume continues.
+        attributes.pop(histories.attribute(), None)
         attributes.pop(origins.ATTRIBUTE, None)
         mtime = seen.st_mtime_ns if stat.S_ISREG(seen.st_mode) else 0
         found[str(path.relative_to(root))] = (seen.st_mode, seen.st_uid, seen.st_gid, mtime, content, attributes)

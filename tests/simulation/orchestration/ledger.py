@@ -34,6 +34,11 @@ class Ledger(LocalProposer):
         self._entries.put_nowait((data, BY_LEADER.get(), answer))
         return await answer
 
+    def restore(self, snapshot: list[bytes], index: int) -> None:
+        """Go back in time, as managers do that are all restored from snapshots."""
+        self._store.restore(snapshot, index)
+        self._index = index
+
     async def run(self) -> None:
         """Commit proposals until cancelled."""
         while True:

@@ -216,7 +216,8 @@ class World(world.World):
         if "promote" in words:
             copies = self.store.nodes.by("volume", f"{name}.copy")
             several = len(copies) > 1 and not self.store.volume_homes.by("name", name)
-            work = self.service.PromoteVolume(PromoteVolumeRequest(name=name, node_id=copies[0].id * several), None)
+            request = PromoteVolumeRequest(name=name, node_id=copies[0].id if several else node_id)
+            work = self.service.PromoteVolume(request, None)
         elif "restore" in words:
             newest = self.restic.kept.get(name, [])[-1:]
             request = RestoreVolumeRequest(location={"volume": name, "node_id": node_id}, name=name)

@@ -117,6 +117,9 @@ class Restic:
         ]
 
     def _forget(self, volume, command, _):
+        if "--" in command:
+            self.kept[volume] = [one for one in self.kept[volume] if one.id not in command]
+            return None
         newest_first, keep = sorted(self._selected(volume, command), key=lambda one: one.time, reverse=True), []
         for option in (word for word in command if word.startswith("--keep-")):
             period, _, count = option.removeprefix("--keep-").partition("=")
@@ -124,7 +127,10 @@ class Restic:
             for one in newest_first:
                 buckets.setdefault(one.id if period == "last" else one.time.strftime(_BUCKETS[period]), one)
             keep += list(buckets.values())[: int(count)]
-        self.kept[volume] = [one for one in self.kept[volume] if one in keep or one not in newest_first]
+        expired = [snapshot for snapshot in newest_first if snapshot not in keep]
+        if "--dry-run" not in command:
+            self.kept[volume] = [snapshot for snapshot in self.kept[volume] if snapshot not in expired]
+        return [{"remove": [{"id": snapshot.id} for snapshot in expired]}]
 
     def _restore(self, volume, command, _):
         [snapshot] = (one for one in self.kept[volume] if one.id == command[-1])

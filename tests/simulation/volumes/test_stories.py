@@ -208,3 +208,15 @@ async def test_a_restored_volume_moves_to_a_node_that_its_first_writer_may_use(w
     await asyncio.sleep(30)
     assert machines(world, late_id) == [allowed]
     assert excluded.volumes.get("restored") is None
+
+
+@with_volume("copies=2,every=5s,on-loss=copy")
+async def test_a_copy_leaves_a_node_that_an_affinity_forbids(world, service_id):
+    [machine], holder = machines(world, service_id), world.machine(home(world).copies[0].node_id)
+    spec = world.spec("batch", on=holder)
+    spec.task.placement.constraints.append("service.db==other-node")
+    await world.create(spec)
+    await asyncio.sleep(15)
+    await machine.lose_power()
+    await asyncio.sleep(35)
+    assert machines(world, service_id) == [other for other in world.machines if other not in (machine, holder)]

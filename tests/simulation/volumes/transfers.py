@@ -60,7 +60,7 @@ class Sender:
             changes = list(self._differ.changes(False))
         changes.append(Change(frames.END, "", serial, self._differ.index.digest.to_bytes(16)))
         await asyncio.sleep(rng.choice([0.05, 0.2, 1.0, 2.5]))
-        if receiver.ended.is_set():
+        if receiver.ended.is_set() or receiver.machine.is_read_only:
             raise Unavailable("the other node closed the connection")
         arrived = changes if self._is_connected() else changes[: rng.randrange(len(changes) + 1)]
         try:

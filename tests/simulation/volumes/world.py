@@ -22,6 +22,7 @@ from flota.base.pipe import Pipe
 from flota.manager.nodecalls import NodeCalls
 from flota.manager.store import StoreError
 from flota.manager.volumes.copies import nodes as copy_nodes
+from flota.manager.volumes.copies.later_states import LaterStates
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.service import VolumeCopies
 from flota.manager.volumes.leases import WriterLeases
@@ -95,15 +96,19 @@ class Kernel(machines.Kernel):
 
 class Machine(machines.Machine):
     kernel_kind = Kernel
+    is_read_only = False
 
     def __init__(self, world, node_id):
         super().__init__(world, node_id)
         self.disk = world.folder / node_id
         self.disk.mkdir()
         self.servicers = {}
-        self.volumes = Volumes(self.disk / "volumes")
+        self.volumes = self.open_volumes()
         self._news = asyncio.Event()
         self._calls = set()
+
+    def open_volumes(self):
+        return Volumes(self.disk / "volumes")
 
     @property
     def is_reachable(self):
@@ -116,7 +121,7 @@ class Machine(machines.Machine):
         await self._describe()
 
     async def _run(self):
-        self.leases, self.volumes = Leases(lambda: self.kernel), Volumes(self.disk / "volumes")
+        self.leases, self.volumes = Leases(lambda: self.kernel), self.open_volumes()
         self.volumes.changed = self._news.set
         copies = copy_store.Copies(self.volumes, self._only_reads)
         self.servicers = {
@@ -283,14 +288,21 @@ class World(FaultySwarm):
         super().start_leader()
         self._terms += 1
         calls = Calls(self)
-        copies = Copies(self.store, self.clock, copy_nodes.CalledNodes(calls))
+        nodes = copy_nodes.CalledNodes(calls, self.store)
+        copies = Copies(self.store, self.clock, nodes, self.rng)
         self.moves = Moves(self.store, self.clock, move_nodes.CalledTransferNodes(calls, _no_credentials), self.rng)
         self.service = VolumeCopies(self.store, self.clock, copies)
         context = copy_context()
         context.run(BY_LEADER.set, True)
         self._loops += [
             self._group.create_task(one.run(), context=context)
-            for one in (self.leases, copies, self.moves, *self.more_loops(calls))
+            for one in (
+                self.leases,
+                copies,
+                self.moves,
+                LaterStates(self.store, self.clock, nodes),
+                *self.more_loops(calls),
+            )
         ]
 
     def more_loops(self, calls):

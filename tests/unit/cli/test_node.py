@@ -83,8 +83,9 @@ def test_node_rm_requires_a_down_node_or_force(swarm: Daemon, flota: Flota) -> N
     done = flota("node", "rm", "w1", "w2")
     assert (done.status, done.out) == (1, "w2\n")
     assert done.err == (
-        "flota: Error response from daemon: node w1 is ready, not down: stop flota on it first, or use force. "
-        "That is: flota node rm --force w1\n"
+        "flota: Error response from daemon: node w1 is ready, not down: drain it and run `flota swarm leave` on it "
+        "first, or use force. "
+        "That is: flota node update --availability drain w1, or as a last resort: flota node rm --force w1\n"
     )
     assert flota("node", "rm", "--force", "w1").out == "w1\n"
     assert [node.description.hostname for node in swarm.cluster.store.nodes] == ["m1"]

@@ -12,7 +12,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -25,6 +25,7 @@ from flota.base.background import in_thread, to_the_end
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import Repository
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
+from flota.specs.volumes.history import contains, head, is_forgotten
 from flota.v1 import backups_pb2_grpc, types_pb2
 from flota.v1.backups_pb2 import (
     BackupRepository,
@@ -36,7 +37,7 @@ from flota.v1.backups_pb2 import (
     SaveVolumeRequest,
 )
 from flota.v1.objects_pb2 import VolumeRestore
-from flota.v1.types_pb2 import Mount
+from flota.v1.types_pb2 import Mount, VolumeHistory
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker import private_directories
 from flota.worker.runtime import mounts, network_shares
@@ -66,6 +67,14 @@ class _Job:
     work: Path
     data: Path
     made: BackUpResponse
+    history: VolumeHistory = field(default_factory=VolumeHistory)
+
+    def lacks(self, backup: BackupSnapshot) -> bool:
+        """Whether an earlier backup of this volume has writes that the volume no longer has."""
+        if backup.origin != self.made.snapshot.origin or not (backup.branch_count and self.history.branches):
+            return False
+        state = VolumeHistory.Branch(id=backup.branch_id, count=backup.branch_count)
+        return not contains(self.history, state) and not is_forgotten(self.history, state)
 
     @property
     def volume(self) -> str:
@@ -123,7 +132,13 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             for job in jobs:
                 asked = job.request
                 await job.repository.tend(
-                    asked.plan, job.made, asked.scheduled_by, asked.check, asked.full_check, asked.protected_ids
+                    asked.plan,
+                    job.made,
+                    asked.scheduled_by,
+                    asked.check,
+                    asked.full_check,
+                    asked.protected_ids,
+                    job.lacks,
                 )
         for job in jobs[1:]:
             jobs[0].made.others[job.volume].CopyFrom(job.made)
@@ -173,9 +188,17 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             if (volume := await asyncio.to_thread(self._volumes.get, job.volume)) is not None:
                 lineage = await asyncio.to_thread(self._volumes.identities.lineage, volume)
                 made.snapshot.epoch, made.snapshot.generation = lineage.epoch, lineage.generation
+                if not volume.options:
+                    await self._advance_history(job)
             made.snapshot.time.FromDatetime(now)
             if job.request.plan.live:
                 made.warning = await self._save(job)
+
+    async def _advance_history(self, job: _Job) -> None:
+        async with self._volumes.lock(job.volume):
+            job.history.CopyFrom(await network_shares.call(job.data, partial(self._volumes.branches.advance, job.data)))
+        state = head(job.history)
+        job.made.snapshot.branch_id, job.made.snapshot.branch_count = state.id, state.count
 
     async def _save(self, job: _Job) -> str:
         """Write the backup to its repository, and return a warning or ""."""

@@ -15,7 +15,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeSwap
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes import storage_markers
+from flota.worker.volumes import histories, storage_markers
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volume, Volumes, check_name
 
@@ -64,6 +64,8 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
             data.rename(kept)
         labels = (volumes.get(one.name) or Volume(one.name, "")).labels
         volumes.write(Volume(one.kept, datetime.now(UTC).isoformat(), labels))
+        # The former data is kept, so the restored data may replace its copies and backups.
+        histories.copy(kept, restored)
         restored.rename(data)
         sync_directory(data.parent)
     mounts.delete(restored.parent)

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from flota.base.background import to_the_end
@@ -12,7 +13,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
-from flota.worker.volumes import space, storage_markers
+from flota.worker.volumes import histories, space, storage_markers
 from flota.worker.volumes.copies.snapshots import NoState, Snapshot, Snapshots
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.transfer import sessions
@@ -81,22 +82,24 @@ class RoundCalls:
             await self._snapshots.renew(snapshot, request.pause_seconds)
         except NoState as error:
             return RoundOutcome(no_state=str(error))
-        for volume in request.volumes:
-            await self._mark(volume, request.serial)
+        for volume, path in zip(request.volumes, snapshot.paths, strict=True):
+            await self._mark(volume, request.serial, path, frozenset(senders))
         faults = await asyncio.gather(*(_send(request, some) for some in senders.values()))
         return RoundOutcome(faults={node_id: fault for node_id, fault in zip(senders, faults, strict=True) if fault})
 
-    async def _mark(self, asked: RoundRequest.Volume, serial: int) -> None:
-        """Record the sync cycle in volume.json before sending it, to detect an empty or restored directory later."""
+    async def _mark(self, asked: RoundRequest.Volume, serial: int, snapshot: Path, receivers: frozenset[str]) -> None:
+        """Record the sync cycle beside the data before sending it, to detect an empty or restored directory later."""
         volumes = self._copies.volumes
         async with volumes.lock(asked.name):
-            await asyncio.to_thread(self._copies.source, asked.name, asked.epoch)
+            data = await asyncio.to_thread(self._copies.source, asked.name, asked.epoch)
             volume = await asyncio.to_thread(volumes.get, asked.name)
             assert volume is not None
             if why := why_not_sent(volume.epoch, volume.serial, asked):
                 raise FailedPrecondition(why)
             # The new generation distinguishes `_data` from any duplicate that is older than this sync cycle.
             await to_the_end(asyncio.to_thread(storage_markers.advance, volumes.directory / asked.name, False))
+            await to_the_end(asyncio.to_thread(volumes.branches.advance, data, receivers))
+            await to_the_end(asyncio.to_thread(histories.copy, data, snapshot))
             # A delayed request from an earlier leader must not lower the serial.
             if volume.epoch < asked.epoch or not serial < volume.serial < MOVE_SERIALS:
                 await to_the_end(asyncio.to_thread(volumes.write, replace(volume, epoch=asked.epoch, serial=serial)))

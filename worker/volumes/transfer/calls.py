@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
 from typing import Any
 
+from flota.base.background import to_the_end
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, Internal, InvalidArgument
 from flota.v1.node_reach import WayTo, as_advertised
@@ -54,21 +55,21 @@ class TransferCalls:
     async def MeasureVolumes(self, request: MeasureVolumesRequest, context: Any) -> MeasureVolumesResponse:
         """Report the size and state of volumes and their copies. This walks their directory trees."""
         with as_api_errors():
-            return await asyncio.to_thread(self._measure, list(request.names))
+            return await asyncio.to_thread(self._measure, list(request.names), request.states_only)
 
-    def _measure(self, names: list[str]) -> MeasureVolumesResponse:
+    def _measure(self, names: list[str], states_only: bool) -> MeasureVolumesResponse:
         directory = self._volumes.directory
         free_bytes, free_files = space.room(directory)
         answer = MeasureVolumesResponse(free_bytes=free_bytes, free_files=free_files)
         with suppress(OSError):
-            answer.has_reflinks = has_reflinks(directory)
+            answer.has_reflinks = not states_only and has_reflinks(directory)
         for name in names:
             for uses, local_name in ((answer.volumes, name), (answer.copies, copy_name(name))):
                 if (volume := self._volumes.get(local_name)) is None:
                     continue
                 use = uses[name]
-                use.created, use.obstacle = volume.created, self._copies.obstacle(volume, local_name != name)
-                use.epoch, use.serial = volume.epoch, volume.serial
+                use.CopyFrom(self._copies.state(volume))
+                use.obstacle = self._copies.obstacle(volume, local_name != name)
                 use.held_serial = journal.held_serial(directory / local_name)
                 use.has_journal = (directory / local_name / journal.JOURNAL).exists()
                 if volume.copy_of:
@@ -77,7 +78,7 @@ class TransferCalls:
                         use.synced_at.FromNanoseconds(journal.recorded_at(directory / local_name))
                 use.labels.update(volume.labels)
                 use.users.extend(sorted(self._volumes.users(local_name)))
-                if not use.obstacle:
+                if not use.obstacle and not states_only:
                     use.bytes, use.files = tree.measure(self._volumes.mountpoint(local_name))
         return answer
 
@@ -105,6 +106,8 @@ class TransferCalls:
                 while request is not None:
                     if request.serial:
                         await stack.enter_async_context(self._copies.unused(first.name))
+                        receivers = frozenset([first.peer.node_id])
+                        await to_the_end(asyncio.to_thread(self._volumes.branches.advance, source, receivers))
                     async for progress in sender.send_pass(first.epoch, request.serial, settle=not request.serial):
                         if progress.done:
                             progress.users.extend(sorted(await asyncio.to_thread(self._volumes.users, first.name)))

@@ -1,5 +1,6 @@
 """Rows for volumes whose data is not where a task expects it."""
 
+import json
 import shutil
 
 from tests.cluster.backups.servers import target
@@ -28,6 +29,17 @@ def replaced_data(scene):
     data.mkdir()
     scene.flota("task", "kill", "swapped.1")
     yield
+
+
+@row("volume-home-behind", "services", "dated", "volume dated on its home m1 is behind: w1 has a later state")
+def later_copy_on_another_node(scene):
+    scene.service("dated", *ON_M1, "--mount", "source=dated,target=/data")
+    record = json.loads((directory_of(scene, "dated") / "volume.json").read_text())
+    disk = scene.nodes["w1"].disk
+    (disk / "dated/_data").mkdir(parents=True)
+    (disk / "dated/volume.json").write_text(json.dumps(record | {"copy_of": "home", "epoch": 1, "serial": 5}))
+    (disk / "dated").rename(disk / "flota/volumes/dated.copy")
+    scene.run_fix((yield), choose="--accept")
 
 
 @row("volume-only-backup-left", "services", "heir", "waits for volume heir on backup target attic: only a backup")

@@ -10,6 +10,7 @@ from flota.manager.ca.service import KEPT_REMOVALS
 from flota.manager.clock import seconds
 from flota.manager.raft.interface import MemberStatus
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfSequence
+from flota.specs.syntax.mounts import parse_mount
 from flota.v1.control_pb2 import (
     GetNodeRequest,
     ListFilters,
@@ -17,7 +18,7 @@ from flota.v1.control_pb2 import (
     RemoveNodeRequest,
     UpdateNodeRequest,
 )
-from flota.v1.objects_pb2 import ManagerStatus, Node
+from flota.v1.objects_pb2 import ManagerStatus, Node, Service, Task
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole
 from tests.unit.manager.control.cluster import DOWN, MANAGER, WORKER, Cluster
@@ -139,11 +140,31 @@ async def test_removal_requires_a_worker_that_is_down_or_force(cluster: Cluster)
     for force in (False, True):
         with refused(FailedPrecondition, manager):
             await cluster.control.RemoveNode(RemoveNodeRequest(node_id="m2", force=force), None)
-    with refused(FailedPrecondition, "node w1 is ready, not down: stop flota on it first, or use force"):
+    with refused(
+        FailedPrecondition, "node w1 is ready, not down: drain it and run `flota swarm leave` on it first, or use force"
+    ):
         await cluster.control.RemoveNode(RemoveNodeRequest(node_id="w1"), None)
     await cluster.control.RemoveNode(RemoveNodeRequest(node_id="w1", force=True), None)
     with refused(NotFound, "node w1 not found"):
         await cluster.control.RemoveNode(RemoveNodeRequest(node_id="w1", force=True), None)
+
+
+@pytest.mark.parametrize(("options", "is_refused"), [("", True), (",readonly", False), (",lease=20s", False)])
+@pytest.mark.parametrize(
+    "status",
+    [{"state": "NODE_STATE_DISCONNECTED", "back_by": {}}, {"state": DOWN, "daemon_stopped": True, "may_serve": True}],
+)
+async def test_a_stopped_daemon_is_not_removed_beside_its_running_writer(cluster, status, options, is_refused) -> None:
+    spec = {"container": {"mounts": [parse_mount(f"source=data,target=/data{options}")]}}
+    task = Task(id="t", service_id="db", slot=1, node_id="w1", spec=spec, desired_state="TASK_STATE_RUNNING")
+    task.status.state = task.desired_state
+    objects = Node(id="w1", status=status), Service(id="db", spec={"annotations": {"name": "db"}, "task": spec}), task
+    await cluster.store.update(lambda tx: list(map(tx.create, objects)))
+    if is_refused:
+        with pytest.raises(FailedPrecondition, match=r"would run twice.*drain it.*force"):
+            await cluster.control.RemoveNode(RemoveNodeRequest(node_id="w1"), None)
+    await cluster.control.RemoveNode(RemoveNodeRequest(node_id="w1", force=is_refused), None)
+    assert cluster.store.nodes.get("w1") is None
 
 
 async def test_a_removed_node_is_blocklisted_until_its_certificate_expires(cluster: Cluster) -> None:

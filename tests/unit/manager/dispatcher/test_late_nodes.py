@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from flota.base.background import cancel
-from flota.manager.availability import is_flapping
+from flota.manager.availability import is_flapping, is_given_up, runs_without_daemon
 from flota.manager.dispatcher.term import Term
 from flota.manager.orchestrator.restart import STOP_TIMEOUT
 from flota.manager.store import LocalProposer, Store
@@ -174,6 +174,34 @@ def test_a_stop_waits_for_a_slow_restart_while_another_task_serves(another_serve
             assert scene.desired["t1"] == (RUNNING if another_serves else SHUTDOWN)
             await asyncio.sleep(2)
             assert scene.desired["t1"] == SHUTDOWN
+
+    run(story())
+
+
+@pytest.mark.parametrize(("answered", "silent", "is_down"), [(True, 15, True), (True, 9, False), (False, 60, False)])
+def test_a_machine_that_stops_answering_during_a_restart_is_down(answered, silent, is_down):
+    async def story():
+        async with running() as scene:
+            await scene.stall("w1", 0)
+            await scene.term.announce_restart("w1", scene.sessions["w1"])
+            for scene.machine_answers, seconds in [(answered, 5), (False, silent)] * 2:
+                await asyncio.sleep(seconds)
+                assert not runs_without_daemon(scene.w1)
+            assert (scene.w1.status.state == DOWN) == is_down
+
+    run(story())
+
+
+def test_a_drain_gives_up_a_stopped_daemon_only_when_its_machine_no_longer_answers():
+    async def story():
+        async with running() as scene:
+            await scene.stall("w1", 0)
+            await scene.term.announce_restart("w1", scene.sessions["w1"])
+            for scene.machine_answers, seconds in (True, 330), (False, 15):
+                await asyncio.sleep(seconds)
+                drained = Node(status=scene.w1.status, spec={"availability": "NODE_AVAILABILITY_DRAIN"})
+                assert drained.status.state == DOWN
+                assert is_given_up(drained) != scene.machine_answers
 
     run(story())
 

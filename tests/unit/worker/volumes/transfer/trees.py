@@ -5,6 +5,7 @@ import shutil
 import stat
 from contextlib import closing, suppress
 
+from flota.worker.volumes import histories
 from flota.worker.volumes.transfer import frames, system
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.differ import Differ, scan
@@ -19,6 +20,8 @@ def account(root):
         extended = {
             key: os.getxattr(path, key, follow_symlinks=False) for key in os.listxattr(path, follow_symlinks=False)
         }
+        # Each transfer advances the history.
+        extended.pop(histories.attribute(), None)
         target = os.readlink(path) if path.is_symlink() else None
         first_name = names.setdefault(status.st_ino, name)
         found[name] = (

@@ -1,0 +1,26 @@
+"""Builds the request with which a node receives a volume, for moves and sync cycles. Pure."""
+
+from flota.manager.store import ReadTables
+from flota.manager.volumes import lineages
+from flota.v1.objects_pb2 import VolumeHome
+from flota.v1.volume_moves import recorded_serial
+from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse, ReceiveVolumeRequest
+
+
+def receive_request(
+    home: VolumeHome, sender: MeasureVolumesResponse.Use, node_id: str, tables: ReadTables
+) -> ReceiveVolumeRequest:
+    """`sender` is what the home's node has just said about the volume, and `node_id` is the receiver."""
+    return ReceiveVolumeRequest(
+        name=home.name,
+        home_id=home.id,
+        epoch=home.epoch,
+        sender_node_id=home.node_id,
+        labels=sender.labels,
+        created=sender.created,
+        recorded_serial=recorded_serial(home, node_id),
+        promoted_epoch=home.promoted.epoch,
+        promoted_serial=home.promoted.serial,
+        sender=sender if lineages.compares_histories(tables) else None,
+        chosen_epoch=lineages.chosen_epoch(home),
+    )

@@ -1,0 +1,193 @@
+"""Restored machines, failed disks and stopped daemons. restores.py has the guarantees."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from flota.specs.volumes import history
+from tests.simulation.orchestration.rules import BrokenRule
+from tests.simulation.orchestration.seeds import seeds
+from tests.simulation.scenes import in_scene
+from tests.simulation.virtual_time import run
+from tests.simulation.volumes.record import rows_in
+from tests.simulation.volumes.restores import World
+from tests.simulation.volumes.stories import begin_move
+
+SERVICES = {"auto": "copies=2,every=8s,on-loss=copy,lease=8s", "manual": "copies=2,every=8s,lease=8s"}
+_MAX_COMMANDS = 20
+
+
+def with_database(mount, plan=""):
+    """Pass the test a swarm of two machines, the home of the service `db`, and the other machine."""
+
+    @asynccontextmanager
+    async def scene():
+        async with World(1).alive(2) as world:
+            await world.deploy_database("db", mount, plan)
+            await asyncio.sleep(12)
+            yield world, *sorted(world.machines, key=lambda machine: machine is not world.home_of("db"))
+
+    return in_scene(scene, provided=3)
+
+
+def rows(machine, name="db"):
+    return set(rows_in(machine.volumes.mountpoint(name)))
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+@pytest.mark.parametrize("choice", ["promote", "--accept"])
+@with_database("copies=2,every=5s,lease=8s")
+async def test_a_user_chooses_between_a_restored_home_and_the_later_state(world, home, other, choice, has_moved):
+    snapshots = world.take_snapshots()
+    if has_moved:
+        await begin_move(world, "db", other.id)
+    await asyncio.sleep(20)
+    later = rows(other, "db" if has_moved else "db.copy")
+    await world.restore(snapshots, [home], managers=True)
+    await asyncio.sleep(15)
+    [command] = (command for command in await world.choices("db") if choice in command)
+    assert not isinstance(await world.run_command(command), Exception)
+    await asyncio.sleep(20)
+    assert world.runs_now("db")
+    assert (later <= rows(world.home_of("db"))) == (choice == "promote")
+    [stored] = world.store.volume_homes
+    assert stored.copies
+    assert not stored.later_states
+
+
+@with_database("copies=2,every=2s")
+async def test_copies_go_on_after_only_the_managers_were_restored(world, home, other):
+    snapshots = world.take_snapshots()
+    await asyncio.sleep(60)
+    await world.restore(snapshots, [], managers=True)
+    written = rows(home)
+    await asyncio.sleep(12)
+    assert written <= rows(other, "db.copy")
+    assert not await world.choices("db")
+
+
+@with_database("", "schedule=@every 10s,keep-last=2")
+async def test_retention_keeps_the_backups_that_a_restored_volume_lacks(world, home, other):
+    snapshots = world.take_snapshots()
+    await asyncio.sleep(25)
+    await world.restore(snapshots, [home], managers=True)
+    last = world.restic.kept["db"][-1]
+    await asyncio.sleep(60)
+    assert last in world.restic.kept["db"]
+    assert world.restic.made["db"][world.restic.made["db"].index(last) + 1] not in world.restic.kept["db"]
+    assert any(last.id[:8] in status.warning for status in world.store.backup_statuses)
+
+
+@pytest.mark.parametrize("seconds", [12, 35])
+@pytest.mark.parametrize("fault", ["read-only disk", "stopped daemon"])
+@with_database("copies=2,every=5s,on-loss=copy")
+async def test_a_home_is_lost_if_it_cannot_run_its_writer_for_a_lease(world, home, other, fault, seconds):
+    if fault == "stopped daemon":
+        await home.stop(in_order=True)
+    home.set_read_only(fault == "read-only disk")
+    await asyncio.sleep(seconds)
+    home.set_read_only(False)
+    home.start()
+    await asyncio.sleep(20)
+    machines = [program.machine for program in world.runs(world.service_id("db"))]
+    assert machines == ([home, other] if seconds > 20 else [home])
+
+
+@with_database("copies=2,every=5s")
+async def test_a_promotion_stops_the_writer_on_a_read_only_disk(world, home, other):
+    home.set_read_only(True)
+    await asyncio.sleep(5)
+    assert "`flota volume promote db`" in str(await begin_move(world, "db", other.id))
+    await world.run_command("flota volume promote db")
+    await asyncio.sleep(10)
+    assert [program.machine for program in world.programs(world.service_id("db"))] == [other]
+
+
+class Storm:
+    def __init__(self, world):
+        self.world, self.rng = world, world.rng
+
+    async def strike(self):
+        world, snapshots = self.world, self.world.take_snapshots()
+        name = self.rng.choice(list(SERVICES))
+        first_home = world.home_of(name)
+        await self.rng.choice([self.idle, self.move, self.fail_disk, self.stop_daemon])(name)
+        await self.recover()
+        restored = [
+            machine for machine in world.machines if self.rng.random() < (0.7 if machine is first_home else 0.25)
+        ]
+        # A node that is away meanwhile lets the restored volume count past its state.
+        away = [machine for machine in world.machines if machine not in restored and self.rng.random() < 0.25]
+        for machine in away:
+            await machine.lose_power()
+        await world.restore(snapshots, restored, managers=self.rng.random() < 0.7)
+        await asyncio.sleep(self.rng.choice([10, 120]) if away else 0)
+        for machine in away:
+            machine.boot()
+        await self.recover()
+
+    async def idle(self, name):
+        """Only rows are written."""
+
+    async def move(self, name):
+        await begin_move(self.world, name, self.rng.choice(self.world.machines).id)
+
+    async def fail_disk(self, name):
+        machine = self.rng.choice([self.world.home_of(name), *self.world.machines])
+        machine.set_read_only(True)
+        await asyncio.sleep(self.rng.choice([3, 10, 20]))
+        if self.rng.random() < 0.5:
+            await self.world.run_command("flota volume promote manual")
+        machine.set_read_only(False)
+
+    async def stop_daemon(self, name):
+        machine = self.world.home_of(name)
+        await machine.stop(in_order=True)
+        await asyncio.sleep(self.rng.choice([3, 10, 20]))
+        machine.start()
+
+    async def recover(self):
+        """An operator runs any of the printed commands, until all services run and have their copies."""
+        world = self.world
+        for _ in range(_MAX_COMMANDS):
+            await asyncio.sleep(20)
+            world.promises.check_nothing_is_destroyed()
+            offers = [commands for name in SERVICES if (commands := await world.choices(name))]
+            is_copied = all(home.copies and not home.copy_trouble for home in world.store.volume_homes)
+            if not offers and is_copied and all(map(world.runs_now, SERVICES)):
+                for name in SERVICES:
+                    world.promises.check_nothing_is_hidden(name)
+                return
+            for commands in offers:
+                await world.run_command(self.rng.choice(commands))
+        raise AssertionError(f"no command helps: {offers}\n{list(world.store.volume_homes)}\n{world.snapshot()}")
+
+
+async def storm(seed, strikes=2):
+    async with World(seed).alive(3) as world:
+        world.ledger.latency, world.ledger.fails = (0.001, 0.1), 0.02
+        for name, mount in SERVICES.items():
+            await world.deploy_database(name, mount, plan="")
+        faults = Storm(world)
+        await faults.recover()
+        for _ in range(strikes):
+            await faults.strike()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(2))
+def test_no_row_is_destroyed_or_hidden(seed):
+    run(storm(seed))
+
+
+@pytest.mark.slow
+def test_a_storm_finds_that_counts_alone_do_not_order_states(monkeypatch):
+    monkeypatch.setattr(history, "contains", lambda known, state: history.head(known).count >= state.count)
+    found = ""
+    try:
+        for seed in range(80):
+            run(storm(seed))
+    except* BrokenRule as errors:
+        found = str(errors.exceptions[0])
+    assert "on no disk" in found
