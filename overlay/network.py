@@ -308,6 +308,17 @@ class Network:
 
         return await self._threads.inside(None, owned_ports)
 
+    def holds_connections(self, task: Task) -> bool:
+        """Whether new connections to a virtual address or published port of the task's service wait now."""
+        services = (self._model.by_id(place.network_id)[1].get(task.service_id) for place in task.networks)
+        return any(
+            service.holds_connections and (service.virtual_ip or service.ports) for service in services if service
+        )
+
+    async def hold_closed_ports(self, task: Task, is_held: bool) -> None:
+        """See AttachedTasks.hold_closed_ports."""
+        await self._attached.hold_closed_ports(task.id, is_held)
+
     def resolving_itself(self, task: Task, *, is_checked: bool) -> AbstractContextManager[None]:
         """See Resolver.with_own_name."""
         return self._attached.dns.resolver.with_own_name(task, is_checked=is_checked)

@@ -147,6 +147,12 @@ class AttachedTasks:
         except (OverlayError, OSError) as error:
             _log.info("a task refuses new connections while it stops", task=task_id, reason=str(error))
 
+    async def hold_closed_ports(self, task_id: str, is_held: bool) -> None:
+        """Set whether a starting task drops connections to closed ports. Raises OverlayError, OSError."""
+        if task_id in self.tasks:
+            rules = firewall.remove_table("flota-closing") + (firewall.closing_rules() if is_held else "")
+            await self.threads.inside(task_namespace(self.run_directory, task_id), lambda: libnftables.load(rules))
+
     async def detach(self, task_id: str) -> None:
         """Remove the task's namespace and interfaces. An unknown id is no error."""
         async with self._lock(task_id):

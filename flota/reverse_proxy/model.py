@@ -177,7 +177,7 @@ class Model:
             Target(
                 service.service_name,
                 self._with_users(route),
-                self._tasks(service.network_id, service.service_id) | self._canaries(service, route),
+                self._tasks(service.network_id, service.service_id, route) | self._canaries(service, route),
                 service.service_id,
                 service.sleep_after.ToNanoseconds() / 1e9,
                 self._page(route),
@@ -225,9 +225,9 @@ class Model:
         self._targets.clear()
         return True
 
-    def _tasks(self, network_id: str, service_id: str) -> dict[str, str]:
+    def _tasks(self, network_id: str, service_id: str, route: HttpRoute | None = None) -> dict[str, str]:
         there = self._peers.get((network_id, service_id), {})
-        found = {task_id: _address(peer) for task_id, peer in sorted(there.items()) if peer.ready}
+        found = {task_id: _address(peer) for task_id, peer in sorted(there.items()) if _accepts(peer, route)}
         return {task_id: address for task_id, address in found.items() if address}
 
     def _canaries(self, service: NetworkService, route: HttpRoute) -> dict[str, str]:
@@ -292,6 +292,11 @@ def _backend_name(route: HttpRoute, service: str) -> str:
     # Several routers, even of different services, may share a host and path.
     rule = b"".join(condition.SerializeToString() for condition in route.router.conditions)
     return name + digest(f"{service} {route.router.name} {route.protocol in BY_SERVER_NAME}".encode() + rule)[:10]
+
+
+def _accepts(peer: NetworkPeer, route: HttpRoute | None) -> bool:
+    """A starting task gets a route's requests only once it has opened the route's port."""
+    return peer.ready and not (peer.closed_ports and route and routed_port(peer, route) in peer.closed_ports)
 
 
 def _address(peer: NetworkPeer) -> str:

@@ -33,6 +33,7 @@ from flota.manager.dispatcher.networks.peers import (
     peers_of,
     publishes,
     services_of,
+    set_ingress_ports,
     without_restricted_ports,
 )
 from flota.manager.dispatcher.networks.planned_outages import PlannedOutages
@@ -43,13 +44,12 @@ from flota.manager.dispatcher.networks.wan_nodes import WanNodes
 from flota.manager.store import Event, ReadTables
 from flota.specs.dashboard import as_service
 from flota.specs.networks.required_tunnels import standing_of
-from flota.specs.rollout.lifecycle import Phase, classify, predates_boot
+from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_last_resort, predates_boot
 from flota.specs.services.task_images import for_node
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.target_ports import peer_target_ports
 from flota.v1.task_states import is_presumed_lost, is_ready, is_replica
 from flota.v1.types_pb2 import NodeState, TaskState
 
@@ -192,7 +192,8 @@ class Assignments:
     def _may_drain(self, task: Task) -> bool:
         """Whether the task is a running replica that must stop, and no replacement is about to start beside it."""
         running = TaskState.TASK_STATE_RUNNING
-        if task.status.state != running or classify(task, self._tables.nodes.get(task.node_id)) is not Phase.STOPPING:
+        had_traffic = task.status.state == running or awaits_ports(task)
+        if not had_traffic or classify(task, self._tables.nodes.get(task.node_id)) is not Phase.STOPPING:
             return False
         if not is_replica(task) or task.HasField("job_iteration") or self._tables.services.get(task.service_id) is None:
             return False
@@ -381,14 +382,14 @@ class Assignments:
         endpoint = self._endpoints.get(task.node_id)
         node = self._tables.nodes.get(task.node_id)
         gets_traffic = self.backends.gets_traffic(task)
-        self._outages.set_ready(task, gets_traffic)
+        self._outages.set_ready(task, gets_traffic and not awaits_ports(task))
         for peer in peers_of(task, node, gets_traffic, endpoint or Endpoint(""), self._is_encrypted):
             if endpoint is None:
                 # The task's node was removed from the cluster.
                 self._drop_peer(peer.network_id, task.id)
                 continue
             if peer.network_id == self._ingress:
-                peer.target_ports.update(peer_target_ports(task))
+                set_ingress_ports(peer, task)
             peers = self._peers.setdefault(peer.network_id, {})
             known = peers.get(task.id)
             if known is None or known.peer != peer:
@@ -582,7 +583,10 @@ def _placement(task: Task) -> _Placement | None:
         *(("secret", reference.secret_id) for reference in container.secrets),
         *(("config", reference.config_id) for reference in container.configs),
     ]
-    return _Placement(task.node_id, tuple(dict.fromkeys(needs)), is_ready(as_sent(task)), is_starting(task))
+    sent = as_sent(task)
+    return _Placement(
+        task.node_id, tuple(dict.fromkeys(needs)), is_ready(sent) or is_last_resort(sent), is_starting(task)
+    )
 
 
 def _concerns_peers(old: Task, new: Task) -> bool:
@@ -591,6 +595,7 @@ def _concerns_peers(old: Task, new: Task) -> bool:
         (is_presumed_lost(old) and not is_presumed_lost(new))
         or old.target_ports != new.target_ports
         or old.status.boot_id != new.status.boot_id
+        or awaits_ports(old)
         or (is_presumed_lost(new) and classify(as_sent(old)) is not classify(as_sent(new)))
     )
 
@@ -606,6 +611,7 @@ def _differs(old: Task | None, new: Task | None) -> bool:
         or old.networks != new.networks
         or old.spec != new.spec
         or old.measured != new.measured
+        or old.must_listen != new.must_listen
         or old.target_ports != new.target_ports
         # Any change resends an open confirmation request: a newer status may have replaced the worker's queued answer.
         or is_asked(old)

@@ -23,12 +23,12 @@ from flota.manager.store import ReadTables
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.lifecycle import Phase, classify, is_at_work, is_down
 from flota.specs.rollout.monitoring import is_crash_looping, monitor, ran_since
-from flota.specs.rollout.slots import host_of, is_global
-from flota.specs.rollout.updates import is_rolling_back, is_under_way
+from flota.specs.rollout.slots import host_of, is_global, way_back
+from flota.specs.rollout.updates import has_failed, is_rolling_back, is_under_way
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, place_of
 from flota.specs.volumes.writers import has_storage_per_slot
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import failed_to_listen, is_wanted
+from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import HealthConfig
 
 # Seconds for which a drain lets a job's task run on.
@@ -90,6 +90,9 @@ class Budget:
 
     def advice(self, keys: Collection[Key]) -> str:
         """Return the command that lets these slots stop now."""
+        if has_failed(self._service) and way_back(self._service):
+            # A higher parallelism would resume the update, and give the failed version more replicas.
+            return f"to go on: flota service rollback {self._service.spec.annotations.name}"
         flag = "--rollback-parallelism" if is_rolling_back(self._service) else "--update-parallelism"
         parallelism = len(self._disrupted) + sum(key not in self._disrupted for key in keys)
         return f"to go on: flota service update {flag} {parallelism} {self._service.spec.annotations.name}"
@@ -170,8 +173,7 @@ class Budget:
             case Phase.UNSCHEDULABLE:
                 is_coming = bool(task.room_after)
             case Phase.UNHEALTHY:
-                is_left_running = task.spec.container.healthcheck.action == HealthConfig.ACTION_UNREADY
-                is_coming = not is_left_running and not failed_to_listen(task)
+                is_coming = task.spec.container.healthcheck.action != HealthConfig.ACTION_UNREADY
             case Phase.UNREACHABLE:
                 replaced_at = lost_at(self._service, node, world.cluster) if node and is_away(node) else 0.0
                 return math.inf if replaced_at <= world.now + _SOON and task.slot and is_wanted(task) else 0.0

@@ -27,7 +27,7 @@ from flota.manager.store import Event, ReadTables, Store
 from flota.manager.timers import Timers
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
-from flota.specs.rollout.lifecycle import classify
+from flota.specs.rollout.lifecycle import awaits_ports, classify, is_slow_to_listen
 from flota.specs.rollout.slots import is_global
 from flota.specs.services.service_tasks import (
     STOP,
@@ -110,12 +110,24 @@ def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decis
         decision.groups.append(Group(service.id, update=[service]))
     if not is_job(service):
         decision.amendments += filter(None, (updated_in_place(service, task, world.tables) for task in tasks))
+        decision.amendments += _excused_from_listening(service, tasks, world)
     _record_blocked_stops(tasks, world, decision)
     _add_amendments(service, world, decision)
     decision.waits = bool(waiting)
     if returns.wake_at is not None:
         decision.wake(returns.wake_at)
     return decision
+
+
+def _excused_from_listening(service: Service, tasks: Iterable[Task], world: World) -> Iterator[Task]:
+    """Once one task of a version listens, those that still wait may be passive replicas."""
+    for task in tasks:
+        if task.must_listen and is_slow_to_listen(task) and not world.is_outdated(service, task):
+            choice = world.ports.of(task, world.tables)
+            if not choice.must_listen:
+                changed = copy.deepcopy(task)
+                changed.must_listen = False
+                yield changed
 
 
 def _record_blocked_stops(tasks: Iterable[Task], world: World, decision: Decision) -> None:
@@ -326,6 +338,8 @@ class Orchestrator(WatchLoop):
             or old.status.boot_id != task.status.boot_id
             or old.recovered_at != task.recovered_at
             or classify(old) is not classify(task)
+            or awaits_ports(task)
+            or old.status.container.pid != task.status.container.pid
             or old.room_after != task.room_after
             or old.confirmed_until != task.confirmed_until
         )

@@ -1,135 +1,107 @@
-"""Chooses the ports on which a new task must listen before it gets traffic. Pure.
+"""Chooses the ports that a new task waits for: those that the service's replicas have in common. Pure.
 
-The ports belong to the service: they are those that its replicas have in common. Once a task of a version has started,
-that version's tasks decide. A port that the version has dropped therefore delays only its first task. The worker does
-the waiting (worker/tasks/listening.py).
+They are a guess, which prefers other replicas and paces an update. Only `must_listen` can fail one. The worker does the
+waiting (worker/tasks/listening.py).
 """
 
-from collections import Counter
 from collections.abc import Sequence
 
-from flota.manager.clock import seconds
 from flota.manager.store import ReadTables, tasks_of
-from flota.specs.rollout.lifecycle import is_down, is_in_service, should_run
+from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_in_service
 from flota.specs.rollout.monitoring import ran_for
+from flota.specs.rollout.updates import is_rolling_back
+from flota.specs.services.service_tasks import place_of
 from flota.specs.sort_keys import slot_order
-from flota.v1.listening_ports import EPHEMERAL_PORTS, exposed_ports, reported_ports, tcp_ports
+from flota.v1.listening_ports import (
+    EPHEMERAL_PORTS,
+    exposed_ports,
+    has_open_target,
+    reported_ports,
+    retargeted,
+    tcp_ports,
+)
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
-from flota.v1.types_pb2 import TaskState
 
-# Seconds after which a running task without a listener is taken to need none, such as a passive replica.
-_PASSIVE_AFTER = 300.0
-# A task that ended within so many seconds may have been about to open a port that other versions serve.
+# A task that ended within so many seconds may have been about to open more ports.
 _STARTED_AFTER = 60.0
 
 
 class PortChoices:
-    """Sets the ports of new tasks. Use one instance for one state of the store: it reads each version's tasks once."""
+    """Use one instance for one state of the store: it reads each version's tasks once."""
 
     def __init__(self) -> None:
         self._choices: dict[tuple[str, bytes], Task] = {}
 
-    def assign(self, task: Task, tables: ReadTables, now: float) -> None:
-        """Set the target ports and the awaited ports of `task`, which is not stored yet."""
+    def of(self, task: Task, tables: ReadTables) -> Task:
+        """Return a message that has only the port fields for a new task of this one's version."""
         key = task.service_id, task.spec.SerializeToString(deterministic=True)
         if key not in self._choices:
-            self._choices[key] = _choose(task, tables, now)
-        task.target_ports.clear()
-        task.MergeFrom(self._choices[key])
+            self._choices[key] = _choose(task, tables)
+        return self._choices[key]
 
 
-def _choose(task: Task, tables: ReadTables, now: float) -> Task:
-    """Return a message that has only the port fields of the new task."""
+def _choose(task: Task, tables: ReadTables) -> Task:
+    service = tables.services.get(task.service_id)
     tasks = sorted(tasks_of(tables, task.service_id, (Task.KIND_REPLICA, Task.KIND_CANARY)), key=slot_order)
-    choice = Task(target_ports=_source_of_targets(task, tasks, tables).target_ports)
+    if service is None or not tasks:
+        return Task(target_ports=task.target_ports)
+    if task.spec != service.spec.task:
+        # An earlier version keeps its own target ports.
+        task = next((other for other in reversed(tasks) if other.spec == task.spec and other.target_ports), task)
+    choice = Task(target_ports=task.target_ports)
     targets = exposed_ports(choice)
-    same_version = {other.id for other in tasks if other.spec == task.spec and exposed_ports(other) == targets}
-    started = [other for other in tasks if _has_known_ports(other, now)]
-    own = [other for other in started if other.id in same_version]
-    candidates = own or started
-    running = [other for other in candidates if not is_terminal(other)]
-    # The last report of an unreachable task may date from before it had opened all its ports.
-    current = [other for other in running if should_run(other) and not is_down(tables.nodes.get(other.node_id))]
-    # Of the tasks that have ended, the one that ran longest has had the most time to open its ports.
-    ended = (other for other in candidates if other.spec == candidates[-1].spec)
-    samples = current or running or sorted(ended, key=_observed_for)[-1:]
-    if samples:
-        # Versions with different target ports may have no port in common.
-        samples = [other for other in samples if exposed_ports(other) == exposed_ports(samples[-1])]
-        common = _common_ports(samples) | _late_ports(own, started)
-        if not running and _observed_for(samples[0]) < _STARTED_AFTER:
-            common |= _unopened_ports(samples[0], started, targets)
-        choice.predecessor_ports[:] = tcp_ports(common)
-        fixed = common - _ephemeral_ports(started)
-    elif tasks and not tasks[-1].HasField("running_since"):
-        # Failed starts have displaced the last started task from the history.
-        samples = tasks[-1:]
-        choice.predecessor_ports[:] = tasks[-1].predecessor_ports
-        fixed = set(tasks[-1].awaited_ports)
+    started = [
+        other
+        for other in tasks
+        if other.HasField("running_since") and (not other.must_listen or has_open_target(other))
+    ]
+    own = [other for other in started if other.spec == task.spec and exposed_ports(other) == targets]
+    current = [
+        other
+        for other in started
+        if is_in_service(other) and classify(other, tables.nodes.get(other.node_id)) is not Phase.UNREACHABLE
+    ]
+    replicas = _last_of_each_slot(started, current or started[-1:])
+    if replicas:
+        samples = {other.id: other for other in (*(current or replicas), *filter(_has_run_long, replicas))}
+        samples |= {other.id: other for other in own[-1:] if has_open_target(other) or _has_run_long(other)}
+        seen = [_ports_of(other, targets) for other in samples.values()]
     else:
-        return choice
-    choice.awaited_ports[:] = sorted(_retargeted(fixed, exposed_ports(samples[-1]), targets))
-    choice.must_listen = not own or any(other.id not in same_version and not is_terminal(other) for other in started)
-    if choice.must_listen and (service := tables.services.get(task.service_id)) is not None:
+        # Failed starts may have displaced the last started task from the history.
+        seen = [
+            retargeted({*(tasks[-1].awaited_ports or tasks[-1].predecessor_ports)}, exposed_ports(tasks[-1]), targets)
+        ]
+    common = set.intersection(*seen)
+    if all(seen):
+        choice.predecessor_ports[:] = tcp_ports(common or seen[-1])
+    # The kernel may have chosen a high port that only one task has used.
+    choice.awaited_ports[:] = sorted(
+        port for port in common if len(seen) > 1 or port in targets or port not in EPHEMERAL_PORTS
+    )
+    if common & targets:
         choice.listen_deadline = max(service.spec.update.deadline.seconds, service.spec.rollback.deadline.seconds, 0)
+        choice.must_listen = not (own or is_rolling_back(service) or _may_be_passive(tasks, replicas, targets))
     return choice
 
 
-def _observed_for(task: Task) -> float:
-    """Seconds for which an ended task is known to have run. A lost task's end is recorded only after the next boot."""
-    return 0.0 if task.status.lost else ran_for(task) or 0.0
+def _last_of_each_slot(tasks: Sequence[Task], versions: Sequence[Task]) -> list[Task]:
+    """Slots of other versions are left out: a drained node keeps its last global task for ever."""
+    specs = {task.spec_version.index: task.spec for task in versions}.values()
+    return [task for task in {place_of(task): task for task in tasks}.values() if task.spec in specs]
 
 
-def _common_ports(tasks: Sequence[Task]) -> set[int]:
-    return set.intersection(*(reported_ports(task.status.container) for task in tasks)) if tasks else set()
+def _ports_of(task: Task, targets: set[int]) -> set[int]:
+    return retargeted(reported_ports(task.status.container), exposed_ports(task), targets)
 
 
-def _late_ports(own: Sequence[Task], started: Sequence[Task]) -> set[int]:
-    """The ports that older replicas reported only after the version's own tasks were created, which may lack them."""
-    if not own:
-        return set()
-    older = (task for task in started[: started.index(own[0])] if is_in_service(task))
-    ports = _common_ports([task for task in older if exposed_ports(task) == exposed_ports(own[0])])
-    return ports.difference(*([*task.predecessor_ports, *task.awaited_ports] for task in own))
+def _has_run_long(task: Task) -> bool:
+    # A lost task's end is recorded only after the next boot.
+    return is_terminal(task) and not task.status.lost and (ran_for(task) or 0.0) >= _STARTED_AFTER
 
 
-def _unopened_ports(ended: Task, started: Sequence[Task], targets: set[int]) -> set[int]:
-    """The ports that clients may use now, and that a task which ended early may have been about to open."""
-    others = list(filter(is_in_service, started)) or started[-1:]
-    if targets:
-        return _common_ports(others) & targets
-    return _common_ports(others).difference(ended.awaited_ports, *map(exposed_ports, others))
-
-
-def _source_of_targets(task: Task, tasks: Sequence[Task], tables: ReadTables) -> Task:
-    """A new task of an earlier version takes its target ports from that version's newest task."""
-    service = tables.services.get(task.service_id)
-    if service is None or task.spec == service.spec.task:
-        return task
-    return next((other for other in reversed(tasks) if other.spec == task.spec and other.target_ports), task)
-
-
-def _has_known_ports(task: Task, now: float) -> bool:
-    """Whether the task has started, and has had the time to open its ports."""
-    if not task.HasField("running_since"):
-        return False
-    container = task.status.container
-    if reported_ports(container) or container.listen_timed_out:
-        return True
-    return task.status.state == TaskState.TASK_STATE_RUNNING and now - seconds(task.running_since) > _PASSIVE_AFTER
-
-
-def _ephemeral_ports(tasks: Sequence[Task]) -> set[int]:
-    """The ports that the kernel may have chosen. A port that is published, or that two tasks have used, is fixed."""
-    uses = Counter(port for task in tasks for port in task.status.container.listening_ports if port in EPHEMERAL_PORTS)
-    return {port for port, count in uses.items() if count == 1}.difference(*map(exposed_ports, tasks))
-
-
-def _retargeted(ports: set[int], old_targets: set[int], new_targets: set[int]) -> set[int]:
-    """Replace the served target ports that the new version has dropped by the target ports that it has added."""
-    dropped = (old_targets - new_targets) & ports
-    added = new_targets - old_targets
-    if tcp_ports(ports):
-        added = set(tcp_ports(added))
-    return (ports - dropped) | added if dropped else ports
+def _may_be_passive(tasks: Sequence[Task], replicas: Sequence[Task], targets: set[int]) -> bool:
+    """Whether a slot has not served, although its version has. Such a replica may listen only while it has a lock."""
+    added = {place_of(task): task for task in tasks if replicas and awaits_ports(task) and not task.must_listen}
+    slots = added | {place_of(task): task for task in replicas}
+    return any(targets.isdisjoint(_ports_of(task, targets)) for task in slots.values())

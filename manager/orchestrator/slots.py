@@ -47,7 +47,6 @@ from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
     ended_by_itself,
-    has_crashed,
     is_at_work,
     is_unschedulable,
     should_run,
@@ -239,7 +238,7 @@ def _is_tried_again(service: Service, task: Task) -> bool:
     status = service.update_status
     if status.state != UpdateStatus.STATE_UPDATING or ended_as_expected(service, task):
         return False
-    if task.proven and not has_crashed(task):
+    if task.proven and classify(task) is not Phase.FAILED:
         return False
     is_new = seconds(task.meta.created_at) >= seconds(status.started_at) and not is_outdated(service, task, None)
     return is_new and stopped_at(task) < seconds(status.retried_at)
@@ -401,7 +400,9 @@ def new_slot_task(service: Service, key: Key, world: World, desired: Desired, wh
     number, node_id = (key, "") if isinstance(key, int) else (0, key)
     task = new_task(world.cluster, service, number, node_id, desired, world.now, world.rng, why, by)
     if not is_job(service):
-        world.ports.assign(task, world.tables, world.now)
+        ports = world.ports.of(task, world.tables)
+        task.target_ports.clear()
+        task.MergeFrom(ports)
     return task
 
 

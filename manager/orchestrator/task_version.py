@@ -13,6 +13,7 @@ from flota.specs.constraints import affinities_of, service_fits, task_fits
 from flota.specs.rollout.lifecycle import is_up
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_job, is_outdated, takes_configs
+from flota.v1.listening_ports import exposed_ports, retargeted
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.target_ports import target_ports_of
 from flota.v1.task_states import REPLICAS, is_replica, is_wanted
@@ -91,11 +92,18 @@ def _can_be_made_again(task: Task, tables: ReadTables) -> bool:
     )
 
 
-def _has_new_target_ports(service: Service, task: Task) -> bool:
-    """Whether the routes have changed, or an earlier release has created the task without target ports."""
+def _new_target_ports(service: Service, task: Task, node: Node | None) -> dict[str, int] | None:
+    """Return the task's target ports if they change. An outdated task keeps its own, unless a new one corrects it."""
     if task.spec_version == service.spec_version and task.target_ports and not service.spec.routes:
-        return False
-    return dict(task.target_ports) != target_ports_of(service.spec)
+        return None
+    own, wanted = dict(task.target_ports), target_ports_of(service.spec)
+    if own != wanted and is_outdated(service, task, node):
+        listening = task.status.container.listening_ports
+        wanted = {
+            key: wanted[key] if port not in listening and wanted.get(key) in listening else port
+            for key, port in own.items()
+        }
+    return None if own == wanted else wanted
 
 
 def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task | None:
@@ -105,16 +113,21 @@ def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task |
     wanted = service.spec.task
     is_measured = is_replica(task) and bool(service.spec.autoscale.target_cpu)
     has_new_constraints = task.spec.placement.constraints != wanted.placement.constraints
-    has_news = has_new_constraints or takes_configs(service, task) or _has_new_target_ports(service, task)
+    has_news = has_new_constraints or takes_configs(service, task)
     is_updated = has_news and not is_outdated(service, task, tables.nodes.get(task.node_id))
-    if not is_updated and task.measured == is_measured:
+    targets = _new_target_ports(service, task, tables.nodes.get(task.node_id))
+    if not is_updated and targets is None and task.measured == is_measured:
         return None
     changed = copy.deepcopy(task)
     changed.measured = is_measured
+    if targets is not None:
+        changed.target_ports.clear()
+        changed.target_ports.update(targets)
+        changed.awaited_ports[:] = sorted(
+            retargeted({*task.awaited_ports}, exposed_ports(task), exposed_ports(changed))
+        )
     if not is_updated:
         return changed
-    changed.target_ports.clear()
-    changed.target_ports.update(target_ports_of(service.spec))
     if takes_configs(service, task):
         changed.spec.container.on_config_change = wanted.container.on_config_change
         del changed.spec.container.configs[:]

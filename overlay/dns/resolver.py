@@ -192,7 +192,7 @@ class Resolver:
             names = names_of_all_tasks(own, services.get(own.service_id))
             if any(there in names for _, there in self._places(name, [network_id])):
                 starting = (peer for peer in peers.values() if peer.starting and peer.service_id == own.service_id)
-                return [address.partition("/")[0] for peer in starting for address in peer.addresses]
+                return [address.partition("/")[0] for peer in starting if not peer.ready for address in peer.addresses]
         return []
 
     def _stack_of(self, task_id: str, networks: Sequence[str]) -> str:

@@ -511,7 +511,7 @@ class Controller:
     ) -> None:
         known = self.status
         same = (state, message, error, unready) == (known.state, known.message, known.error, known.unready)
-        if state < known.state or same:
+        if state < known.state or (same and not self._readiness.listening.has_changed(known.container)):
             return
         now = wall_time_ns()
         self.status = status = TaskStatus(state=state, message=message, error=error, unready=unready)

@@ -2,12 +2,12 @@
 
 Every replica reports its listening ports in its status, and the leader chooses from them the ports that a new task
 waits for (manager/orchestrator/ports.py). The ports are read from the kernel, so the program sees no connection.
+The wait never fails a task. If no other task is ready, a waiting one gets traffic (dispatcher/networks/backends.py).
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
-from enum import Enum, auto
 
 import structlog
 
@@ -17,7 +17,6 @@ from flota.overlay.tasks.container_config import is_on_host
 from flota.specs.volumes.writers import is_slot_storage
 from flota.v1.listening_ports import (
     EPHEMERAL_PORTS,
-    UDP,
     exposed_ports,
     port_name,
     reported_ports,
@@ -32,9 +31,10 @@ from flota.worker.tasks.dependencies import TaskDependencies
 
 _log = structlog.get_logger("tasks")
 
-# Seconds to wait for ports. LONG_TIMEOUT applies while a task has opened none of its served ports, and nothing suggests
-# that it listens elsewhere instead.
+# Seconds to wait for ports. LONG_TIMEOUT applies while none of the served ports is open, and to a quorum's members.
 SHORT_TIMEOUT, LONG_TIMEOUT = 60.0, 300.0
+# Seconds after which a waiting task may get traffic. Most programs listen sooner, and need no firewall rule meanwhile.
+_QUICK_START = 0.5
 # Seconds after which the wait is also reported as the task's error. `service ps` and Docker's client show only errors.
 _SLOW_START = 10.0
 # Limits in seconds of the pause between polls of a starting task.
@@ -48,103 +48,41 @@ _ERRORS = (OverlayError, ContainerError, OSError)
 WAITING = "waiting until it listens on "
 
 
-class Verdict(Enum):
-    """What a starting task's ports say about it."""
+def is_awaited(task: Task, listening: Collection[int], *, is_checked: bool) -> bool:
+    """Whether a task that listens on these ports has yet to open another. Pure."""
+    if is_checked:
+        return _serves_nothing(task, listening)
+    ports, targets = _awaited_ports(task), set(tcp_ports(exposed_ports(task)))
+    if targets and ports.isdisjoint(targets) and targets.issubset(listening):
+        # The earlier tasks listened on the wrong port, and this version corrects that.
+        return False
+    return not ports.issubset(listening) or (bool(task.predecessor_ports) and not listening)
 
-    READY = auto()
-    WAITING = auto()
-    # The ports were only a guess, and the time is up.
-    READY_WITH_WARNING = auto()
-    # The update has failed. The task keeps waiting, because a program that is only slow must not be killed.
-    FAILED = auto()
+
+def timeout(task: Task, listening: set[int], on_loopback: set[int], *, is_checked: bool) -> float:
+    """Seconds after which the task starts without its missing ports. Pure."""
+    ports = _awaited_ports(task)
+    listens_elsewhere = ports & on_loopback or any(port not in EPHEMERAL_PORTS for port in listening - ports)
+    # A task that is healthy beside its predecessor may listen only once that task has released a lock.
+    if not _serves_nothing(task, listening) or (is_checked and task.on_trial and not listens_elsewhere):
+        return LONG_TIMEOUT if _is_member(task) else SHORT_TIMEOUT
+    return math.inf if task.must_listen else max(LONG_TIMEOUT, task.listen_deadline)
 
 
-@dataclass(frozen=True)
-class Expectation:
-    """The ports on which a task must listen. Without `ports`, any port will do. Pure."""
+def _awaited_ports(task: Task) -> set[int]:
+    # Leaders before 0.5.0 set no `awaited_ports`.
+    return set(task.awaited_ports) or exposed_ports(task).intersection(task.predecessor_ports)
 
-    ports: frozenset[int]
-    # The task's published and routed ports, whether or not its service has listened on them.
-    targets: frozenset[int]
-    must_listen: bool
-    # The task has passed a health check, so one served port is enough.
-    is_checked: bool
-    # The task is healthy beside its predecessor, and may listen only once that task has released a lock.
-    may_be_passive: bool
-    # The least time in seconds before the verdict FAILED.
-    deadline: float
-    # The task may belong to a quorum, whose next member stops as soon as this one counts as started.
-    is_member: bool
 
-    @classmethod
-    def of(cls, task: Task, is_checked: bool = False) -> "Expectation | None":
-        """Return the ports to wait for, or None if the task need not listen."""
-        if not (task.predecessor_ports or task.awaited_ports) or not is_server(task):
-            return None
-        targets = frozenset(port for port in exposed_ports(task) if port < UDP or port in task.awaited_ports)
-        # Leaders before 0.5.0 set no `awaited_ports`.
-        ports = frozenset(task.awaited_ports) or targets.intersection(task.predecessor_ports)
-        is_passive = is_checked and task.on_trial
-        expected = cls(ports, targets, task.must_listen, is_checked, is_passive, task.listen_deadline, _is_member(task))
-        return None if is_checked and not expected.served else expected
+def _serves_nothing(task: Task, listening: Collection[int]) -> bool:
+    """Whether the task has opened none of the served ports: those awaited ports that are published or routed."""
+    served = _awaited_ports(task) & exposed_ports(task)
+    return bool(served) and served.isdisjoint(listening)
 
-    @property
-    def served(self) -> frozenset[int]:
-        """The published or routed ports on which the service has listened."""
-        return self.ports & self.targets
 
-    def judge(self, listening: Collection[int], waited: float, on_loopback: Collection[int] = ()) -> Verdict:
-        """Judge a task that listens on these ports `waited` seconds after its start."""
-        if self._is_met(listening):
-            return Verdict.READY
-        if waited < self.timeout(listening, on_loopback):
-            return Verdict.WAITING
-        return (
-            Verdict.FAILED
-            if self.must_listen and self._is_unable(listening, on_loopback)
-            else Verdict.READY_WITH_WARNING
-        )
-
-    def timeout(self, listening: Collection[int], on_loopback: Collection[int]) -> float:
-        """Seconds from the program's start after which the wait ends."""
-        if not self._is_unable(listening, on_loopback):
-            return LONG_TIMEOUT if self.is_member else SHORT_TIMEOUT
-        return max(self.deadline, SHORT_TIMEOUT if self._listens_elsewhere(listening, on_loopback) else LONG_TIMEOUT)
-
-    def missing(self, listening: Collection[int]) -> str:
-        """The ports that are still closed, in words."""
-        return _in_words(self.ports.difference(listening)) if self.ports else "a TCP port"
-
-    def complaint(self, listening: Collection[int], on_loopback: Collection[int]) -> str:
-        """The task's error or warning after the timeout."""
-        text = f"did not listen on {self.missing(listening)} within {self.timeout(listening, on_loopback):g} s"
-        text += ", unlike the task that it replaced"
-        if local := self.ports.difference(listening).intersection(on_loopback):
-            return f"{text}; it has bound {_in_words(local)} to loopback instead of 0.0.0.0"
-        if others := set(listening) - self.ports:
-            return f"{text}; it listens on {_in_words(others)}"
-        return text
-
-    def _is_met(self, listening: Collection[int]) -> bool:
-        if self.is_checked:
-            return not self.serves_nothing(listening)
-        if self.targets and not self.served and self.targets.issubset(listening):
-            # The earlier tasks listened on the wrong port, and this version corrects that.
-            return True
-        return bool(listening) and self.ports.issubset(listening)
-
-    def _is_unable(self, listening: Collection[int], on_loopback: Collection[int]) -> bool:
-        """Whether the task could answer no request of its service, even after its predecessor has stopped."""
-        if not self.serves_nothing(listening):
-            return False
-        return not self.may_be_passive or self._listens_elsewhere(listening, on_loopback)
-
-    def _listens_elsewhere(self, listening: Collection[int], on_loopback: Collection[int]) -> bool:
-        has_other_port = any(port not in self.ports and port not in EPHEMERAL_PORTS for port in listening)
-        return has_other_port or not self.served.isdisjoint(on_loopback)
-
-    def serves_nothing(self, listening: Collection[int]) -> bool:
-        return bool(self.served) and self.served.isdisjoint(listening)
+def _open_ports(listening: set[int], on_loopback: set[int]) -> str:
+    text = f"it listens on {_in_words(listening) if listening else 'no port'}"
+    return f"{text}, and has bound {_in_words(on_loopback)} to loopback instead of 0.0.0.0" if on_loopback else text
 
 
 def _in_words(ports: Collection[int]) -> str:
@@ -171,7 +109,10 @@ class PortMonitor:
         # The last non-empty list of listening ports. Empty results are ignored, because a program closes its sockets
         # when it crashes or stops.
         self.ports = sorted(reported_ports(known))
-        self.timed_out = known.listen_timed_out
+        self.timed_out = known.listen_timed_out and known.HasField("running_at")
+        self._is_waiting = known.awaits_ports
+        # None if an earlier worker may have held ports.
+        self._held = None if known.pid else False
         self.are_served_closed = known.served_ports_closed
         # Set if the task counted as started only because the wait timed out.
         self.warning = ""
@@ -181,30 +122,58 @@ class PortMonitor:
         set_reported_ports(container, self.ports)
         container.served_ports_closed = self.are_served_closed
         container.listen_timed_out = self.timed_out
+        container.awaits_ports = self._is_waiting
 
-    async def until_listening(self, expected: Expectation, report: Callable[[str, str], None]) -> None:
+    def has_changed(self, reported: ContainerStatus) -> bool:
+        """Whether a waiting task's status lacks something that the managers decide by."""
+        known = reported.awaits_ports, reported.served_ports_closed, reported_ports(reported)
+        return self._is_waiting and known != (True, self.are_served_closed, set(self.ports))
+
+    async def until_listening(self, report: Callable[[str, str], None], *, is_checked: bool) -> None:
         """Wait until the task listens as expected, or may start anyway. `report` gets a message and an error."""
         assert self._parts.listeners is not None
+        try:
+            with self._parts.listeners.resolving_starting_tasks(self._task().id):
+                await self._wait(report, is_checked)
+        finally:
+            self._is_waiting = False
+        await self._hold(False)
+
+    async def _wait(self, report: Callable[[str, str], None], is_checked: bool) -> None:
         now = asyncio.get_running_loop().time
-        started = now() - (LONG_TIMEOUT if self.timed_out else 0.0)
-        with self._parts.listeners.resolving_starting_tasks(self._task().id):
-            while (listening := await self._poll()) is not None:
-                waited = now() - started
-                on_loopback = await self._loopback_ports() if waited >= SHORT_TIMEOUT else set()
-                verdict = expected.judge(listening, waited, on_loopback)
-                self.timed_out = verdict in (Verdict.FAILED, Verdict.READY_WITH_WARNING)
-                message = WAITING + expected.missing(listening)
-                match verdict:
-                    case Verdict.READY:
-                        return
-                    case Verdict.READY_WITH_WARNING:
-                        self.warning = expected.complaint(listening, on_loopback)
-                        return
-                    case Verdict.FAILED:
-                        report(message, expected.complaint(listening, on_loopback))
-                    case Verdict.WAITING:
-                        report(message, message if waited >= _SLOW_START else "")
-                await asyncio.sleep(min(max(waited / 10, _MIN_PAUSE), _MAX_PAUSE))
+        started = now()
+        while (listening := await self._poll()) is not None:
+            # The task's ports may be corrected while it waits.
+            task, waited = self._task(), now() - started
+            if not is_awaited(task, listening, is_checked=is_checked):
+                return
+            missing = _awaited_ports(task) - listening
+            named = _in_words(missing) if missing else "a TCP port"
+            on_loopback = missing & await self._loopback_ports() if waited >= _SLOW_START else set()
+            state = _open_ports(listening, on_loopback)
+            if waited >= (limit := timeout(task, listening, on_loopback, is_checked=is_checked)):
+                self.timed_out = True
+                self.warning = (
+                    f"did not listen on {named} within {limit:g} s, unlike the task that it replaced; {state}"
+                )
+                return
+            if self._is_waiting or waited >= _QUICK_START:
+                await self._hold(True)
+                self._is_waiting = True
+            report(WAITING + named, f"{WAITING}{named}; {state}" if waited >= _SLOW_START else "")
+            await asyncio.sleep(min(max(waited / 10, _MIN_PAUSE), _MAX_PAUSE))
+
+    async def _hold(self, is_waiting: bool) -> None:
+        """Let connections to closed ports wait, for as long as those to the service do."""
+        task, listeners = self._task(), self._parts.listeners
+        assert listeners is not None
+        held = is_waiting and listeners.holds_connections(task)
+        if held != self._held:
+            self._held = held
+            try:
+                await listeners.hold_closed_ports(task, held)
+            except _ERRORS as error:
+                _log.warning("cannot change the held ports of a starting task", task=task.id, reason=str(error))
 
     async def follow(self, on_change: Callable[[], None]) -> None:
         """Keep `ports` current until cancelled. The poll interval grows with the task's age, so old tasks are cheap."""
@@ -236,8 +205,7 @@ class PortMonitor:
             return None
         # The worker itself listens in the task's namespace for ports with the PROXY protocol.
         listening = listening.difference(map(leads_to, proxied(task.endpoint.spec.ports)))
-        if task.must_listen and (expected := Expectation.of(task)) is not None:
-            self.are_served_closed = expected.serves_nothing(listening)
+        self.are_served_closed = task.must_listen and _serves_nothing(task, listening)
         # A task that has stopped serving must not remove ports from those that its service's next tasks wait for.
         ports = listening.union(self.ports) if self.are_served_closed else listening
         # UDP ports count only for a program without TCP, because others may bind them early, or only on demand.

@@ -18,7 +18,7 @@ from flota.worker.runtime.container import Exit
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Check, Health, Unhealthy
-from flota.worker.tasks.listening import Expectation, PortMonitor, is_server
+from flota.worker.tasks.listening import PortMonitor, is_awaited, is_server
 from flota.worker.tasks.network_checks import check_over_network
 from flota.worker.tasks.state_machine import (
     RUNNING,
@@ -54,10 +54,12 @@ class ReadinessMonitor:
 
     async def until_listening(self) -> Exit | None:
         """Wait until the task listens on its service's ports; return the exit if the program exits first."""
-        expected = Expectation.of(self._task(), is_checked=self.health is not None)
-        if expected is None or not self._reads_ports:
+        is_checked = self.health is not None
+        if not self._reads_ports or not is_awaited(self._task(), (), is_checked=is_checked):
             return None
-        return await self._exit_or(self.listening.until_listening(expected, partial(self._observe, STARTING)))
+        return await self._exit_or(
+            self.listening.until_listening(partial(self._observe, STARTING), is_checked=is_checked)
+        )
 
     @asynccontextmanager
     async def following_ports(self, on_change: Callable[[], None]) -> AsyncIterator[None]:

@@ -317,7 +317,8 @@ class Tasks:
 def _has_other_ports(status: TaskStatus, stored: TaskStatus) -> bool:
     are_equal = reported_ports(status.container) == reported_ports(stored.container)
     are_equal &= status.container.served_ports_closed == stored.container.served_ports_closed
-    return status.state == stored.state == RUNNING and not are_equal
+    are_equal &= status.container.awaits_ports == stored.container.awaits_ports
+    return status.state == stored.state <= RUNNING and not are_equal
 
 
 def _holds_up(other: Controller, successor: Task) -> bool:

@@ -35,7 +35,7 @@ class Phase(Enum):
     READY = auto()
     # The task would be ready or on trial, but listens on none of the published or routed ports that were served.
     PORTS_CLOSED = auto()
-    # The program runs, but fails its health check, or has not opened its ports in time.
+    # The program runs, but fails its health check.
     UNHEALTHY = auto()
     # The task may still run, but its node cannot say so.
     UNREACHABLE = auto()
@@ -63,7 +63,7 @@ _RULES: tuple[tuple[Phase, Callable[[Task, Node | None], bool]], ...] = (
     (Phase.UNSCHEDULABLE, lambda task, _: task.status.state < _ASSIGNED and bool(task.status.error)),
     (Phase.PENDING, lambda task, _: task.status.state < _ASSIGNED),
     (Phase.STANDBY, lambda task, _: task.standby),
-    (Phase.UNHEALTHY, lambda task, _: task_states.is_unhealthy(task) or task_states.failed_to_listen(task)),
+    (Phase.UNHEALTHY, lambda task, _: task_states.is_unhealthy(task)),
     (Phase.STARTING, lambda task, _: task.status.state < _RUNNING),
     (Phase.PORTS_CLOSED, lambda task, _: task.status.container.served_ports_closed),
 )
@@ -80,6 +80,28 @@ def classify(task: Task, node: Node | None = None) -> Phase:
 def may_get_traffic(task: Task, node: Node | None = None) -> bool:
     """Whether the task is ready, or only has its ports closed and is its service's last resort."""
     return task_states.is_ready(task) and not _is_stale(task, node)
+
+
+def awaits_ports(task: Task) -> bool:
+    """Whether the task would be running in Docker Swarm, and is starting only because of its ports."""
+    return task.status.state == TaskState.TASK_STATE_STARTING and task.status.container.awaits_ports
+
+
+def is_last_resort(task: Task) -> bool:
+    """Whether a starting replica gets traffic while its service has no ready task."""
+    return (
+        awaits_ports(task) and classify(task) is Phase.STARTING and not task.on_trial and task_states.is_replica(task)
+    )
+
+
+def is_paced_by_ports(task: Task) -> bool:
+    """Whether the task waits for ports that are only a guess. Its worker ends that wait, so no deadline applies."""
+    return awaits_ports(task) and not task.status.container.served_ports_closed
+
+
+def is_slow_to_listen(task: Task) -> bool:
+    """Whether the task has waited for ports so long that its error names them."""
+    return (awaits_ports(task) or task_states.failed_to_listen(task)) and should_run(task) and bool(task.status.error)
 
 
 def is_up(task: Task) -> bool:
@@ -108,12 +130,6 @@ def is_unschedulable(task: Task) -> bool:
 def ended_by_itself(task: Task) -> bool:
     """Whether the task exited or failed to start, rather than being shut down or lost with its node."""
     return classify(task) in (Phase.COMPLETED, Phase.FAILED)
-
-
-def has_crashed(task: Task) -> bool:
-    """Whether the task has failed, or has exited with status 0 although it serves a published or routed port."""
-    phase, is_server = classify(task), task.replaces_running and bool(task.target_ports)
-    return phase is Phase.FAILED or (phase is Phase.COMPLETED and is_server)
 
 
 def should_run(task: Task) -> bool:
@@ -145,7 +161,7 @@ def predates_boot(task: Task, node: Node | None) -> bool:
     """Whether the task was last reported as running before its machine's latest boot."""
     if node is None or task.status.boot_id in ("", node.description.boot_id):
         return False
-    return task.status.state == _RUNNING and bool(task.service_id)
+    return (task.status.state == _RUNNING or awaits_ports(task)) and bool(task.service_id)
 
 
 def _is_stale(task: Task, node: Node | None) -> bool:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, has_crashed, is_up
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_up
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 
@@ -52,8 +52,7 @@ def monitor(task: Task, period: float, now: float, *, strict: bool = False, sinc
             has_fault = bool(_faults(task)) and ready_since(task) >= since
     if has_fault:
         has_lasted = task.proven or _time_to_fault(task) >= period
-        is_clean_exit = phase is Phase.COMPLETED and not has_crashed(task)
-        return Observation(Result.PASSED if has_lasted and (is_clean_exit or not strict) else Result.FAILED)
+        return Observation(Result.PASSED if has_lasted and (phase is Phase.COMPLETED or not strict) else Result.FAILED)
     if not is_up(task):
         return Observation(Result.PASSED if task.proven else Result.UNKNOWN)
     until = ready_since(task) + period
@@ -109,6 +108,13 @@ def is_crash_looping(task: Task, history: Iterable[Task], now: float = 0.0, long
 def ran_since(task: Task) -> float:
     """Return when the managers learned that the task was running, or else that it had terminated."""
     return seconds_of(task.running_since) if task.HasField("running_since") else stopped_at(task)
+
+
+def launched_at(task: Task) -> float:
+    """Return when the program of a starting task was launched, or else the time of its last report."""
+    status = task.status
+    since = status.container.started_at if status.container.HasField("started_at") else status.timestamp
+    return seconds_of(status.applied_at) - max(0.0, seconds_of(status.timestamp) - seconds_of(since))
 
 
 def ready_since(task: Task) -> float:

@@ -3,13 +3,19 @@
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from flota.specs.rollout.lifecycle import Phase, classify, may_get_traffic, should_run
+from flota.specs.rollout.lifecycle import (
+    Phase,
+    classify,
+    is_paced_by_ports,
+    is_slow_to_listen,
+    may_get_traffic,
+    should_run,
+)
 from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.rollout.slots import Nodes, Slot, describe, survey
 from flota.specs.services.service_tasks import has_done_its_work, reason
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.task_states import failed_to_listen
 from flota.v1.types_pb2 import TaskState
 
 _PHASES = (Rollout.PHASE_PROGRESSING, Rollout.PHASE_BLOCKED, Rollout.PHASE_FAILED)
@@ -50,10 +56,11 @@ def _is_filled(service: Service, slot: Slot, nodes: Nodes) -> bool:
 
 def _phase_of(slot: Slot) -> "Rollout.Phase.ValueType":
     task = slot.task
-    if not should_run(task) or failed_to_listen(task) or is_crash_looping(task, [task]):
+    if not should_run(task) or is_crash_looping(task, [task]):
         return Rollout.PHASE_FAILED
     # The error of a task that has started only says what it waits for.
     cannot_start = bool(task.status.error) and task.status.state < TaskState.TASK_STATE_STARTING
+    cannot_start |= is_slow_to_listen(task) and not is_paced_by_ports(task)
     if slot.cause or cannot_start or task.restarts.short_runs or classify(task) is Phase.UNHEALTHY:
         return Rollout.PHASE_BLOCKED
     return Rollout.PHASE_PROGRESSING

@@ -19,12 +19,14 @@ from flota.specs.rollout.lifecycle import (
     is_down,
     is_in_service,
     is_live,
+    is_slow_to_listen,
     may_get_traffic,
     should_run,
 )
-from flota.specs.rollout.monitoring import is_crash_looping
+from flota.specs.rollout.monitoring import is_crash_looping, ran_for, seconds_of, stopped_at
 from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
+from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import (
     awaits_restart,
     has_done_its_work,
@@ -40,7 +42,7 @@ from flota.specs.services.service_tasks import (
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.task_states import failed_to_listen, is_presumed_lost, is_replica, is_terminal, short_name, slot_name
+from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, short_name, slot_name
 from flota.v1.types_pb2 import Dependency, NodeAvailability, RestartPolicy, RolloutCause, TaskState
 
 RUN_ONCE = 'if it is meant to run once, set restart: "no" in its Compose file, or --restart-condition none'
@@ -237,9 +239,34 @@ def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
         return RolloutCause.ROLLOUT_CAUSE_UNHEALTHY
     # The orchestrator has not yet decided whether to restart a task that has just terminated.
     has_just_ended = is_terminal(task) and task.desired_state in (_RUNNING, _COMPLETE)
-    if task.status.state != _RUNNING and not has_just_ended and is_crash_looping(task, slot.history):
+    if (
+        task.status.state != _RUNNING
+        and not has_just_ended
+        and is_crash_looping(task, slot.history)
+        and not is_recycled(service, slot)
+    ):
         return RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP
     return RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
+
+
+def is_recycled(service: Service, slot: Slot) -> bool:
+    """Whether the slot's task restarts one that ran long, and then exited with status 0 or as its update tolerated."""
+    task = slot.task
+    old = next((old for old in slot.history if old.id == task.replaces), None) if task.restarts.attempts else None
+    if old is None or is_job(service) or old.spec != task.spec:
+        return False
+    period, status = max(updates.monitor_of(service.spec.update), STABLE_AFTER), service.update_status
+    exits = [other for other in slot.history if ended_by_itself(other) and (ran_for(other) or 0.0) >= period]
+    began, completed = seconds_of(status.started_at), seconds_of(status.completed_at)
+    return old in exits and (
+        task.restarts.after_success or any(began < stopped_at(other) <= completed for other in exits)
+    )
+
+
+def way_back(service: Service) -> str:
+    """Return a remark with the command that gives up an unfinished update; empty if there is none."""
+    is_possible = updates.is_unfinished(service) and service.HasField("previous_spec")
+    return f" (to go back: flota service rollback {service.spec.annotations.name})" if is_possible else ""
 
 
 def host_of(task: Task, node: Node | None) -> str:
@@ -272,7 +299,7 @@ def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
                 again = f"flota service update --force {service.spec.annotations.name}"
                 text += f" (if the task no longer runs there, run the job again: {again})"
             return text
-        case RolloutCause.ROLLOUT_CAUSE_UNHEALTHY if not failed_to_listen(task):
+        case RolloutCause.ROLLOUT_CAUSE_UNHEALTHY:
             return f"{name}{where} fails its health check"
         case RolloutCause.ROLLOUT_CAUSE_TASK_FAILED if task.spec_version != service.spec_version or not slot.failures:
             return f"{name} has ended and will not be restarted: {reason(task)}"
@@ -284,8 +311,10 @@ def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
             why = f"it exited with status 0; {RUN_ONCE}" if last.status.state == _COMPLETE else reason(last)
             return f"{name} failed {times}{where}: {why}"
     if classify(task) is Phase.PORTS_CLOSED and not task.status.error:
-        return f"{name}{where} {CLOSED_PORTS}"
+        return f"{name}{where} {CLOSED_PORTS}{way_back(service)}"
     note = task.status.error or task.status.message
+    if is_slow_to_listen(task):
+        note += way_back(service)
     return f"{name}{where} is {state_word(task)}" + (f": {note}" if note else "")
 
 

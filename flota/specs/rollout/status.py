@@ -11,13 +11,14 @@ import copy
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
+from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.incremental import Steps, at_once, first, select
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
 from flota.specs.rollout.lifecycle import Phase, classify, is_down, is_in_service, may_run, should_run
 from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.monitoring import seconds_of as seconds_of
-from flota.specs.rollout.slots import Nodes, Slot, Survey, describe, host_of, is_global, survey_in_steps
+from flota.specs.rollout.slots import Nodes, Slot, Survey, describe, host_of, is_global, is_recycled, survey_in_steps
 from flota.specs.services.service_tasks import is_idle, is_job, is_outdated, is_scheduled
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
@@ -178,7 +179,9 @@ def _note_progress(
         if not should_run(task):
             pause = max(pause, task.spec.container.stop_grace_period.seconds)
         elif state == _STARTING:
-            pause = max(pause, container.healthcheck.start_period.seconds)
+            # A wait's default timeout equals the default deadline, and must not end before a longer one.
+            extension = task.listen_deadline - UPDATE_DEADLINE_SECONDS
+            pause = max(pause, container.healthcheck.start_period.seconds, extension)
         elif state == _RUNNING:
             rollout.working |= job or is_release(task)
         else:
@@ -284,10 +287,12 @@ def _fits_a_slot(service: Service, survey: Survey) -> bool:
 
 
 def _is_skipped(service: Service, slot: Slot) -> bool:
-    """Whether the rollout need not wait for a slot that has no usable node.
+    """Whether the rollout need not wait for a slot that is between two runs, or has no usable node.
 
-    That is the case if the latest change does not need to create or update the slot's task.
+    The latter is skipped if the latest change does not need to create or update the slot's task.
     """
+    if slot.is_updated and not slot.cause and is_recycled(service, slot):
+        return True
     if not slot.is_unavailable or not slot.is_updated or is_job(service) or is_updating(service):
         return False
     task, status = slot.task, service.update_status
@@ -315,6 +320,8 @@ def _monitor(rollout: Rollout, service: Service, survey: Survey, previous: Rollo
     """Apply the monitor time once all tasks are ready, unless an update has already monitored them."""
     period, is_proven, newest, completed = monitor_time(service), True, 0.0, 0
     for slot in survey.slots:
+        if is_recycled(service, slot):
+            continue
         # `now` may be a client's time, so only a result that needs no clock can spare the wait.
         is_proven &= slot.phase != Rollout.PHASE_SUCCEEDED or monitor(slot.task, period, 0.0).result is Result.PASSED
         newest = max(newest, seconds_of(slot.task.running_since))

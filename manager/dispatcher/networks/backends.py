@@ -1,7 +1,7 @@
 """Decides which tasks get their service's traffic. No I/O.
 
-A ready replica is *doubtful* if it may not answer: its node is DOWN but may still serve, or it has closed its served
-ports. It gets traffic only while its service has no other ready replica, because withdrawing it would help no request.
+A replica is *doubtful* if it may not answer: its node is DOWN but may still serve, it has closed its served ports, or
+it waits for ports. It gets traffic only while its service has no ready replica, as withholding it would help nobody.
 """
 
 from collections.abc import Collection

@@ -9,12 +9,14 @@ from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.specs.networks.packet_filters import can_filter
 from flota.specs.networks.policy import enforced_allow_from
 from flota.specs.ownership import STACK
-from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import expand
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
+from flota.v1.listening_ports import exposed_ports, reported_ports, tcp_ports, without_ranges
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.target_ports import peer_target_ports
 from flota.v1.task_states import is_canary, is_presumed_lost, is_replica, task_name
 from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
 
@@ -57,7 +59,8 @@ def peers_of(
 ) -> Iterator[NetworkPeer]:
     """Yield the task's peer entry for each of its networks. `is_encrypted` takes a network id."""
     name, hostname = task_name(task), expand(task.spec.container.hostname, task, node)
-    starting = not ready and is_starting(task) and node is not None and node.status.state != NodeState.NODE_STATE_DOWN
+    is_reachable = node is not None and node.status.state != NodeState.NODE_STATE_DOWN
+    starting = awaits_ports(task) if ready else is_starting(task) and is_reachable
     for attachment in task.networks:
         if attachment.addresses:
             yield NetworkPeer(
@@ -80,6 +83,17 @@ def peers_of(
                 stack=task.service_annotations.labels.get(STACK, ""),
                 tunnel_keys=endpoint.keys if is_encrypted(attachment.network_id) else (),
             )
+
+
+def set_ingress_ports(peer: NetworkPeer, task: Task) -> None:
+    """Add the target ports to a peer on the ingress network. A task that has opened none of them gets no traffic."""
+    peer.target_ports.update(peer_target_ports(task))
+    if peer.ready and awaits_ports(task):
+        targets = exposed_ports(task)
+        # Workers may not report UDP ports, or all ports of a range.
+        known = without_ranges(tcp_ports(targets)) | targets.intersection(task.awaited_ports)
+        peer.closed_ports[:] = sorted(known - reported_ports(task.status.container))
+        peer.ready = len(peer.closed_ports) < len(targets)
 
 
 def node_peer(network_id: str, node_id: str, endpoint: Endpoint, is_encrypted: Callable[[str], bool]) -> NetworkPeer:

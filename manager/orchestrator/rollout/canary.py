@@ -19,16 +19,17 @@ from flota.manager.orchestrator.slots import Decision, World, drop, has_ended, n
 from flota.manager.orchestrator.tasks import is_node_ready, with_traffic
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
-from flota.manager.orchestrator.update.verdicts import duration, is_overdue, why_failed
+from flota.manager.orchestrator.update.verdicts import duration, is_overdue, usual_run, why_failed
+from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
-from flota.specs.rollout.lifecycle import may_get_traffic
-from flota.specs.rollout.monitoring import Result, monitor
+from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports, is_up, may_get_traffic
+from flota.specs.rollout.monitoring import Result, monitor, ran_for, ran_since
 from flota.specs.rollout.slots import name_of
 from flota.specs.services.replicas import replicas_of
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
-from flota.v1.task_states import CANARY_SLOTS, is_canary, is_replica, is_wanted
+from flota.v1.task_states import CANARY_SLOTS, is_canary, is_replica, is_terminal, is_wanted
 from flota.v1.types_pb2 import RolloutCause, TaskState
 
 # Seconds between checks while it is unknown whether a canary's node is READY or DOWN.
@@ -48,8 +49,11 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
         # There is no other version to compare with.
         return gate_status.opened(service, "", world.now)
     own = [task for task in tasks if is_canary(task) and task.gate_attempt == gate.attempt]
+    usual = usual_run(service, tasks)
     for task in own:
-        if monitor(task, math.inf, world.now, since=0.0).result is Result.FAILED:
+        is_by_design = classify(task) is Phase.COMPLETED or (is_terminal(task) and (ran_for(task) or 0.0) >= usual)
+        period = max(Plan.of(service).trial, MONITOR_SECONDS) if is_by_design else math.inf
+        if monitor(task, period, world.now, since=0.0).result is Result.FAILED:
             return failed(service, f"{name_of(task)} {why_failed(task, world.node(task.node_id))}", task.id, world)
     live = [task for task in own if is_wanted(task) and _is_of_use(service, task, world)]
     if gate.HasField("counted_since") and (fault := fault_of(gate, config, at_end=False)):
@@ -117,7 +121,9 @@ def _wait_for_tasks(service: Service, starting: list[Task], world: World, decisi
     if not last.on_trial and (node := world.node(last.node_id)) is not None and not is_node_ready(node):
         # The task was ready before, and its node's daemon may only be restarting. Measure from the disconnect.
         since = max(since, seconds(node.status.since))
-    if not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
+    if last.status.container.listen_timed_out and is_up(last):
+        since = max(since, ran_since(last))
+    if is_paced_by_ports(last) or not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
         return service
     note = "its node has not confirmed that it runs" if is_asked(last) else last.status.error or last.status.message
     return failed(service, f"{name_of(last)} was not ready within {duration(plan.deadline)}: {note}", last.id, world)

@@ -30,6 +30,8 @@ class Plan:
     action: "UpdateConfig.FailureAction.ValueType"
     ratio: float
     start_first: bool
+    # A crash after so long a run is no evidence against the new version, because an earlier version did the same.
+    usual_run: float = math.inf
 
     def is_too_many(self, failed: int, concerned: int) -> bool:
         """Whether the number of failed slots exceeds `max_failure_ratio`."""

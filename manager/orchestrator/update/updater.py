@@ -6,7 +6,7 @@ A slot is busy until its new task runs or fails, and then for the configured del
 service's disruption budget (disruption.py). Slots without a working task go first, so that a newer spec first takes
 over the slots that a superseded update was changing. No further slot starts until the first batch has been ready for
 the monitor time. A slot whose new task is unschedulable is skipped, unless the update stopped its old task or no other
-slot can test the version.
+slot can test the version. A slot that is down does not wait for new tasks that may need it as a peer (quorum.py).
 
 replacement.py has the steps within a slot. A start-first update stops the old task first if it holds a resource that
 the new task needs, such as a host port. No old task stops before the new images are on the nodes (prefetch.py).
@@ -22,7 +22,7 @@ Based on SwarmKit's manager/orchestrator/update.
 """
 
 import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from flota.manager.availability import availability
 from flota.manager.changes import Group
@@ -34,7 +34,7 @@ from flota.manager.orchestrator.relocation import pair_of
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
 from flota.manager.orchestrator.tasks import is_gone
-from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.update import quorum, update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.prefetch import Prefetch
 from flota.manager.orchestrator.update.stalls import is_excluded, stall_of
@@ -48,6 +48,7 @@ from flota.manager.orchestrator.update.verdicts import (
     is_unproven,
     judge,
     proof_of,
+    usual_run,
 )
 from flota.specs.rollout.lifecycle import (
     Phase,
@@ -63,7 +64,7 @@ from flota.specs.rollout.updates import is_open
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import ended_as_expected
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import failed_to_listen, is_terminal, is_wanted
+from flota.v1.task_states import is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, RolloutCause, TaskState, UpdateConfig, UpdateStatus
 
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
@@ -113,7 +114,9 @@ class _Step:
 
     def __post_init__(self) -> None:
         service, live, world, decision = self.service, self.live, self.world, self.decision
-        self.plan = Plan.of(service)
+        self.plan = replace(
+            Plan.of(service), usual_run=usual_run(service, world.tables.tasks.by("service", service.id))
+        )
         self.prefetch = Prefetch(service, self.plan, world)
         judged = [(slot, verdict) for slot in live if (verdict := judge(service, slot, self.plan, world, decision))]
         self.skipped = {slot.key for slot, verdict in judged if is_skippable(slot, verdict, world)}
@@ -122,6 +125,9 @@ class _Step:
             self.skipped.clear()
         self.verdicts = {slot.key: verdict for slot, verdict in judged if slot.key not in self.skipped}
         self.busy = {slot.key for slot in live if self._is_busy(slot)}
+        self.seeking_peers = {
+            key for key in self.busy if quorum.may_seek_peers(self.verdicts[key].task, live, self.plan, world, decision)
+        }
         # Empty slots that this decision fills. Their tasks are evaluated by the next decision.
         self.filled = decision.added_slots(live)
 
@@ -191,7 +197,7 @@ class _Step:
         if verdict is None or not verdict.is_bad:
             return False
         clean = _newest_clean(self.service, slot, self.world)
-        if verdict.outcome is Outcome.LATE or clean is None or is_unschedulable(clean) or failed_to_listen(clean):
+        if verdict.outcome is Outcome.LATE or clean is None or is_unschedulable(clean):
             return True
         rejected = verdict.task.status.state == TaskState.TASK_STATE_REJECTED
         return rejected and replacement.awaits_images(clean, slot.live, self.world)
@@ -234,7 +240,8 @@ class _Step:
 
     def _begins(self, slot: Slot, reserved: set[Key]) -> bool:
         """Take a turn for the slot, if one is free."""
-        if self._is_held() or not self.budget.acquire(slot, reserved):
+        is_needed = self.seeking_peers and quorum.is_down(self.service, slot, self.world, self.decision)
+        if self._is_held() or not self.budget.acquire(slot, reserved - self.seeking_peers if is_needed else reserved):
             return False
         reserved.add(slot.key)
         return True

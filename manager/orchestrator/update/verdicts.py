@@ -3,11 +3,12 @@
 A slot is judged by its first new task: the first task of the new version created since the update began. A task that
 was lost or shut down before the end of the monitor time says nothing about the version. Its replacement is judged
 instead, or the other slots if the restart policy allows no replacement. With the default monitor time, a crash of any
-new task fails its slot.
+new task fails its slot, unless an earlier version has crashed after a similar run.
 """
 
 import math
-from collections.abc import Sequence
+import signal
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -21,14 +22,25 @@ from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.volumes.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable, is_up, was_assigned
-from flota.specs.rollout.monitoring import Observation, Result, monitor, ran_for, stopped_at
+from flota.specs.rollout.lifecycle import (
+    Phase,
+    awaits_ports,
+    classify,
+    ended_by_itself,
+    is_in_service,
+    is_paced_by_ports,
+    is_unschedulable,
+    is_up,
+    was_assigned,
+)
+from flota.specs.rollout.monitoring import Observation, Result, launched_at, monitor, ran_for, stopped_at
 from flota.specs.rollout.slots import CLOSED_PORTS, RUN_ONCE, name_of
 from flota.specs.rollout.updates import is_open, is_rolling_back
+from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end, reason
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
-from flota.v1.task_states import is_presumed_lost, is_terminal, is_wanted, short_name
+from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, is_wanted, short_name
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import is_moving
 
@@ -36,8 +48,9 @@ from flota.v1.volume_moves import is_moving
 NEW_LEADER_GRACE = 15.0
 # Seconds between checks of a task whose node is unreachable.
 _RECHECK_INTERVAL = 1.0
-# Seconds for which a running task may have its served ports closed, plus the time for its predecessor to stop.
-_CLOSED_TIMEOUT = 60.0
+# Seconds after which a run counts as long, however long those of earlier versions were.
+_LONG_RUN = 60.0
+_KILLED = 128 + signal.SIGKILL
 
 
 class Outcome(Enum):
@@ -67,22 +80,35 @@ class Verdict:
         return self.outcome in (Outcome.FAILED, Outcome.LATE)
 
 
-def first_new_task(service: Service, slot: Sequence[Task]) -> Task | None:
+def first_new_task(service: Service, slot: Sequence[Task], plan: Plan | None = None) -> Task | None:
     """Return the task that determines a slot's outcome in an unfinished update. `slot` is sorted oldest first."""
     if not is_open(service):
         return None
     began = seconds(service.update_status.started_at)
     new = [task for task in slot if seconds(task.meta.created_at) >= began and _is_of_new_version(service, task)]
     counted = [task for task in new if not _is_excused(service, task)]
-    if len(counted) > 1 and (plan := Plan.of(service)).strict:
+    if len(counted) > 1 and (plan := plan or Plan.of(service)).strict:
         for task in counted:
             if classify(task) is not Phase.COMPLETED and _observe(service, task, plan, 0.0).result is Result.FAILED:
                 return task
     return next(iter(counted or new[-1:]), None)
 
 
+def usual_run(service: Service, tasks: Iterable[Task]) -> float:
+    """Return `Plan.usual_run`. Runs that end after a number of requests vary, so half of an earlier run is enough."""
+    crashed = (task for task in tasks if is_terminal(task) and classify(task) is Phase.FAILED and is_replica(task))
+    # A program does not kill itself by design.
+    runs = (
+        ran_for(task) or 0.0
+        for task in crashed
+        if task.status.container.exit_code != _KILLED and not _is_of_new_version(service, task)
+    )
+    return min((min(run / 2, _LONG_RUN) for run in runs if run >= STABLE_AFTER), default=math.inf)
+
+
 def _observe(service: Service, task: Task, plan: Plan, now: float) -> Observation:
-    return monitor(task, plan.monitor, now, strict=plan.strict, since=seconds(service.update_status.retried_at))
+    strict = plan.strict and not (is_terminal(task) and (ran_for(task) or 0.0) >= plan.usual_run)
+    return monitor(task, plan.monitor, now, strict=strict, since=seconds(service.update_status.retried_at))
 
 
 def _is_of_new_version(service: Service, task: Task) -> bool:
@@ -100,7 +126,7 @@ def _is_excused(service: Service, task: Task) -> bool:
 
 def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> Verdict | None:
     """Return the slot's current outcome, or None if it has no task that the update must monitor."""
-    task = first_new_task(service, slot.tasks)
+    task = first_new_task(service, slot.tasks, plan)
     if task is not None and (verdict := _judge_task(service, slot, task, plan, world, decision)):
         return verdict
     if (task := _inherited_task(service, slot, plan, world)) is None:
@@ -149,6 +175,8 @@ def _judge_task(
     if was_assigned(task) and not is_node_ready(node):
         limit = deadline_while_unreachable(service, plan, world)
         decision.wake(world.now + _RECHECK_INTERVAL)
+    elif is_paced_by_ports(task):
+        return Verdict(Outcome.STARTING, task)
     elif task.desired_state == TaskState.TASK_STATE_READY and not task.standby:
         # The time that the old task takes to stop does not count against the deadline.
         old = world.tables.tasks.get(task.replaces)
@@ -158,6 +186,9 @@ def _judge_task(
                 limit += old.spec.container.stop_grace_period.seconds + STOP_TIMEOUT
     if was_assigned(task) and not _has_lost_task(slot, task, world):
         # The update may have skipped the slot for a long time, while it had no node.
+        since = max(since, launched_at(task) if awaits_ports(task) else seconds(task.status.applied_at))
+    if classify(task) is Phase.PORTS_CLOSED:
+        # A server may close its port shortly before it exits by design, long after its start.
         since = max(since, seconds(task.status.applied_at))
     for home in homes_of(task, world.tables):
         # The time spent moving the task's volume does not count against the deadline.
@@ -214,10 +245,7 @@ def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: D
         case Result.UNKNOWN:
             return None
         case _ if classify(task) is Phase.PORTS_CLOSED and plan.monitor and (plan.strict or not task.proven):
-            limit = max(task.listen_deadline, _CLOSED_TIMEOUT + task.spec.container.stop_grace_period.seconds)
-            is_known = is_node_ready(world.node(task.node_id))
-            has_failed = is_known and is_overdue(service, seconds(task.status.applied_at), limit, world, decision)
-            return Outcome.FAILED if has_failed else None
+            return None
         case Result.PASSED if task.proven or observation.until == math.inf:
             return Outcome.PROVEN
     if not is_node_ready(world.node(task.node_id)):
@@ -254,11 +282,12 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
         return f"{name} {CLOSED_PORTS}"
     if verdict.outcome is Outcome.FAILED:
         if task.status.state == TaskState.TASK_STATE_COMPLETE:
-            when = "during the update" if (ran_for(task) or 0.0) >= plan.monitor else "within the monitor time"
-            text = f"{name} exited with status 0 {when}"
+            text = f"{name} exited with status 0 within the monitor time"
             service = world.tables.services.get(task.service_id)
             if service is None or not may_end(service):
-                return f"{text}; {RUN_ONCE}"
+                # The remaining old tasks would fail the next attempt in the same way.
+                has_more = any(map(is_in_service, world.tables.tasks.by("service", task.service_id)))
+                return f"{text}; {RUN_ONCE}" + ", with --update-monitor 0" * has_more
             flag = "--rollback-monitor" if is_rolling_back(service) else "--update-monitor"
             return f"{text}, in place of a task that kept running; if it is meant to run once, set {flag} 0"
         return f"{name} {why_failed(task, node)}"

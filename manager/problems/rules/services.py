@@ -15,7 +15,7 @@ from flota.manager.problems.rules.nodes import DOWN
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_in_service
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_in_service, is_last_resort
 from flota.specs.rollout.monitoring import is_crash_looping, stopped_at
 from flota.specs.services.restart_policy import delay_of
 from flota.specs.services.service_tasks import (
@@ -28,6 +28,7 @@ from flota.specs.services.service_tasks import (
     reason,
 )
 from flota.specs.services.task_images import images_of, only_copy_warnings
+from flota.v1.listening_ports import has_open_target
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
@@ -106,6 +107,10 @@ def replicas(view: View, service: Service) -> Findings:
             yield REPLICAS.problem(service, text, f"flota service explain --nodes {name}", severity=CRITICAL)
     else:
         wanted -= status.completed_tasks
+    ready = ready or sum(
+        phase is Phase.STARTING and is_last_resort(task) and has_open_target(task)
+        for task, phase in zip(filter(is_replica, tasks), phases, strict=True)
+    )
     if ready >= wanted:
         return
     if ready + _between_runs(view, service, tasks) >= wanted:

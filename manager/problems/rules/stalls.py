@@ -7,6 +7,7 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.rollout.results import rollout_of
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.problems.model import (
+    ADVICE,
     WARNING,
     AsyncFindings,
     Code,
@@ -21,6 +22,8 @@ from flota.manager.problems.model import (
 )
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
+from flota.specs.rollout.lifecycle import is_slow_to_listen
+from flota.specs.rollout.slots import name_of, way_back
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_job
 from flota.specs.stack_releases import is_active
@@ -38,7 +41,8 @@ UPDATE_STALLED = Code(
     "deploy",
     WARNING,
     meaning="No task of an update has changed for two minutes, beyond the update's delay and monitor time, the health "
-    "check's start period and the stop grace period. Pulls, release commands and canary steps count as progress.",
+    "check's start period and the stop grace period. Pulls, release commands and canary steps count as progress. "
+    "Until then it is advice if a new task has waited ten seconds for a port.",
     remedy="`flota service explain SERVICE` shows what the update waits for. `flota service rollback SERVICE` ends it.",
 )
 DEPLOY_STALLED = Code(
@@ -66,14 +70,20 @@ def stalled_update(view: View, service: Service) -> Findings:
     if not is_under_way(service) or service.waits_for or service.gate.stage == Gate.STAGE_WAITING:
         return
     last, pause = _stalled_since(view, service)
+    name = service.spec.annotations.name
     if view.now - last > STALL_TIMEOUT + pause:
-        name = service.spec.annotations.name
         why = f": {message}" if (message := rollout_of(view.store, service, view.now).message) else ""
         text = f"the update of service {name} has made no progress since {utc(last)}{why}"
         fix = f"flota service explain {name}"
         if not is_rolling_back(service):
             fix += f"; to give the update up: flota service rollback {name}"
         yield UPDATE_STALLED.problem(service, text, fix)
+    elif slow := next(filter(is_slow_to_listen, view.store.tasks.by("service", service.id)), None):
+        text = f"{name_of(slow, view.store.nodes.get(slow.node_id))} is {slow.status.error}"
+        fix = f"flota logs {name}"
+        if way_back(service):
+            fix += f"; to give the update up: flota service rollback {name}"
+        yield UPDATE_STALLED.problem(service, text, fix, part="ports", severity=ADVICE)
 
 
 @each_service

@@ -443,6 +443,7 @@ class NetworkPeer(_message.Message):
     NODE_MAC_SUFFIX_FIELD_NUMBER: _builtins.int
     TARGET_PORTS_FIELD_NUMBER: _builtins.int
     NODE_DOWN_FIELD_NUMBER: _builtins.int
+    CLOSED_PORTS_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     task_id: _builtins.str
     """Identifies the peer within its network. For a node peer, this is the node id."""
@@ -454,13 +455,15 @@ class NetworkPeer(_message.Message):
     vtep: _builtins.str
     """Underlay address of that node's VXLAN endpoint."""
     ready: _builtins.bool
-    """The task is RUNNING, so its service's name resolves to it. The addresses of a peer that is starting or stopping
+    """The task gets traffic, and its service's name resolves to it. The addresses of a peer that is starting or stopping
     remain reachable until the peer is removed.
     """
     hostname: _builtins.str
     """The hostname in its spec, with templates expanded; empty = the default."""
     starting: _builtins.bool
-    """The task is not ready, but should run and is on a reachable node. Its hostname and slot name may resolve to it."""
+    """The task has not started, but should run and is on a reachable node. Its hostname and slot name may resolve to it.
+    It is also `ready` if it waits only for ports, and its service has no other ready task.
+    """
     canary: _builtins.bool
     """The task is not ready, but the reverse proxy sends it a share of NetworkService.canary_percent."""
     stack: _builtins.str
@@ -485,6 +488,10 @@ class NetworkPeer(_message.Message):
     def target_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """On the ingress network: as in Task. They take precedence over the ports in NetworkService. Unset before 0.5.0."""
 
+    @_builtins.property
+    def closed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """On the ingress network: the target ports that a peer which is both ready and starting has yet to open."""
+
     def __init__(
         self,
         *,
@@ -507,10 +514,11 @@ class NetworkPeer(_message.Message):
         node_mac_suffix: _builtins.int = ...,
         target_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         node_down: _builtins.bool = ...,
+        closed_ports: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "canary", b"canary", "hostname", b"hostname", "network_id", b"network_id", "node_down", b"node_down", "node_id", b"node_id", "node_mac_suffix", b"node_mac_suffix", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "stack", b"stack", "starting", b"starting", "target_ports", b"target_ports", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "canary", b"canary", "closed_ports", b"closed_ports", "hostname", b"hostname", "network_id", b"network_id", "node_down", b"node_down", "node_id", b"node_id", "node_mac_suffix", b"node_mac_suffix", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "stack", b"stack", "starting", b"starting", "target_ports", b"target_ports", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -31,6 +31,19 @@ def reported_ports(container: ContainerStatus) -> set[int]:
     return {*container.listening_ports, *(port + UDP for port in container.listening_udp_ports)}
 
 
+def has_open_target(task: Task) -> bool:
+    """Whether the task has listened on one of its published or routed ports."""
+    return not exposed_ports(task).isdisjoint(reported_ports(task.status.container))
+
+
+def retargeted(ports: set[int], old_targets: set[int], new_targets: set[int]) -> set[int]:
+    """Replace the target ports among `ports` that a change has dropped by those that it has added."""
+    dropped, added = (old_targets - new_targets) & ports, new_targets - old_targets
+    if tcp_ports(ports):
+        added = set(tcp_ports(added))
+    return (ports - dropped) | added if dropped else ports
+
+
 def set_reported_ports(container: ContainerStatus, ports: Collection[int]) -> None:
     container.listening_ports[:] = tcp_ports(ports)
     container.listening_udp_ports[:] = sorted(port - UDP for port in ports if port >= UDP)

@@ -1720,11 +1720,11 @@ class Task(_message.Message):
     health_host: _builtins.str
     """The Host header of the HTTP health check, taken from one of the service's routes. Empty = the task's address."""
     must_listen: _builtins.bool
-    """The task replaces another version. It stays STARTING for as long as it listens on none of the published or routed
+    """Its version has never listened. It stays STARTING for as long as it listens on none of the published or routed
     ports among `awaited_ports`.
     """
     listen_deadline: _builtins.int
-    """With `must_listen`: the update's explicit deadline in seconds. The task has at least this time to listen."""
+    """The update's explicit deadline in seconds. The task has at least this time to listen."""
     runs_service_steps: _builtins.bool
     """The task also runs the pre_start steps that run once per service."""
     runs_only_steps: _builtins.bool

@@ -118,7 +118,7 @@ def is_ready(task: Task) -> bool:
 def failed_to_listen(task: Task) -> bool:
     """Whether the task has opened none of the published or routed ports that its service served, in the time allowed.
 
-    Its update has failed. The program keeps running without traffic, because it may only be slow.
+    Only workers of 0.5.0 report this. Later ones wait, and leave the verdict to the update's deadline.
     """
     return task.status.state == TaskState.TASK_STATE_STARTING and task.status.container.listen_timed_out
 

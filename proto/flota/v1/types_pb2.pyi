@@ -2143,6 +2143,7 @@ class ContainerStatus(_message.Message):
     LISTENING_PORTS_FIELD_NUMBER: _builtins.int
     LISTEN_TIMED_OUT_FIELD_NUMBER: _builtins.int
     SERVED_PORTS_CLOSED_FIELD_NUMBER: _builtins.int
+    AWAITS_PORTS_FIELD_NUMBER: _builtins.int
     LISTENING_UDP_PORTS_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
@@ -2162,9 +2163,11 @@ class ContainerStatus(_message.Message):
     local_restarts: _builtins.int
     """How often the node has restarted the container in place, because it crashed while no manager was reachable."""
     listen_timed_out: _builtins.bool
-    """The awaited ports did not open in time. A STARTING task has failed its update; a RUNNING one started with a warning."""
+    """The awaited ports did not open in time. A RUNNING task has started with a warning."""
     served_ports_closed: _builtins.bool
     """A running task with `must_listen` has none of the published or routed ports open that its service served."""
+    awaits_ports: _builtins.bool
+    """A STARTING task runs, has passed its health check, and waits only for ports. Workers before 0.6.0 never set it."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp:
         """When the container's main process was started."""
@@ -2230,6 +2233,7 @@ class ContainerStatus(_message.Message):
         listening_ports: _abc.Iterable[_builtins.int] | None = ...,
         listen_timed_out: _builtins.bool = ...,
         served_ports_closed: _builtins.bool = ...,
+        awaits_ports: _builtins.bool = ...,
         listening_udp_ports: _abc.Iterable[_builtins.int] | None = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
@@ -2238,7 +2242,7 @@ class ContainerStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "written_paths", b"written_paths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "written_paths", b"written_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

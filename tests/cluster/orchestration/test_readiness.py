@@ -38,6 +38,7 @@ def test_a_replacement_is_starting_until_it_listens(swarm, tmp_path, flags):
     flota("service", "update", "-d", "--env-add", "V=2", "web")
     waiting = "waiting until it listens on port 18080"
     wait_until(lambda: has_task(TaskState.TASK_STATE_STARTING, waiting, []), "the replacement waits")
+    wait_until(lambda: any(task.status.container.awaits_ports for task in swarm.tasks("web")), "it may get traffic")
     (tmp_path / "listen").touch()
     wait_until(lambda: has_task(TaskState.TASK_STATE_RUNNING, "started", [18080]), "the replacement listens")
 

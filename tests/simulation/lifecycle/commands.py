@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import re
 from contextlib import nullcontext
 from functools import cache
 from math import inf
@@ -24,7 +25,7 @@ from tests.simulation.lifecycle.guarantees import REST
 from tests.simulation.lifecycle.histories import NODES, History
 from tests.simulation.lifecycle.programs import behaviour_of
 from tests.simulation.lifecycle.record import Command, Record
-from tests.simulation.lifecycle.swarm import SERVICE, Swarm, now
+from tests.simulation.lifecycle.swarm import PEER, SERVICE, Swarm, now
 
 # Seconds after which the operator goes on to the next line, and for which the swarm may work after the last line.
 _COMMAND_TIMEOUT, _SETTLE_TIMEOUT = 90, 1500
@@ -32,6 +33,9 @@ _COMMAND_TIMEOUT, _SETTLE_TIMEOUT = 90, 1500
 _MAX_FAILURES = 20
 # Seconds for which a task may wait for a port, without any write.
 _PORT_TIMEOUT = 305
+# Seconds. The default of ten minutes would take most of the simulation's processor time.
+_UPDATE_DEADLINE = 150
+_REMEDY = re.compile(r"[Tt]o (?:go on|go back|try again): flota service ([\w -]+) web")
 
 
 def play(history: History) -> Record:
@@ -78,11 +82,14 @@ class Operator:
         self._version = 0
 
     async def play(self, history: History) -> None:
+        is_sequential = "--unusual" in history[0]
         for line in history:
             await asyncio.sleep(0.01)
             running = self._swarm.spawn(self._run(line.removesuffix("&").split()))
-            await asyncio.wait([running], timeout=0 if line.endswith("&") else _COMMAND_TIMEOUT)
-        await self._swarm.wait(self._is_settled, _SETTLE_TIMEOUT)
+            timeout = _SETTLE_TIMEOUT if is_sequential else _COMMAND_TIMEOUT
+            await asyncio.wait([running], timeout=0 if line.endswith("&") else timeout)
+        if not is_sequential:
+            await self._swarm.wait(self._is_settled, _SETTLE_TIMEOUT)
         self._record.end = now()
 
     def _is_settled(self) -> bool:
@@ -103,14 +110,14 @@ class Operator:
             return False
         return now() > max(record.last_write, record.commands[-1].start) + REST
 
-    async def _run(self, words: list[str]) -> None:
-        command = Command(words, now())
+    async def _run(self, words: list[str], *, is_remedy: bool = False) -> None:
+        command = Command(words, now(), is_remedy=is_remedy)
         self._record.commands.append(command)
-        verb, *arguments = (word.replace("power-off", "power_off") for word in words if not word.startswith("--"))
+        verb, *arguments = (word for word in words if not word.startswith("--"))
         flags = dict(word[2:].replace("-", "_").partition("=")[::2] for word in words if word.startswith("--"))
         earlier_tasks = list(self._swarm.store.tasks)
         try:
-            if service := await getattr(self, verb)(*arguments, **flags):
+            if service := await getattr(self, verb.replace("-", "_"))(*arguments, **flags):
                 waiter = waiting.Waiter(_Session(self._control, command), [service], rollback_wanted=verb == "rollback")
                 waiter.history(earlier_tasks)
                 await waiter.run()
@@ -120,6 +127,7 @@ class Operator:
             command.output += str(error)
         except FailedPrecondition as refusal:
             command.output += str(refusal)
+            command.is_refused = True
         command.end = now()
 
     # Changes of the service.
@@ -128,10 +136,35 @@ class Operator:
         self._record.flags = flags
         spec = _spec_of(flags)
         self._set_version(spec, behaviour, "80")
+        if "peer" in flags:
+            await self._control.CreateService(api.CreateServiceRequest(spec=_peer_of(spec)), None)
         return (await self._control.CreateService(api.CreateServiceRequest(spec=spec), None)).service
 
     async def update(self, behaviour, port=""):
         return await self._edit(lambda spec: self._set_version(spec, behaviour, port))
+
+    async def retarget(self, port):
+        """Change only the port to which clients are sent."""
+        return await self._edit(lambda spec: _set_target(spec, port))
+
+    async def move_port(self, port):
+        """Change only the port on which the program listens."""
+        return await self._edit(lambda spec: spec.task.container.env.append(f"PORT={port}"))
+
+    async def remedy(self, choice):
+        """Type one of the commands that flota prints for the change that is blocked or has just failed."""
+        claim, last = self._record.claims[-1], self._record.commands[-2]
+        printed = _REMEDY.findall(claim.message + (last.output if last.end > now() - 1 else ""))
+        if printed:
+            line = re.sub(r"update --(\w+)-parallelism", r"parallelism \1", printed[int(choice) % len(printed)])
+            await self._run(line.split(), is_remedy=True)
+
+    async def resume(self):
+        return (await self._control.ResumeUpdate(api.ResumeUpdateRequest(service_id=SERVICE), None)).service
+
+    async def parallelism(self, config, count):
+        self._record.flags["parallelism"] = count
+        return await self._edit(lambda spec: setattr(getattr(spec, config), "parallelism", int(count)))
 
     async def restart(self):
         return await self._edit(lambda spec: setattr(spec.task, "force_update", spec.task.force_update + 1))
@@ -166,17 +199,18 @@ class Operator:
 
     async def _send(self, **fields):
         request = api.UpdateServiceRequest(service_id=SERVICE, version=self._service.meta.version, **fields)
-        return (await self._control.UpdateService(request, None)).service
+        service = (await self._control.UpdateService(request, None)).service
+        if peer := self._swarm.store.services.by_name(PEER):
+            request = api.UpdateServiceRequest(service_id=PEER, version=peer.meta.version, spec=_peer_of(service.spec))
+            await self._control.UpdateService(request, None)
+        return service
 
     def _set_version(self, spec: ServiceSpec, behaviour: str, port: str) -> None:
         self._version += 1
         spec.task.container.image = f"{behaviour}:{self._version}"
         if port:
             spec.task.container.env[:] = [f"PORT={port}"]
-            for published in spec.endpoint.ports:
-                published.target_port = int(port)
-            for route in spec.routes:
-                route.port = int(port)
+            _set_target(spec, port)
 
     # Other planned changes.
 
@@ -211,6 +245,20 @@ class Operator:
             if run.slot in (slot, f"n{slot}"):
                 self._swarm.machine(run.node).kernel.exit(run, 137)
 
+    async def corrupt(self, *slots):
+        """Make the current version crash in these slots, now and at each start."""
+        for slot in slots:
+            self._swarm.broken.add((self._service.spec.task.container.image, slot))
+            await self.crash(slot)
+
+    async def power_cut(self):
+        """All nodes lose power. The command `recover` then waits for the service."""
+        await asyncio.gather(*(self._run(["power-off", node, "3"]) for node in NODES))
+
+    async def recover(self):
+        await asyncio.sleep(30)
+        return self._service
+
     async def delay(self, node):
         """For 20 seconds, the node's reports arrive two seconds late."""
         self._swarm.machine(node).report_delay = 2
@@ -239,6 +287,18 @@ class Operator:
             self._swarm.start_leader()
 
 
+def _set_target(spec: ServiceSpec, port: str) -> None:
+    for published in spec.endpoint.ports:
+        published.target_port = int(port)
+    for route in spec.routes:
+        route.port = int(port)
+
+
+def _peer_of(spec: ServiceSpec) -> ServiceSpec:
+    ports = [{"published_port": 8081, "target_port": 80}]
+    return ServiceSpec(annotations={"name": PEER}, task=spec.task, update=spec.update, endpoint={"ports": ports})
+
+
 def _spec_of(flags: dict[str, str]) -> ServiceSpec:
     spec = ServiceSpec(annotations={"name": SERVICE}, replicated={"replicas": int(flags.get("replicas", 1))})
     container = spec.task.container
@@ -251,7 +311,7 @@ def _spec_of(flags: dict[str, str]) -> ServiceSpec:
         spec.endpoint.ports.add(published_port=8080)
     elif "route" in flags:
         spec.routes.add()
-    else:
+    if "peer" in flags or not (spec.routes or spec.endpoint.ports):
         spec.task.networks.add(target="flota")
     if "dnsrr" in flags:
         spec.endpoint.mode = spec.endpoint.MODE_DNSRR
@@ -268,6 +328,7 @@ def _spec_of(flags: dict[str, str]) -> ServiceSpec:
         spec.update.failure_action = UpdateConfig.FailureAction.Value(f"FAILURE_ACTION_{flags['on_failure'].upper()}")
     for config in (spec.update, spec.rollback):
         config.parallelism = int(flags.get("parallelism", 1))
+        config.deadline.seconds = _UPDATE_DEADLINE
         if "start_first" in flags:
             config.order = UpdateConfig.ORDER_START_FIRST
     return spec

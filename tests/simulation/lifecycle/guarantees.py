@@ -11,7 +11,8 @@ from math import inf
 
 from tests.simulation.lifecycle.histories import NODES
 from tests.simulation.lifecycle.programs import behaviour_of
-from tests.simulation.lifecycle.record import Claim, Record, Run
+from tests.simulation.lifecycle.record import Claim, Command, Record, Run
+from tests.simulation.lifecycle.swarm_rules import RESTART_DELAY, TICK, Program, SwarmModel
 
 Violations = Iterator[tuple[float, str]]
 
@@ -28,7 +29,9 @@ _SOON = 25.0
 _DNS_TTL = 2.0
 _OUTAGES = ("disconnect", "power-off")
 _FAULTS = (*_OUTAGES, "delay", "failover")
-_SPEC_CHANGES = ("update", "restart", "rollback", "stop", "start", "scale", "remove")
+_SPEC_CHANGES = ("update", "restart", "rollback", "resume", "stop", "start", "scale", "parallelism", "remove")
+# Seconds by which an outage may be longer than under Swarm's rules.
+_OUTAGE_TOLERANCE = 4.0
 
 
 # 1. A task gets traffic when it can answer.
@@ -39,6 +42,25 @@ def no_traffic_before_listening(record: Record) -> Violations:
         routings = record.routings_to(run)
         if routings and routings[0].start < run.answers_from and _can_know_readiness(record, run):
             yield routings[0].start, f"{run} gets traffic before it listens"
+
+
+def starting_tasks_are_the_last_resort(record: Record) -> Violations:
+    """A starting task takes no connection that another task would answer, and refuses none that should wait."""
+    for routing in record.routings:
+        time = routing.start + _LATENCY
+        if not routing.starting or time > min(routing.end, record.end) or _is_disturbed(record, time):
+            continue
+        is_served = any(run.task_id in routing.targets and run.answers(time) for run in record.runs)
+        for run in record.runs:
+            if run.task_id in routing.starting and run.is_alive(time) and time < min(run.answers_from, run.signalled):
+                if is_served:
+                    yield time, f"{run} gets traffic before it listens, although another task is ready"
+                elif (
+                    routing.holds
+                    and "dnsrr" not in record.flags
+                    and not any(start <= time < end for start, end in run.holds)
+                ):
+                    yield time, f"{run} refuses connections that should wait"
 
 
 def traffic_goes_to_the_port_of_its_version(record: Record) -> Violations:
@@ -138,7 +160,7 @@ def stop_first_never_runs_twice(record: Record) -> Violations:
 
 def failed_tasks_fail_the_update(record: Record) -> Violations:
     for claim in _transitions(record, "completed"):
-        began = max(command.start for command in record.during(0, claim.start, "create", *_SPEC_CHANGES[:5]))
+        began = max(command.start for command in record.during(0, claim.start, "create", *_SPEC_CHANGES[:6]))
         new = (run for run in record.runs if run.image == claim.image and run.created >= began)
         failed = {run.slot: run for run in new if run.failed < claim.start - _LATENCY}
         known = [run for run in failed.values() if not _is_disturbed(record, run.failed)]
@@ -225,6 +247,49 @@ def rollbacks_avoid_failed_versions(record: Record) -> Violations:
             yield claim.start, f"a rollback leads to {claim.image}, which has failed"
 
 
+# 7. Never worse than Swarm.
+
+
+def never_worse_than_swarm(record: Record) -> Violations:
+    for command in _comparable_changes(record):
+        start, end = command.start, min(command.end, record.end)
+        version = None if command.words[0] == "recover" else behaviour_of(record.claim_at(start + 0.005).image)
+        # The model plays on after a command that gave up early.
+        duration = end - start + (_SOON if command.status == 0 else 300)
+        allowed = SwarmModel(record.flags, _programs_at(record, start)).outage(version, duration)
+        if allowed is None:
+            continue
+        if command.status != 0:
+            yield end, f"`{command}` works in Swarm, but exits with {command.status}: {command.output}"
+        stopped = [run for run in record.runs if start <= run.signalled < end]
+        for old, new in combinations(stopped, 2):
+            if old.slot == new.slot and new.created >= start:
+                yield new.signalled, f"{new} is stopped, whereas Swarm lets it run"
+        # The runs of a program that exits by design may end together by chance.
+        exits = [run for run in record.runs if run.answers_from < run.failed and start < run.failed < end]
+        allowed += sum(RESTART_DELAY + run.behaviour.listens_after for run in exits)
+        ticks = (start + tick * TICK for tick in range(int((end - start) / TICK)))
+        outage = sum(TICK for time in ticks if not _is_answered(record, time))
+        if outage > allowed + _OUTAGE_TOLERANCE + _DNS_TTL * ("dnsrr" in record.flags):
+            yield end, f"`{command}` leaves clients without an answer for {outage} s, and Swarm for {allowed} s"
+
+
+def remedies_work(record: Record) -> Violations:
+    for command in record.commands:
+        if not command.is_remedy:
+            continue
+        start, end = command.start, min(command.end, record.end)
+        if command.is_refused:
+            yield start, f"the remedy `{command}` is refused: {command.output}"
+        later = [other for other in record.commands if start < other.start < end]
+        if later or _is_disturbed(record, start) or _placeable(record, end) < _wanted(record, end):
+            continue
+        if behaviour_of(record.claim_at(start + 0.005).image).is_good and command.status != 0:
+            yield end, f"the remedy `{command}` exits with {command.status}: {command.output}"
+        if not any(start <= claim.start < start + _SOON for claim in record.claims):
+            yield start, f"the remedy `{command}` changes nothing"
+
+
 # Every change ends or names what blocks it, and a swarm left alone comes to rest.
 
 
@@ -254,16 +319,18 @@ def comes_to_rest(record: Record) -> Violations:
             yield end, f"{run} stays on a drained node"
 
 
+# The other checks assume that a program's image alone says when it answers, which is not so with `--unusual`.
+_UNIVERSAL_CHECKS = (never_worse_than_swarm, remedies_work, stop_first_never_runs_twice, no_traffic_after_failure)
 CHECKS = (
+    *_UNIVERSAL_CHECKS,
+    starting_tasks_are_the_last_resort,
     no_traffic_before_listening,
     traffic_goes_to_the_port_of_its_version,
-    no_traffic_after_failure,
     no_traffic_after_power_loss,
     stops_respect_parallelism,
     traffic_ends_before_the_signal,
     jobs_finish,
     connections_wait,
-    stop_first_never_runs_twice,
     failed_tasks_fail_the_update,
     failure_action_runs,
     good_updates_succeed,
@@ -276,7 +343,8 @@ CHECKS = (
 
 def violations(record: Record) -> dict[str, str]:
     """Return the first violation of each check that fails, by the check's name."""
-    firsts = {check.__name__: min(check(record), default=None) for check in CHECKS}
+    checks = _UNIVERSAL_CHECKS if "unusual" in record.flags else CHECKS
+    firsts = {check.__name__: min(check(record), default=None) for check in checks}
     return {name: f"at {first[0]:.2f} s, {first[1]}" for name, first in firsts.items() if first}
 
 
@@ -287,6 +355,38 @@ def _is_disturbed(record: Record, time: float) -> bool:
 
 def _is_routed(record: Record, run: Run, time: float) -> bool:
     return any(routing.start <= time < routing.end for routing in record.routings_to(run))
+
+
+def _is_answered(record: Record, time: float) -> bool:
+    current = [routing.targets | routing.starting for routing in record.routings if routing.start <= time < routing.end]
+    return any(ports.get(run.task_id) == run.port for run in record.runs if run.answers(time) for ports in current)
+
+
+def _comparable_changes(record: Record) -> list[Command]:
+    """Return the changes to a working program that no other change or fault has interrupted."""
+    if "unusual" in record.flags:
+        changes = record.during(0, inf, "update", "restart", "rollback", "retarget", "recover")
+        return [
+            change
+            for change in changes
+            if not any(change.start < other.start < change.end for other in record.commands) and not change.is_refused
+        ]
+    updates = (command for command, _ in _undisturbed_updates(record) if behaviour_of(command.words[1]).is_good)
+    return [update for update in updates if not record.during(update.start - _RECOVERY_TIME, update.end, "failover")]
+
+
+def _programs_at(record: Record, time: float) -> Iterator[Program]:
+    """Yield the program of each slot, as the model of Swarm takes it over."""
+    for run in {run.slot: run for run in record.runs if run.started <= time < run.signalled}.values():
+        if run.is_alive(time):
+            yield Program(
+                run.behaviour,
+                run.started - time,
+                _is_answered(record, time) or not run.answers(time),
+                run.answers(time),
+            )
+        elif "unusual" in record.flags:
+            yield Program(run.behaviour, RESTART_DELAY)
 
 
 def _is_quorum(record: Record) -> bool:

@@ -6,13 +6,15 @@
     drain n1
 
 As in a shell, a line waits for its command unless it ends with `&`. commands.py defines the commands.
+
+A history with `--unusual` has the programs of that name, and makes one change at a time.
 """
 
 from collections.abc import Callable, Iterator
 from math import inf
 from random import Random
 
-from tests.simulation.lifecycle.programs import BEHAVIOURS
+from tests.simulation.lifecycle.programs import BEHAVIOURS, UNUSUAL
 
 History = tuple[str, ...]
 NODES = ("n1", "n2", "n3")
@@ -30,7 +32,8 @@ _FLAGS = (
 # Changes and faults, with their weights.
 _EVENTS = {
     "update {good}": 6,
-    "update {bad}": 6,
+    "update {bad}": 4,
+    "update {bad}; remedy {slot}": 2,
     "update {good} --port={port}": 1,
     "update {bad} --port={port}": 1,
     "restart": 1,
@@ -48,6 +51,20 @@ _EVENTS = {
     "power-off {node} {seconds}": 1,
     "failover": 2,
 }
+_INDEPENDENT = ("quick", "helper-first", "migrates", "debug-port", "port-on-demand")
+_CORRECTIONS = ("retarget 81 &; sleep {seconds}; retarget 80", "move-port 81 &; sleep {seconds}; retarget 81")
+_REPAIRS = ("corrupt 1 2 3; sleep 3; update {program}", "corrupt 1 2; sleep 20; update {program}")
+_CHANGES = ("update {program}", "update {program}; rollback", "restart", "power-cut; recover", "crash 1; recover")
+# For histories with `--unusual`: the programs, the choices of flags, and the choices for the last change.
+_SCENARIOS = (
+    (_INDEPENDENT, ("", "", "--replicas=2", "--volume-per-slot", "--start-first"), (*_CHANGES, *_REPAIRS)),
+    (("quick", "debug-port"), ("", "--replicas=2"), _CORRECTIONS),
+    (("needs-peer",), ("--replicas=3", "--replicas=3 --volume-per-slot"), (*_REPAIRS, "update {program}")),
+    (("needs-peer",), ("--peer",), _CHANGES),
+    (("needs-lock",), ("--replicas=2", "--replicas=3", "--replicas=2 --start-first"), _CHANGES),
+    (("recycles",), ("", "--replicas=5"), ("update {program}",)),
+    (("recycles-with-1",), ("--replicas=5",), ("update {program}",)),
+)
 _SIMPLER_WORDS = {
     "--replicas=10": ("--replicas=3",),
     "--replicas=3": ("--replicas=2",),
@@ -65,6 +82,8 @@ def parse(script: str) -> History:
 
 def generate(seed: int) -> History:
     rng = Random(seed)
+    if seed % 4 == 3:
+        return _unusual_history(rng)
 
     def choose(weights: dict[str, float]) -> str:
         return rng.choices(list(weights), list(weights.values()))[0]
@@ -96,10 +115,23 @@ def generate(seed: int) -> History:
     return tuple(lines)
 
 
+def _unusual_history(rng: Random) -> History:
+    programs, layouts, endings = rng.choice((_SCENARIOS[0], *_SCENARIOS))
+    exposure = rng.choice(("--publish", "--route") if endings is _CORRECTIONS else ("--publish", "--route", ""))
+    action = "" if endings is _CORRECTIONS else rng.choice(("", "--on-failure=rollback"))
+    first = rng.choice([name for name in programs if name != "migrates"])
+    lines = [f"create {first} --unusual {rng.choice(layouts)} {exposure} {action}", "sleep 7"]
+    for change in (*rng.sample(_CHANGES, rng.randint(0, 1)), rng.choice(endings)):
+        lines.append(change.format(program=rng.choice(programs), seconds=rng.choice((20, 170))))
+    return parse(" ".join("; ".join(lines).split()))
+
+
 def is_valid(history: History) -> bool:
     """Whether the commands apply to the service that the history creates."""
     words = " ".join(history).split()
-    if not BEHAVIOURS[words[1]].is_good:
+    if "--unusual" in words:
+        return "crashes" not in words and ("retarget" not in words or bool({"--publish", "--route"} & set(words)))
+    if {*UNUSUAL, "corrupt", "retarget", "move-port", "recover"} & set(words) or not BEHAVIOURS[words[1]].is_good:
         return False
     if "--global" in words and "scale" in words:
         return False

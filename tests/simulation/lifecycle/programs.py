@@ -11,8 +11,11 @@ class Behaviour:
     """What a program does. Times are seconds since its start."""
 
     listens_after: float = 0.0
-    # A port that the program opens at once, and on which it answers no client.
+    # A port that the program opens besides, and on which it answers no client.
     other_port: int = 0
+    other_port_after: float = 0.0
+    # It listens only after it has reached a "peer" on its other port, or only while it holds a "lock".
+    needs: str = ""
     exits_after: float = inf
     exit_code: int = 1
     # From then on it fails requests and health checks, but keeps its ports open.
@@ -44,9 +47,21 @@ BEHAVIOURS = {
     "turns-unhealthy": Behaviour(sick_after=1),
     "hangs": Behaviour(sick_after=1, ignores_sigterm=True),
 }
+# Programs that work under Swarm's rules, although they look faulty to a scheduler that guesses.
+UNUSUAL = {
+    "migrates": Behaviour(listens_after=130, other_port=9404),
+    "debug-port": Behaviour(other_port=5005),
+    "port-on-demand": Behaviour(other_port=5006, other_port_after=3),
+    "needs-peer": Behaviour(listens_after=1, other_port=7000, needs="peer"),
+    "needs-lock": Behaviour(needs="lock"),
+    "recycles": Behaviour(listens_after=3, exits_after=17, exit_code=0),
+    "recycles-with-1": Behaviour(listens_after=3, exits_after=17),
+}
+# What the command `corrupt` makes of a program.
+BROKEN = Behaviour(listens_after=inf, exits_after=0.1)
 JOB = Behaviour(listens_after=inf, exits_after=20, exit_code=0)
 
 
 def behaviour_of(image: str) -> Behaviour:
     name = image.partition(":")[0]
-    return JOB if name == "job" else BEHAVIOURS[name]
+    return JOB if name == "job" else UNUSUAL.get(name) or BEHAVIOURS[name]

@@ -26,16 +26,20 @@ class Run:
     # When it exited unasked, or failed a health check after it had passed one.
     failed: float = inf
     was_killed: bool = False
+    # The periods in which connections to its closed port waited, instead of being refused.
+    holds: list[list[float]] = field(default_factory=list)
     # A node that reaches no manager runs the same task again after a crash.
     rerun: float = inf
     is_rerun: bool = False
+    # When it had the peer or the lock that it needs.
+    unblocked: float = 0.0
 
     def __str__(self) -> str:
         return f"{self.image} in slot {self.slot} on {self.node}"
 
     @property
     def answers_from(self) -> float:
-        return self.started + self.behaviour.listens_after
+        return max(self.started + self.behaviour.listens_after, self.unblocked)
 
     @property
     def answers_until(self) -> float:
@@ -59,6 +63,8 @@ class Routing:
     holds: bool
     start: float
     end: float = inf
+    # Like `targets`, for the tasks that get traffic although users see them as starting.
+    starting: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass
@@ -71,6 +77,9 @@ class Command:
     # The exit status, if the command waited for the service.
     status: int | None = None
     output: str = ""
+    # Whether flota had printed the command as a remedy.
+    is_remedy: bool = False
+    is_refused: bool = False
 
     def __str__(self) -> str:
         return " ".join(self.words)
@@ -100,6 +109,8 @@ class Record:
     flags: dict[str, str] = field(default_factory=dict)
     runs: list[Run] = field(default_factory=list)
     jobs: list[Run] = field(default_factory=list)
+    # The runs of the second service, with `--peer`.
+    peers: list[Run] = field(default_factory=list)
     routings: list[Routing] = field(default_factory=list)
     commands: list[Command] = field(default_factory=list)
     claims: list[Claim] = field(default_factory=list)
@@ -143,6 +154,7 @@ class Record:
         for routing in self.routings:
             targets = ", ".join(sorted(f"{names[id]} port {port}" for id, port in routing.targets.items()))
             text = targets or ("a queue" if routing.holds else "nothing")
+            text += "".join(f", starting {names[id]}" for id in routing.starting)
             if text != previous:
                 yield routing.start, f"{routing.node} routes to {text}"
             previous = text

@@ -7,6 +7,7 @@ data path are simulated. The managers run no tasks.
 import asyncio
 import signal
 from collections.abc import Callable
+from dataclasses import replace
 from math import inf
 
 from flota.manager.clock import seconds
@@ -20,12 +21,12 @@ from flota.v1.target_ports import routed_port, target_port
 from flota.v1.types_pb2 import OnLoss, UpdateStatus
 from flota.worker.runtime.container import Running
 from flota.worker.runtime.processes import Completed
-from tests.simulation.lifecycle.programs import JOB, behaviour_of
+from tests.simulation.lifecycle.programs import BROKEN, behaviour_of
 from tests.simulation.lifecycle.record import Claim, Command, Record, Routing, Run
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.machines import Kernel, Machine
 
-SERVICE = "web"
+SERVICE, PEER = "web", "peer"
 # Seconds that a program needs to exit after SIGTERM, and that a machine needs to shut down and to boot.
 _EXIT_TIME, _SHUTDOWN_TIME, _BOOT_TIME = 0.3, 60, 10
 
@@ -49,6 +50,8 @@ class ProgramKernel(Kernel):
         task, node = self._tasks[container_id], self._machine.name
         container = task.spec.container
         behaviour = behaviour_of(container.image).on(node)
+        if (container.image, str(task.slot)) in self._world.broken:
+            behaviour = BROKEN
         port = int(dict(variable.split("=") for variable in container.env).get("PORT", 0))
         created = seconds(task.meta.created_at) - self._world.clock.EPOCH
         run = Run(task.id, str(task.slot or node), node, container.image, port, behaviour, created, now())
@@ -57,10 +60,38 @@ class ProgramKernel(Kernel):
                 earlier.rerun = min(earlier.rerun, now())
                 run.is_rerun = True
         self.programs[container_id] = run
-        (self._world.record.jobs if behaviour is JOB else self._world.record.runs).append(run)
+        record = self._world.record
+        {SERVICE: record.runs, PEER: record.peers}.get(task.service_annotations.name, record.jobs).append(run)
+        if behaviour.needs:
+            run.unblocked = inf
+            self._try_to_unblock(run)
         if behaviour.exits_after < inf:
             asyncio.get_running_loop().call_later(behaviour.exits_after, self.exit, run, behaviour.exit_code)
         return Running(4711, container_id)
+
+    def _try_to_unblock(self, run: Run) -> None:
+        record = self._world.record
+        others = record.peers if "peer" in record.flags and run in record.runs else record.runs
+        others = [other for other in others if other is not run and other.is_alive(now()) and other.behaviour.needs]
+        if run.behaviour.needs == "lock":
+            is_free = all(other.unblocked == inf for other in others)
+        else:
+            # Members of one service address each other by slot, and separate services by name.
+            is_free = any("peer" not in record.flags or other.task_id in self._machine.backends for other in others)
+        if is_free and run.ended == inf:
+            run.unblocked = now()
+        elif run.ended == inf:
+            asyncio.get_running_loop().call_later(0.5, self._try_to_unblock, run)
+
+    def holds_connections(self, task):
+        return self._machine.holds_connections
+
+    async def hold_closed_ports(self, task, is_held):
+        if (run := self.programs.get(task.id)) is not None:
+            for period in run.holds:
+                period[1] = min(period[1], now())
+            if is_held:
+                run.holds.append([now(), inf])
 
     def exit(self, run: Run, code: int) -> None:
         """End a program unasked."""
@@ -88,7 +119,8 @@ class ProgramKernel(Kernel):
         run = self.programs.get(task.id)
         if run is None:
             return set()
-        return {run.behaviour.other_port, run.port if now() >= run.answers_from else 0} - {0}
+        other_port = run.behaviour.other_port if now() >= run.started + run.behaviour.other_port_after else 0
+        return {other_port, run.port if now() >= run.answers_from else 0} - {0}
 
     async def execute(self, container_id, argv, *, limit):
         run = self.programs.get(container_id)
@@ -107,6 +139,12 @@ class RoutingMachine(Machine):
         self.name = f"n{len(world.machines) + 1}"
         self.is_rebooting = False
         self._peers, self._service, self._routing = {}, None, None
+        # The tasks behind the names of services on the internal network.
+        self.backends = set()
+
+    @property
+    def holds_connections(self):
+        return self._service is not None and self._service.holds_connections
 
     def _balance(self, assigned):
         # Assignments may arrive before the call that creates the service has returned.
@@ -117,6 +155,8 @@ class RoutingMachine(Machine):
         network = self.world.store.networks.by_name("ingress" if self.world.record.is_exposed else "flota")
         for change in assigned.changes:
             service, peer = change.service, change.peer
+            if peer.network_id == self.world.store.networks.by_name("flota").id:
+                (self.backends.add if peer.ready else self.backends.discard)(peer.task_id)
             if service.network_id == network.id and service.service_id == self.world.service_id:
                 self._service = None if change.action == AssignmentChange.ACTION_REMOVE else service
             elif peer.network_id == network.id:
@@ -129,8 +169,9 @@ class RoutingMachine(Machine):
         previous, current = self._routing, None
         if self._service is not None:
             targets = {id: self._target_port(peer) for id, peer in self._peers.items()}
-            current = Routing(self.name, targets, not targets and self._service.holds_connections, now())
-            if previous is not None and (previous.targets, previous.holds) == (current.targets, current.holds):
+            starting = {id: targets.pop(id) for id, peer in self._peers.items() if peer.starting}
+            current = Routing(self.name, targets, not targets and self.holds_connections, now(), starting=starting)
+            if previous is not None and replace(previous, start=now()) == current:
                 return
             self.world.record.routings.append(current)
         if previous is not None:
@@ -221,6 +262,8 @@ class Swarm(FaultySwarm):
     def __post_init__(self):
         self.record = Record()
         self.service_id = ""
+        # The (image, slot) pairs whose programs crash at their start.
+        self.broken = set()
         super().__post_init__()
         self.control = Control(self.store, self.clock, self.rng, list)
 

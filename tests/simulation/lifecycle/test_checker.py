@@ -17,6 +17,9 @@ BAD = "create quick --publish; sleep 1; update crashes; rollback"
 # For each check: a history, and a change to its record that amounts to a violation. The change sets a field of the
 # entries that a slice selects in one of the record's lists.
 FORGERIES = {
+    "never_worse_than_swarm": (ONE, "runs", slice(1, 2), "unblocked", 60),
+    "remedies_work": (BAD.replace("rollback", "remedy 1"), "commands", slice(4, 5), "status", 1),
+    "starting_tasks_are_the_last_resort": (ONE.replace(" --publish", ""), "runs", slice(1, 2), "holds", []),
     "no_traffic_before_listening": (ONE, "runs", slice(1, 2), "behaviour", Behaviour(listens_after=5)),
     "traffic_goes_to_the_port_of_its_version": (ONE, "runs", slice(1), "port", 81),
     "no_traffic_after_failure": (ONE, "runs", slice(1), "failed", 3),
@@ -56,7 +59,7 @@ def test_a_seeded_bug_is_found_and_shrunk(monkeypatch):
     assert shrunk == ("create quick", "update slow")
 
 
-@pytest.mark.parametrize("module", ["guarantees", "record", "programs", "histories"])
+@pytest.mark.parametrize("module", ["guarantees", "record", "programs", "histories", "swarm_rules"])
 def test_the_checks_import_nothing_from_flota(module):
     source = Path(__file__).with_name(f"{module}.py").read_text()
     assert "\nfrom flota" not in source

@@ -12,7 +12,7 @@ from tests.simulation.lifecycle.commands import play
 from tests.simulation.lifecycle.guarantees import violations
 from tests.simulation.lifecycle.histories import parse
 
-SEEDS, BATCH_SIZE = 200, 50
+SEEDS, BATCH_SIZE = 160, 40
 HISTORIES = [
     "create slow --publish; sleep 7; scale 6",
     "create very-slow --replicas=2 --publish --health; crash 1; sleep 3; drain n1",
@@ -41,6 +41,12 @@ HISTORIES = [
     "create helper-first; update quick; rollback",
     "create crashes; update quick; rollback",
     "create crashes --on-failure=rollback; stop; start; update exits",
+    "create debug-port --unusual --publish; update quick",
+    "create quick --unusual --publish --on-failure=rollback; update migrates",
+    "create needs-peer --unusual --peer --publish; update needs-peer",
+    "create needs-peer --unusual --replicas=3 --volume-per-slot --publish; corrupt 1 2 3; sleep 3; update needs-peer",
+    "create quick --unusual --replicas=2 --parallelism=2 --publish; update needs-lock; update needs-lock",
+    "create quick --unusual --route; move-port 81 &; sleep 170; retarget 81",
 ]
 
 

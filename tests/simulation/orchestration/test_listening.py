@@ -43,6 +43,7 @@ class SlowWeather(FaultySwarm):
     async def serving(self, order=UpdateConfig.ORDER_STOP_FIRST):
         spec = self.spec("web", REPLICAS)
         spec.update.order, spec.update.parallelism = order, 1
+        spec.update.deadline.seconds = 70
         web = await self.create(spec)
         await asyncio.sleep(2 * LISTENS_AFTER)
         return web
@@ -95,7 +96,7 @@ async def test_an_update_that_drops_an_unpublished_port_waits_once_and_warns():
         await world.until(
             lambda: world.store.services.get(web).update_status.state == UpdateStatus.STATE_COMPLETED, 100
         )
-        warning = "did not listen on port 80 within 60 s, unlike the task that it replaced"
+        warning = "did not listen on port 80 within 60 s, unlike the task that it replaced; it listens on no port"
         assert [task.status.error for task in world.up(web) if task.status.error] == [warning]
         rollout = evaluate(world.store.services.get(web), world.tasks(web), world.store.nodes, None, 0.0).rollout
         assert [text.endswith(warning) for text in rollout.skipped] == [True]
@@ -106,8 +107,8 @@ async def test_a_version_that_never_opens_its_published_port_fails_its_update():
     async with SlowWeather(1).alive(nodes=2) as world:
         web = await world.serving()
         await world.set_image(web, "deaf")
-        await world.until(lambda: world.store.services.get(web).update_status.state == UpdateStatus.STATE_PAUSED, 320)
-        assert "did not listen on port 80" in world.store.services.get(web).update_status.failure
+        await world.until(lambda: world.store.services.get(web).update_status.state == UpdateStatus.STATE_PAUSED, 80)
+        assert "waiting until it listens on port 80" in world.store.services.get(web).update_status.failure
         assert len(world.listening()) == REPLICAS - 1
         assert world.machines[0].balanced == world.listening()
 

@@ -35,3 +35,10 @@ def test_users_come_from_a_secret_and_a_missing_secret_admits_nobody() -> None:
     model.apply([AssignmentChange(action=AssignmentChange.ACTION_REMOVE, secret=Secret(id="1"))], complete=False)
     assert [user.partition(":")[0] for user in model.state().targets[0].route.users] == ["nobody"]
     assert not route.users, "what was told stays as it was"
+
+
+def test_a_starting_task_gets_only_the_routes_whose_ports_it_has_opened() -> None:
+    model, ids = Model(), {"network_id": "n", "service_id": "s"}
+    told(model, service=NetworkService(routes=[{"host": "a"}, {"host": "b", "port": 90}], **ids))
+    told(model, peer={"task_id": "t", "addresses": ["10.0.0.2/24"], "ready": True, "closed_ports": [90], **ids})
+    assert [list(target.tasks) for target in model.state().targets] == [["t"], []]

@@ -124,6 +124,12 @@ class Node:
     async def loopback_ports(self, task: Task, pids: Collection[int]) -> set[int]:
         return set(self.on_loopback)
 
+    def holds_connections(self, task: Task) -> bool:
+        return False
+
+    async def hold_closed_ports(self, task: Task, is_held: bool) -> None:
+        """Do nothing: the fake has no connections to hold."""
+
     def resolving_itself(self, task: Task, *, is_checked: bool) -> AbstractContextManager[None]:
         return nullcontext()
 

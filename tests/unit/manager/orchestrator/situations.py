@@ -109,6 +109,8 @@ _TASK = (
         "unplaced": "status={state:TASK_STATE_PENDING,error:'full'} node_id='' former_node_id='n1'",
         "exited-early": "status={state:TASK_STATE_COMPLETE,timestamp:{seconds:901}}",
         "closed": "status.container.served_ports_closed=true status.applied_at.seconds=900",
+        "waiting": "status={state:TASK_STATE_STARTING,container:{awaits_ports:true,pid:7}}",
+        "stale": "meta.updated_at.seconds=910 status.applied_at.seconds=910",
         "confirmed": "confirmed_until.seconds=1000",
         "old": "spec_version.index=1 spec.container.image='old'",
         "scaled": "spec_version.index=1",

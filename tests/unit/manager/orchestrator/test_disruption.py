@@ -12,6 +12,7 @@ from flota.v1.objects_pb2 import Cluster, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, RolloutCause, TaskState
+from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.tables import COMPLETE, FAILED, READY, RUNNING, SHUTDOWN, Tables
 
 DRAIN = NodeAvailability.NODE_AVAILABILITY_DRAIN
@@ -31,7 +32,6 @@ STAYING_AWAY = {
     "in a crash loop": {"status": STARTING, "restarts": {"short_runs": 3}},
     "restarting much later": {"status": {"state": READY}, "desired_state": READY, "not_before": {"seconds": 1061}},
     "starting beyond the deadline": {"status": STARTING | {"applied_at": {"seconds": 400}}},
-    "not listening": {"status": STARTING | {"container": {"listen_timed_out": True}}},
     "unready": {
         "status": {"unready": True},
         "spec": {"container": {"healthcheck": {"action": HealthConfig.ACTION_UNREADY}}},
@@ -239,3 +239,24 @@ def test_a_replica_that_has_closed_its_ports_is_not_available():
     ready, closed = tables.task(1), add(tables, 2, {"status": {"container": {"served_ports_closed": True}}})
     assert "task web.2" in waits_for([ready], tables, tables.now)
     assert not waits_for([closed], tables, tables.now)
+
+
+def test_a_slot_that_is_being_added_counts_as_disrupted():
+    table = """
+        web=serial n1=drained n2 task2=move,n2     | task SHUTDOWN
+        web=serial,two n1=drained n2 task2=move,n2 | create new
+    """
+    check(table, Situation.task_writes)
+
+
+def test_the_enforcer_adds_up_memory_reservations():
+    table = """
+        web=two,memory task2=slot2 n1=description.resources.memory_bytes:2048 | []
+        web=two,memory task2=slot2 n1=description.resources.memory_bytes:2047 | ['task2']
+    """
+    check(table, lambda case: [group.update[0].id for group in evicted(case.n1, case.tables, case.world.now)])
+
+
+def test_the_remedy_for_a_stop_that_a_failed_update_blocks_does_not_resume_the_update():
+    case = Situation("web=two,failed,slot-volume,previous_spec:{} task=old task2=slot2,waiting")
+    assert waits_for([case.task], case.tables, case.world.now).endswith("(to go on: flota service rollback web)")

@@ -59,7 +59,7 @@ def test_a_replacement_inherits_expected_ports_only_from_a_task_that_never_start
 
 def test_a_global_task_that_returns_to_its_node_gets_the_ports_of_the_last_one(tables: Tables) -> None:
     tables.service(spec=ServiceSpec(**{"global": {}}))
-    tables.task("n2")
+    tables.node("n2", availability=NodeAvailability.NODE_AVAILABILITY_PAUSE)
     tables.task("n1", SHUTDOWN, SHUTDOWN).status.container.listening_ports[:] = [80]
     assert new_task(tables).predecessor_ports == [80]
 
@@ -76,7 +76,7 @@ def version(name: str, *ports: int) -> ServiceSpec:
         pytest.param([[80, 41234]], [], [], [80], id="ephemeral"),
         pytest.param([[50051], [50051]], [], [], [50051], id="a high port of all replicas"),
         pytest.param([[50051]], [50051], [50051], [50051], id="a high routed port"),
-        pytest.param([[80], []], [], [], [80], id="a replica does not listen yet"),
+        pytest.param([[80], []], [], [], [], id="a passive replica"),
         pytest.param([[80, 90]], [80], [8080], [90, 8080], id="changed target"),
         pytest.param([[80]], [80], [80, 443], [80], id="added target"),
         pytest.param([[80, 90]], [80, 90], [80], [80], id="removed target"),
@@ -124,22 +124,15 @@ def test_a_new_version_gets_the_explicit_deadline_to_listen(tables: Tables) -> N
     assert new_task(tables).listen_deadline == 1800
 
 
-@pytest.mark.parametrize(("first_awaited", "awaited"), [([4369], [4369, 5672]), ([4369, 5672], [4369])])
-def test_a_version_drops_only_a_port_for_which_one_of_its_tasks_has_waited(tables, first_awaited, awaited) -> None:
-    tables.service(replicas=2, spec=version("old"))
-    tables.task(2).status.container.listening_ports[:] = [4369, 5672]
-    tables.service(replicas=2, spec=version("new"))
-    first = tables.task(1, age=20)
-    first.predecessor_ports[:] = first_awaited
-    first.status.container.listening_ports[:] = [4369]
-    assert new_task(tables).awaited_ports == awaited
-
-
-def test_a_task_that_ended_half_started_does_not_define_the_ports(tables: Tables) -> None:
-    tables.service(replicas=1)
-    tables.task(1, SHUTDOWN, SHUTDOWN).status.container.listening_ports[:] = [80, 9100]
-    tables.task(1, FAILED, age=2).status.container.listening_ports[:] = [9100]
-    assert new_task(tables).awaited_ports == [80, 9100]
+def test_a_corrected_route_applies_to_an_outdated_task_that_listens_there(tables: Tables) -> None:
+    tables.service(replicas=1, spec=version("old", 81))
+    old = tables.task(1)
+    old.status.container.listening_ports[:] = [80]
+    spec = version("new", 80)
+    spec.update.order = spec.update.ORDER_START_FIRST
+    tables.service(replicas=1, spec=spec)
+    tables.decide()
+    assert list(tables.get(old).target_ports.values()) == [80]
 
 
 def test_a_published_udp_port_is_awaited_only_by_workers_that_know_it(tables: Tables) -> None:

@@ -292,12 +292,10 @@ def test_changes_that_need_no_restart_apply_in_place():
 
 def test_a_version_that_ended_early_awaits_the_ports_that_are_in_use():
     table = """
-        task=stopped,metrics task2=old,http                              | [80, 9100]
-        task=stopped,metrics,awaited_ports:80 task2=old,http             | [9100]
-        task=stopped,metrics task2=old,http,routed_ports:80              | [9100]
-        task=stopped,metrics,status.timestamp.seconds:990 task2=old,http | [9100]
-        task=unwanted,lost,metrics,status.timestamp.seconds:990 task2=old,http | [80, 9100]
-        task=metrics,slot2 task2=old,http web=two                        | [9100]
+        task=stopped,metrics task2=old,http,metrics                              | [80, 9100]
+        task=stopped,metrics,status.timestamp.seconds:990 task2=old,http,metrics | [9100]
+        task=unwanted,lost,metrics,status.timestamp.seconds:990 task2=old,http,metrics | [80, 9100]
+        task=metrics,slot2 task2=old,http,metrics web=two                        | [9100]
     """
     check(table, lambda case: created(case).awaited_ports)
 
@@ -320,3 +318,11 @@ def test_a_replacement_inherits_the_attempts_of_its_version():
         task=old,looping           | 0
     """
     check(table, lambda case: created(case).restarts.attempts)
+
+
+def test_the_restart_of_a_task_on_trial_is_on_trial():
+    table = """
+        web=failed,start-first task=old task2=failed,on_trial | True
+        task=failed                                           | False
+    """
+    check(table, lambda case: created(case).on_trial)

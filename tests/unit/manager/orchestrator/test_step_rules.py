@@ -119,7 +119,7 @@ def test_an_old_task_stops_when_the_new_one_may_take_over():
         web=updating,start-first task=old task2=on_trial                 |
         web=updating,start-first task=old task2=on_trial,confirmed       | task SHUTDOWN
         web=updating,start-first task=old task2=on_trial,confirmed,n2 n2=unknown |
-        web=updating,start-first task=old task2=on_trial,confirmed,closed,listen_deadline:900 |
+        web=updating,start-first task=old task2=on_trial,confirmed,closed |
         web=updating,start-first task=old task2=on_trial,status.container.healthy:true | task SHUTDOWN
         web=rolling-back,spec.rollback.order:ORDER_START_FIRST task=old task2=earlier | task SHUTDOWN
         web=updating,start-first task=old,delayed task2=starting         | task SHUTDOWN
@@ -133,7 +133,6 @@ def test_an_old_task_stops_when_the_new_one_may_take_over():
         web=updating,continues task=old task2=failed,unwanted            |
         web=updating,continues task=old task2=failed,unwanted task3=needs-room |
         web=updating,continues,short-deadline task=old task2=starting    |
-        web=updating,continues task=old task2=starting,status.container.listen_timed_out:true |
         web=failed task=old task2=unschedulable                          | task2 SHUTDOWN
         web=failed task=old task2=starting                               |
         web=failed task=old,unschedulable task2                          |

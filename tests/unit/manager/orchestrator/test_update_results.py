@@ -13,7 +13,7 @@ def test_an_update_ends_with_the_reason():
         web=updating task=unhealthy_at_on_node.seconds:901                  | * failed its health check for a while
         web=updating task=status.container.local_restarts:1,status.message:'restarted' | task web.1 on n1 restarted
         web=updating task=exited-early             | * within the monitor time; if it is meant to run once, set restart*
-        web=updating task=complete,replaces_running,target_ports.key:'tcp'  | * with status 0 during the update*
+        web=updating task=complete,replaces_running,target_ports.key:'tcp'  | update completed
         web=updating,on-failure task=exited-early                           | update completed
         web=updating,on-failure task=exited-early,replaces_running          | * set --update-monitor 0
         web=rolling-back,on-failure task=exited-early,replaces_running      | * set --rollback-monitor 0
@@ -26,9 +26,9 @@ def test_an_update_ends_with_the_reason():
         web=updating,short-deadline,never-lost task=old n1=down,just-back   | n1 did not answer within 10s*
         web=updating,short-deadline task=old,unwanted task2=held,replacing  | update in progress
         web=updating,short-deadline task=old,stopped task2=held,replacing   | * did not start within 10s*
-        web=updating task=closed                                  | * listens on none of the published or routed ports *
-        web=updating task=closed,proven                           | * listens on none of the published or routed ports *
-        web=updating task=closed,young                                      | update in progress
+        web=updating,short-deadline task=closed                   | * listens on none of the published or routed ports *
+        web=updating,short-deadline task=closed,proven            | * listens on none of the published or routed ports *
+        web=updating task=closed                                            | update in progress
         web=updating task=closed n1=unknown                                 | update in progress
         web=updating,spec.update.monitor:{} task=closed                     | update completed
         web=updating,spec.update.monitor.seconds:9 task=closed,proven       | update completed

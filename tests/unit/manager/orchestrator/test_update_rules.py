@@ -10,7 +10,7 @@ from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import RELEASE_SLOT
 from flota.v1.types_pb2 import ConfigChange, TaskState, UpdateConfig, UpdateStatus
-from tests.unit.manager.orchestrator.tables import COMPLETE, FAILED, READY, RUNNING, SHUTDOWN, Tables
+from tests.unit.manager.orchestrator.tables import FAILED, READY, RUNNING, SHUTDOWN, Tables
 from tests.unit.manager.orchestrator.updates import CONTINUE, PAUSE, ROLLBACK, Update
 
 
@@ -399,21 +399,6 @@ def test_a_crash_in_a_slot_that_has_passed_fails_an_unfinished_update(is_replace
     update.tables.turn(crashed, FAILED)
     update.tables.decide()
     assert (update.state, update.service.update_status.failed_task_id) == (UpdateStatus.STATE_PAUSED, crashed.id)
-
-
-@pytest.mark.parametrize("is_published", [False, True])
-def test_a_late_exit_with_status_0_fails_the_update_of_a_server(is_published) -> None:
-    update = Update(4)
-    if is_published:
-        update.spec.endpoint.ports.add(target_port=80)
-    update.image("app:2")
-    update.go(seconds=1, rounds=10)
-    first = update.tables.wanted()[0]
-    assert first.proven
-    update.tables.turn(first, COMPLETE)
-    update.tables.decide()
-    assert (update.state == UpdateStatus.STATE_PAUSED) == is_published
-    assert ("--restart-condition none" in update.service.update_status.failure) == is_published
 
 
 def at_gate(**fields) -> Update:

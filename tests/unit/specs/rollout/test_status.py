@@ -49,7 +49,7 @@ def test_the_outcome_of_a_replicated_service():
         task=preparing,restarts.attempts:1         | progressing; * is preparing
         task=unschedulable                         | blocked; task web.1 has no node: full
         task=unhealthy                             | blocked; task web.1 on n1 fails its health check
-        task=starting,status.container.listen_timed_out:true | blocked; * is starting
+        task=waiting,closed | progressing; * is starting
         task=held,looping                          | blocked; task web.1 failed 3 times
         task=held,looping web=updating             | progressing; *
         task=complete,unwanted task2=held,looping  | blocked; * 3 times (last on n1): it exited with status 0*
@@ -258,7 +258,7 @@ def test_what_a_service_lacks():
         n1=down                                              | BLOCKED *
         task=failed,unwanted                                 | FAILED * is failed
         task=starting,looping                                | FAILED *
-        task=starting,status.container.listen_timed_out:true | FAILED *
+        task=waiting,closed,status.error:'deaf' | BLOCKED *
         task=failed,unwanted task2=starting                  | PROGRESSING *; the last one failed: *
         task=failed,unwanted task2=unschedulable             | BLOCKED * has no node: full
     """

@@ -1,16 +1,16 @@
 """A replacement task without a health check is RUNNING once it listens on its predecessor's ports."""
 
 import asyncio
+import math
 from collections.abc import Sequence
 
 import pytest
 
 from flota.v1.listening_ports import UDP
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import failed_to_listen
 from flota.v1.types_pb2 import HealthConfig, Mount, PortConfig, TaskState, TaskStatus
 from flota.worker.runtime.container import Phase
-from flota.worker.tasks.listening import LONG_TIMEOUT, SHORT_TIMEOUT, Expectation, Verdict
+from flota.worker.tasks.listening import LONG_TIMEOUT, SHORT_TIMEOUT, is_awaited, timeout
 from tests.unit.worker.node import Life, Node, found, task, virtual
 
 
@@ -55,7 +55,7 @@ async def test_a_replacement_starts_when_it_listens(
     [
         (replacement([5432]), set(), "a TCP port", SHORT_TIMEOUT),
         (replacement([80, 90], [80, 90]), {80}, "port 90", SHORT_TIMEOUT),
-        (replacement([80], [80]), {8080}, "port 80", SHORT_TIMEOUT),
+        (replacement([80], [80]), {8080}, "port 80", LONG_TIMEOUT),
         (replacement([80], [80]), set(), "port 80", LONG_TIMEOUT),
     ],
 )
@@ -65,7 +65,7 @@ async def test_a_version_that_no_longer_listens_starts_with_a_warning(
 ) -> None:
     one = Life(Node(listening=listening), new)
     await asyncio.sleep(20)
-    assert one.controller.status.error == f"waiting until it listens on {missing}"
+    assert one.controller.status.error.startswith(f"waiting until it listens on {missing}; it listens on ")
     when, _, error = await one.until("RUNNING")
     assert limit <= when <= limit + 0.5
     assert error.startswith(f"did not listen on {missing} within {limit:g} s, unlike the task that it replaced")
@@ -137,52 +137,51 @@ def new_version(awaited: Sequence[int], published: Sequence[int]) -> Task:
 
 
 @pytest.mark.parametrize(
-    ("awaited", "published", "listening", "waited", "verdict"),
+    ("awaited", "published", "listening", "seconds"),
     [
-        ([4369, 5672], [], [4369], 59, Verdict.WAITING),
-        ([4369, 5672], [], [4369], 60, Verdict.READY_WITH_WARNING),
-        ([80, 90], [80], [80], 59, Verdict.WAITING),
-        ([80, 90], [80, 90], [80], 60, Verdict.READY_WITH_WARNING),
-        ([80, 90], [80], [90], 299, Verdict.WAITING),
-        ([80, 90], [80], [90], 300, Verdict.FAILED),
-        ([80], [80], [41234], 299, Verdict.WAITING),
-        ([80], [80], [3000], 60, Verdict.FAILED),
-        ([80], [80], [80], 900, Verdict.READY),
-        ([3000], [80], [80], 0, Verdict.READY),
+        ([4369, 5672], [], {4369}, 60),
+        ([80, 90], [80], {80}, 60),
+        ([80, 90], [80, 90], {80}, 60),
+        ([80, 90], [80], {90}, math.inf),
+        ([80], [80], {3000}, math.inf),
+        ([80], [80], {80}, 0),
+        ([3000], [80], {80}, 0),
     ],
 )
-def test_verdicts(awaited, published, listening, waited, verdict) -> None:
-    assert Expectation.of(new_version(awaited, published)).judge(listening, waited) is verdict
+def test_how_long_a_new_version_waits(awaited, published, listening, seconds) -> None:
+    new = new_version(awaited, published)
+    assert (
+        is_awaited(new, listening, is_checked=False) and timeout(new, listening, set(), is_checked=False)
+    ) == seconds
 
 
 @pytest.mark.parametrize("has_check", [False, True])
 @virtual
-async def test_a_version_that_binds_to_loopback_fails_but_is_not_killed(has_check: bool) -> None:
+async def test_a_version_that_binds_to_loopback_keeps_waiting(has_check: bool) -> None:
     node, new = Node(on_loopback=[80]), new_version([80], [80])
     if has_check:
         new.spec.container.healthcheck.CopyFrom(HealthConfig(test=["CMD", "true"], interval={"seconds": 1}))
     life = Life(node, new)
     await asyncio.sleep(SHORT_TIMEOUT + 3)
-    assert failed_to_listen(Task(status=life.controller.status))
-    assert life.controller.status.error.endswith("it has bound port 80 to loopback instead of 0.0.0.0")
+    assert life.controller.status.container.awaits_ports
+    assert life.controller.status.error.endswith("has bound port 80 to loopback instead of 0.0.0.0")
     node.listening.add(80)
     _, _, error = await life.until("RUNNING")
     assert (error, life.controller.status.container.listen_timed_out) == ("", False)
 
 
-def test_an_explicit_deadline_postpones_the_failure() -> None:
-    new = new_version([80], [80])
+def test_an_explicit_deadline_extends_the_wait_of_a_known_version() -> None:
+    new = replacement([80], [80])
     new.listen_deadline = 1800
-    assert [Expectation.of(new).judge([], waited) for waited in (1799, 1800)] == [Verdict.WAITING, Verdict.FAILED]
+    assert timeout(new, set(), set(), is_checked=False) == 1800
 
 
 def test_a_healthy_task_may_stay_passive_beside_its_predecessor() -> None:
     new = new_version([80], [80])
-    assert Expectation.of(new, is_checked=True).judge([], 300) is Verdict.FAILED
+    assert timeout(new, set(), set(), is_checked=True) == math.inf
     new.on_trial = True
-    assert Expectation.of(new).judge([], 300) is Verdict.FAILED
-    expected = Expectation.of(new, is_checked=True)
-    assert [expected.judge(ports, 60) for ports in ([], [3000])] == [Verdict.READY_WITH_WARNING, Verdict.FAILED]
+    assert timeout(new, set(), set(), is_checked=False) == math.inf
+    assert [timeout(new, ports, set(), is_checked=True) for ports in (set(), {3000})] == [60, math.inf]
 
 
 @virtual

@@ -1,0 +1,37 @@
+"""Lets an update reach enough members of a broken cluster to form a quorum. Pure.
+
+A new task may start only once it has found a peer, so waiting for it would keep the fix from the slots that are down.
+"""
+
+from collections.abc import Iterable
+
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.slots import Decision, Slot, World
+from flota.manager.orchestrator.update.plan import Plan
+from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_last_resort, is_up
+from flota.specs.rollout.monitoring import is_crash_looping, launched_at, stopped_at
+from flota.v1.listening_ports import has_open_target
+from flota.v1.objects_pb2 import Service, Task
+
+# Seconds in which a replica that fails during an update may come back with its own version.
+_RECOVERY_TIME = 60.0
+
+
+def may_seek_peers(task: Task, slots: Iterable[Slot], plan: Plan, world: World, decision: Decision) -> bool:
+    """Whether a new task waits for ports or, while no replica is ready, has waited a while for its health check."""
+    if classify(task) is not Phase.STARTING or not task.status.container.pid:
+        return False
+    if awaits_ports(task):
+        return decision.has_passed(launched_at(task) + plan.delay, world)
+    is_served = any(classify(other, world.node(other.node_id)) is Phase.READY for slot in slots for other in slot.live)
+    return not is_served and decision.has_passed(launched_at(task) + max(plan.delay, plan.trial), world)
+
+
+def is_down(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
+    """Whether the slot answers no client, and is not about to."""
+    if any(is_up(task) or (is_last_resort(task) and has_open_target(task)) for task in slot.live):
+        return False
+    since = max((stopped_at(task) for task in slot.tasks if task.HasField("running_since")), default=0.0)
+    if since < seconds(service.update_status.started_at) or is_crash_looping(slot.newest, slot.tasks, world.now):
+        return True
+    return decision.has_passed(since + _RECOVERY_TIME, world)
