@@ -66,10 +66,7 @@ class Journal:
         if self._path.exists():
             for record in _entries(self._path.read_bytes(), self._path):
                 self._take(record)
-        try:
-            self._rewrite()
-        except OSError as error:
-            self._mark_broken(error)
+        self._try_rewrite()
         return {task_id: replace(known) for task_id, known in self._tasks.items()}
 
     def close(self) -> None:
@@ -96,6 +93,10 @@ class Journal:
     def forget(self, task_id: str) -> None:
         """Record that the task is removed."""
         self._append(TaskRecord(task_id=task_id, forgotten=True))
+
+    def compact(self) -> None:
+        """Erase the entries of removed tasks, whose variables may hold passwords."""
+        self._last_write = self._thread.submit(self._try_rewrite)
 
     async def written(self) -> None:
         """Wait until the entries so far would survive a crash of the worker."""
@@ -150,6 +151,12 @@ class Journal:
         self._broken = True
         _log.warning("cannot write the tasks' journal", path=str(self._path), reason=error.strerror)
         conditions.report(Code.COMPONENT_FAILING, _SUBJECT, str(error))
+
+    def _try_rewrite(self) -> None:
+        try:
+            self._rewrite()
+        except OSError as error:
+            self._mark_broken(error)
 
     def _rewrite(self) -> None:
         """Compact the journal into a new file."""

@@ -162,6 +162,8 @@ class Tasks:
         await asyncio.gather(*(controller.unless_it_hangs(asyncio.wait([one])) for controller, one in running))
         if self._running:
             _log.warning("tasks that hang stay on this machine", tasks=list(self._running))
+        self._journal.compact()
+        await self._journal.written()
         return count
 
     async def evict(self, task_id: str, reason: str) -> None:
@@ -279,6 +281,9 @@ class Tasks:
             await controller.run()
             del self._controllers[controller.id]
             self._journal.forget(controller.id)
+            if self._closed and not self._controllers:
+                # A task that hung ends after `remove_all` has returned.
+                self._journal.compact()
             self._forgotten(controller.task)
         except Exception:  # noqa: BLE001 - logged; the other tasks are not affected
             _log.exception("a task's controller failed with an internal error", task=controller.id)

@@ -62,6 +62,9 @@ class _Journal(Journal):
     async def sync(self):
         pass
 
+    def compact(self):
+        pass
+
     def _append(self, *records):
         for record in records:
             self._take(record)

@@ -112,6 +112,7 @@ async def test_a_leaving_node_accepts_no_new_tasks(tmp_path: Path) -> None:
     worker.tasks.apply(update(named("a"), named("b")), complete=True)
     await settle()
     assert await worker.tasks.remove_all(kill=True) == 2
+    assert (tmp_path / "journal").read_bytes() == b""
     assert asyncio.get_running_loop().time() == 5.0
     worker.tasks.apply(update(named("c")), complete=True)
     await settle()
