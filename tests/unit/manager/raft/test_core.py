@@ -337,3 +337,23 @@ def test_a_late_append_before_the_snapshot_is_answered_with_the_commit_index():
     sent(raft)
     receive(raft, 2, "APPEND", term=1, index=2, log_term=1, entries=[Entry(index=3, term=1)])
     assert [(message.reject, message.index) for message in sent(raft)] == [(False, 5)]
+
+
+def test_a_follower_commits_only_entries_that_an_append_has_verified():
+    raft = follower()
+    receive(raft, 2, "APPEND", term=1, entries=[Entry(index=index, term=1) for index in (1, 2, 3)])
+    receive(raft, 3, "APPEND", term=2, index=1, log_term=1, commit=3)
+    assert raft.log.committed == 1
+
+
+def test_a_new_leader_proposes_no_membership_change_before_an_inherited_one_is_applied():
+    raft = follower()
+    inherited = Entry(index=1, term=1, type=Entry.TYPE_CONF_CHANGE, data=change(add_learner=4).SerializeToString())
+    receive(raft, 2, "APPEND", term=1, entries=[inherited])
+    receive(raft, 2, "TIMEOUT_NOW", term=1)
+    sent(raft)
+    receive(raft, 3, "VOTE_RESPONSE", term=2)
+    with pytest.raises(ProposalRefused, match="in flight"):
+        raft.propose_conf_change(change(remove=2))
+    replicate(raft)
+    raft.propose_conf_change(change(remove=2))
