@@ -60,7 +60,7 @@ async def _serve(config: ManagerConfig) -> int:
         stack.callback(told.cancel)
         try:
             manager = Manager(config)
-            if not await _done_before(stopping, manager.serve(stack)):
+            if not await _done_before(stopping, manager.serve(stack, stopping.set)):
                 return 1 if watch.reason else 0
             child.serve_metrics(config.metrics_address, stack)
         except (FlotaError, OSError, ValueError, StorageCorrupt, StorageLocked) as error:

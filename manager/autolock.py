@@ -112,7 +112,8 @@ class Autolock:
                 unlock_keys=list(dict.fromkeys(known)),
                 locked=keys.locked,
                 identity_secrets=keys.identity_secrets,
-                trouble=self._raft.disk_problem,
+                trouble=self._raft.exclusion or self._raft.disk_problem,
+                removed=self._raft.removed.is_set(),
             )
         )
 

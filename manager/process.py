@@ -5,7 +5,7 @@ the member has started, calls that need it are refused with "starting".
 """
 
 import asyncio
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -16,7 +16,7 @@ import grpc.aio
 import structlog
 from prometheus_client import REGISTRY
 
-from flota.base.background import TaskGroup
+from flota.base.background import TaskGroup, cancel, essential
 from flota.manager.access.audit import Audit
 from flota.manager.access.sessions import Sessions
 from flota.manager.access.trust import ClusterTrust
@@ -54,6 +54,7 @@ from flota.manager.raft.interface import MemberStatus, RaftConfig, RaftError
 from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.node import RaftNode
+from flota.manager.raft.rejoin import until_rejoined
 from flota.manager.raft.transport import RaftTransport
 from flota.manager.recovery.calls import RecoveryCalls
 from flota.manager.routing import LeaderRouter
@@ -98,7 +99,7 @@ from flota.v1 import (
 from flota.v1.control_pb2 import CreateBackupRequest
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.process_pb2 import ManagerConfig
-from flota.v1.types_pb2 import Peer
+from flota.v1.types_pb2 import NodeRole, Peer
 from flota.v1.volume_transfers_pb2_grpc import add_VolumeMovesServicer_to_server
 
 _log = structlog.get_logger("manager")
@@ -145,7 +146,7 @@ class Manager:
         self._floating_addresses = FloatingAddresses(self.store, lambda: self.raft)
         self._lease_extensions = LeaseExtensions(
             self.store,
-            lambda: self.raft.raft if self.raft is not None else None,
+            lambda: self.raft.raft if self.raft is not None and not self.raft.exclusion else None,
             lambda member, node_id: ask_manager(self._channel(self._transport.address_of(member.raft_id)), node_id),
         )
         self._leases = WriterLeases(
@@ -202,8 +203,10 @@ class Manager:
         swarm_metrics.show(self._store_metrics, self._raft_metrics, identity.cluster_id, identity.node_id)
         self.raft: RaftNode | None = None
 
-    async def serve(self, stack: AsyncExitStack) -> None:
+    async def serve(self, stack: AsyncExitStack, restart: Callable[[], None] = lambda: None) -> None:
         """Start all components, and register their cleanup on `stack`. Returns when this manager can serve.
+
+        `restart` is called when the process must end, so that the daemon starts it again as a new Raft member.
 
         Raises OSError (an address in use, a disk error), StorageCorrupt, StorageLocked, FlotaError (the join is
         refused).
@@ -243,10 +246,12 @@ class Manager:
         raft.finder.hint(map(with_port, config.join_addresses))
         self.store.use(raft)
         self._operations.is_disk_full = lambda: raft.is_on_reserve
+        raft.changes.may_join = self._should_be_manager
         self._membership.attach(raft.changes)
         self._router.use(raft)
         if config.HasField("init"):
             await self._bootstrap(raft, config.init)
+        stack.push_async_callback(cancel, essential(self._rejoin(raft, restart), "rejoining the managers"))
         await self._catch_up(raft)
 
     async def run(self, stopping: asyncio.Event) -> None:
@@ -276,6 +281,10 @@ class Manager:
                     _log.info("stopping without handing leadership on", reason=str(error))
             for task in tasks:
                 task.cancel()
+
+    async def _rejoin(self, raft: RaftNode, restart: Callable[[], None]) -> None:
+        await until_rejoined(raft, self.config.rejoin_addresses)
+        restart()
 
     def _keeps_tree(self, stack_id: str) -> bool:
         return self.raft is not None and self.raft.is_leader and may_keep_tree(self.store, stack_id)
@@ -428,6 +437,10 @@ class Manager:
 
     def _feature_level(self) -> int:
         return self.store.cluster.feature_level if self.store.cluster is not None else 0
+
+    def _should_be_manager(self, node_id: str) -> bool:
+        node = self.store.nodes.get(node_id)
+        return node is not None and node.spec.desired_role == NodeRole.NODE_ROLE_MANAGER
 
     def _name_of(self, node_id: str) -> str:
         node = self.store.nodes.get(node_id)

@@ -63,14 +63,14 @@ class LeaderRouter:
         self._stopping = True
 
     def check_ready(self) -> None:
-        """Raises TurnedAway while this manager is starting, and Unavailable once it was removed from the managers."""
+        """Raises TurnedAway while this manager is starting, and Unavailable while it is excluded from the group."""
         self._member()
 
     def _member(self) -> RaftNode:
         if self._raft is None:
             raise TurnedAway("this manager is starting: try again in a moment")
-        if self._raft.removed.is_set():
-            raise Unavailable("this node was removed from the swarm's managers")
+        if self._raft.exclusion:
+            raise Unavailable(self._raft.exclusion)
         return self._raft
 
     async def leader_channel(self) -> grpc.aio.Channel | None:

@@ -504,7 +504,11 @@ def failure_of(error: grpc.aio.AioRpcError, host: str) -> ClientError:
             why = "it belongs to another swarm, or its root was replaced twice since your certificate was last used"
             return Unavailable(f"Cannot connect to {host}: {why} ({details})")
         if host.startswith(TCP):
-            return Unavailable(f"Cannot connect to {host}: is it a manager, and its port open? ({details})")
+            return Unavailable(
+                f"Cannot connect to {host}: is it a manager, and its port open? If the managers were replaced, your "
+                f"context or FLOTA_CREDENTIALS names only former managers: add a context for a current one, or "
+                f"set FLOTA_HOST beside FLOTA_CREDENTIALS ({details})"
+            )
         if host.startswith(SSH):
             return Unavailable(f"Lost the connection to {host}")
         reason = unreachable(host)

@@ -34,6 +34,7 @@ from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.local_pb2 import WatchManagerRequest, WatchSessionRequest
 from flota.v1.local_pb2_grpc import AgentStub, ManagerHereStub
 from flota.v1.objects_pb2 import Certificate
+from flota.v1.types_pb2 import NodeRole
 
 _log = structlog.get_logger("node")
 _RENEWAL, _NEW_ROOT = "renewal", "the new root certificate"
@@ -47,6 +48,9 @@ _FIRST_RETRY = 0.2
 _MAX_RETRY = 60.0
 # Seconds between checks of the wall clock, which jumps when it is corrected or the machine is suspended.
 _MAX_WAIT = 10.0
+# Seconds for which a manager ignores a leader that does not know of its promotion. Such a leader was restored from a
+# disk snapshot, and stops once the other managers reach it. Becoming a worker would delete the newer log.
+_OUTDATED_LEADER_WAIT = 30.0
 
 
 class ClusterSync:
@@ -62,6 +66,7 @@ class ClusterSync:
         # Set if an issued certificate could not be stored. The node must then retry by itself, because the managers
         # consider the certificate delivered.
         self._failed_to_store = False
+        self._outdated_since: float | None = None
         self._due: tuple[x509.Certificate, datetime.datetime] | None = None
 
     async def run(self) -> None:
@@ -105,7 +110,7 @@ class ClusterSync:
             except (OSError, ValueError) as error:
                 _log.error("cannot store this node's key with the swarm's autolock setting", reason=str(error))
                 conditions.report(Code.COMPONENT_FAILING, "storing its key for autolock", str(error), ttl=RETRY_TTL)
-            node.manager_problem = ""
+            node.manager_problem, node.manager_removed = "", False
             await asyncio.sleep(_PAUSE)
 
     async def _apply(self, message: SessionMessage) -> None:
@@ -171,6 +176,8 @@ class ClusterSync:
             session, identity, record = node.session, node.identity, node.record
             if identity is None or record is None:
                 return True
+            if self._waits_for_newer_leader(session, identity):
+                return True
             asked = (
                 session is not None
                 and session != self._answered
@@ -199,6 +206,15 @@ class ClusterSync:
                 self._answered = session
             return True
 
+    def _waits_for_newer_leader(self, session: SessionMessage | None, identity: Identity) -> bool:
+        if session is None or not predates_promotion(session.node.certificate, identity) or not self._seconds_left():
+            self._outdated_since = None
+            return False
+        now = asyncio.get_running_loop().time()
+        if self._outdated_since is None:
+            self._outdated_since = now
+        return now < self._outdated_since + _OUTDATED_LEADER_WAIT
+
     def _seconds_left(self) -> float:
         """Seconds until the certificate must be renewed, or until the next check."""
         identity = self._node.identity
@@ -214,6 +230,14 @@ class ClusterSync:
 def has_missed(stored: Certificate, identity: Identity) -> bool:
     """Whether the managers issued a newer certificate that this node did not receive or could not store."""
     return bool(stored.certificate_chain) and validity(stored.certificate_chain)[0] > lifetime(identity.certificate)[0]
+
+
+def predates_promotion(stored: Certificate, identity: Identity) -> bool:
+    """Whether the managers' certificate for this manager is the one that it had as a worker, before its promotion."""
+    is_of_worker = stored.state == Certificate.STATE_ISSUED and stored.role == NodeRole.NODE_ROLE_WORKER
+    if not (identity.is_manager and is_of_worker and stored.certificate_chain):
+        return False
+    return validity(stored.certificate_chain)[0] < lifetime(identity.certificate)[0]
 
 
 def renewal_time(certificate: x509.Certificate, random: Random) -> datetime.datetime:

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import grpc.aio
 import structlog
 
-from flota.base.background import TaskGroup, to_the_end
+from flota.base.background import to_the_end
 from flota.base.port_holders import holder
 from flota.manager.bootstrap import DEFAULT_DATA_PATH_PORT, first_identity, pool_warnings
 from flota.manager.ca.external_root import given_root
@@ -98,10 +98,10 @@ async def join(node: Node, request: JoinRequest) -> JoinResponse:
         record.join_addresses.extend(managers)
         # Finish even if the caller cancels, so that the enrolment can be undone.
         issued = await to_the_end(_enrol(node, request, record))
-        async with TaskGroup() as group:
-            if issued.role == NodeRole.NODE_ROLE_MANAGER:
-                group.create_task(node.manager.start(node.manager_config))
-            group.create_task(enter_session(node))
+        if issued.role == NodeRole.NODE_ROLE_MANAGER:
+            await node.manager.start(node.manager_config)
+        # The session comes last, because with it the node gets tasks and replaces the machine's former node.
+        await enter_session(node)
         await asyncio.to_thread(records.adopt_joining, node.paths.record)
     if issued.role != NodeRole.NODE_ROLE_MANAGER:
         node.begin(node.manager.discard_spare())

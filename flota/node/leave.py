@@ -14,6 +14,7 @@ import structlog
 
 from flota.node import record as records
 from flota.node.node import Node
+from flota.node.rejoin import worker_status
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable, error_from
 from flota.v1.control_pb2 import GetNodeRequest, ListNodesRequest, UpdateNodeRequest
@@ -96,23 +97,25 @@ async def _stop_limit(node: Node) -> float:
 
 async def _demote_or_fail(node: Node, force: bool) -> None:
     """Demote this node to a worker. Raises FailedPrecondition on failure, unless `force` is set."""
+    if node.manager_removed or (await worker_status(node)).removed:
+        return
     try:
         async with asyncio.timeout(_DEMOTION_LIMIT):
             await _demote(node)
     except TimeoutError:
-        await _fail_unless_forced(force, f"this node was not taken out of the managers within {_DEMOTION_LIMIT:g} s")
+        _fail_unless_forced(node, force, f"this node was not taken out of the managers within {_DEMOTION_LIMIT:g} s")
     except grpc.aio.AioRpcError as error:
-        await _fail_unless_forced(force, error.details() or error.code().name)
+        _fail_unless_forced(node, force, error.details() or error.code().name)
     except Unavailable as error:
-        await _fail_unless_forced(force, str(error))
+        _fail_unless_forced(node, force, str(error))
     except FailedPrecondition as error:
         if not force:
             raise
         _log.warning("leaving without being demoted first", reason=str(error))
 
 
-async def _fail_unless_forced(force: bool, reason: str) -> None:
-    if not force:
+def _fail_unless_forced(node: Node, force: bool, reason: str) -> None:
+    if not force and not node.manager_removed:
         raise FailedPrecondition(f"{_MANAGER}{_UNSURE.format(reason=reason)}{_FORCE}")
     _log.warning("leaving without being demoted first", reason=reason)
 
@@ -120,7 +123,7 @@ async def _fail_unless_forced(force: bool, reason: str) -> None:
 async def _demote(node: Node) -> None:
     identity = node.identity
     assert identity is not None
-    control = ControlStub(node.manager.channel)
+    control = ControlStub(await node.manager.channel_within(_CALL))
     nodes = (await control.ListNodes(ListNodesRequest(), timeout=_CALL)).nodes
     refusal = check_departure(identity.node_id, nodes)
     if refusal:

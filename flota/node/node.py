@@ -120,6 +120,8 @@ class Node:
         self._boot_id = ""
         # Whether this node's or a manager's address has changed since the daemon started or `swarm join` last ran.
         self.addresses_changed = False
+        # The addresses of the last `swarm join` on a member, until they are passed to a manager process.
+        self.rejoin_addresses: list[str] = []
         self.move: Move | None = None
         # The last result of `addresses.missing`.
         self.missing_addresses: dict[str, tuple[str, str]] = {}
@@ -128,6 +130,8 @@ class Node:
         # The keys for this node's files, and the error that its manager process reported.
         self.keys = Keys()
         self.manager_problem = ""
+        # Whether the manager process has reported its removal from the Raft group.
+        self.manager_removed = False
         # Whether the certificate must be renewed. Set if the private key was on disk unencrypted before autolock, or if
         # this manager signed its own certificate.
         self.key_exposed = False
@@ -343,7 +347,7 @@ class Node:
 
     def worker_config(self) -> WorkerConfig:
         """The worker's current configuration."""
-        # A joining manager serves calls only once it is a voter. Until then, its worker uses the other managers.
+        # A machine that joins again is recognized by the address at which the other managers see it.
         managers = self.other_managers() if self.operation == "join" else self.manager_addresses()
         config = child_config.worker_config(
             self.options, self.paths, self.hostname, self.record, self.identity, managers
@@ -360,6 +364,7 @@ class Node:
         )
         config.unlock_keys.extend(self.keys.unlock_keys)
         config.join_addresses.extend(self.other_managers())
+        config.rejoin_addresses[:], self.rejoin_addresses = self.rejoin_addresses, []
         return config
 
     # Changes. The caller holds `lock`, except during startup.
@@ -405,7 +410,7 @@ class Node:
 
     async def apply_manager_report(self, report: ManagerReport) -> None:
         """Keep the keys from the manager's report in memory, and encrypt or decrypt the stored private key to match."""
-        self.manager_problem = report.trouble
+        self.manager_problem, self.manager_removed = report.trouble, report.removed
         self.keys = Keys.of_report(report)
         async with self._identity_turn:
             if self.identity is not None:

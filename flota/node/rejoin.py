@@ -45,22 +45,24 @@ async def rejoin(node: Node, request: JoinRequest) -> JoinResponse | None:
             raise FailedPrecondition(node.expired)
         if node.clone is not None and await clone.original_manager(identity, stored):
             raise FailedPrecondition(node.trouble)
-        status = await _status(node)
+        status = await worker_status(node)
         if status.removed:
             return None
         managers = [with_port(address) for address in request.addresses]
         record = await _with_own_addresses(stored, request, managers)
         known = {*stored.join_addresses, *(peer.address for peer in stored.managers)}
-        is_well = status.session and record == stored
+        own = {record.advertise_address, addresses.advertised(record)} if identity.is_manager else set()
+        # A sole manager that is told of another one may be a restored machine that leads a swarm of its own.
+        is_alone = identity.is_manager and len(stored.managers) == 1 and own.isdisjoint(managers)
+        is_well = status.session and record == stored and not is_alone
         if is_well and known.issuperset(managers) and not node.addresses_changed:
             return None
-        own = {record.advertise_address, addresses.advertised(record)} if identity.is_manager else set()
         if own.isdisjoint(managers):
             await _check_reachable(identity, managers)
         _add_managers(record, [address for address in managers if address not in own])
         limit = _SESSION if node.clone is None else _VERDICT
         # From here on the work is completed even if the caller cancels.
-        await node.finish(_apply(node, record, is_well))
+        await node.finish(_apply(node, record, is_well, is_alone, managers))
         node.addresses_changed = False
     warnings = [] if await _until_in_session(node, limit) else [await _why_no_session(node)]
     return JoinResponse(node_id=identity.node_id, role=identity.role, was_member=True, warnings=warnings)
@@ -109,7 +111,7 @@ async def _check_reachable(identity: Identity, managers: list[str]) -> None:
         )
 
 
-async def _apply(node: Node, record: NodeRecord, is_well: bool) -> None:
+async def _apply(node: Node, record: NodeRecord, is_well: bool, is_alone: bool, managers: list[str]) -> None:
     if node.clone is not None:
         record.clone_reason, record.confirmed_at = "", int(wall_time())
         await asyncio.to_thread(records.store, node.paths.record, record)
@@ -120,10 +122,13 @@ async def _apply(node: Node, record: NodeRecord, is_well: bool) -> None:
         await node.save_record()
     else:
         # A manager reads the other managers' addresses only at its start, so it may need a restart.
-        await take_addresses(node, record, restart_manager=not (await _status(node)).session)
+        restart = node.is_manager and (is_alone or not (await worker_status(node)).session)
+        node.rejoin_addresses = managers if restart else []
+        await take_addresses(node, record, restart_manager=restart)
 
 
-async def _status(node: Node) -> AgentStatusResponse:
+async def worker_status(node: Node) -> AgentStatusResponse:
+    """The worker's status, or its error if it does not answer."""
     try:
         return await AgentStub(node.worker.channel).Status(AgentStatusRequest(), timeout=_CONNECT)
     except (Unavailable, grpc.aio.AioRpcError):
@@ -134,7 +139,7 @@ async def _until_in_session(node: Node, limit: float) -> bool:
     """Wait for a session, and return False on timeout. Raises FailedPrecondition for a clone or a removed node."""
     with suppress(TimeoutError):
         async with asyncio.timeout(limit):
-            while not (status := await _status(node)).session:
+            while not (status := await worker_status(node)).session:
                 if node.trouble:
                     raise FailedPrecondition(node.trouble)
                 if status.removed:
@@ -145,7 +150,7 @@ async def _until_in_session(node: Node, limit: float) -> bool:
 
 
 async def _why_no_session(node: Node) -> str:
-    reason = node.manager.error or (await _status(node)).session_error or "no answer"
+    reason = node.manager.error or (await worker_status(node)).session_error or "no answer"
     return (
         f"this node keeps the addresses, but is not connected yet ({reason}). If the managers have lost each other, "
         "run this command on each of them"

@@ -82,7 +82,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
         )
 
     async def WithdrawNode(self, request: WithdrawNodeRequest, context: Any) -> WithdrawNodeResponse:
-        """Remove the calling node, and block its certificate."""
+        """Block the calling node's certificate, and remove the node unless it has replaced another."""
         node_id = current_caller().node_id
 
         def remove(tx: Transaction) -> None:
@@ -91,7 +91,13 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
                 return
             if cluster is not None:
                 tx.update(refusing(cluster, node, self._clock.now()))
-            tx.remove(node)
+            if not node.replaced_node_id:
+                tx.remove(node)
+                return
+            # It holds the labels of the machine's former node, which the next join takes over.
+            former = copy.deepcopy(node)
+            former.role = former.spec.desired_role = NodeRole.NODE_ROLE_WORKER
+            tx.update(former)
 
         await self._store.update(remove)
         return WithdrawNodeResponse()

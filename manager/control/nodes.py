@@ -168,7 +168,10 @@ def check_demotion(node: Node, nodes: Iterable[Node], members: list[MemberStatus
     rest = [member for member in members if member.voter and member.node_id != node.id]
     reachable = sum(1 for member in rest if member.reachable or member.leader)
     needed = len(rest) // 2 + 1
-    if reachable < needed:
+    # The role manager postpones the demotion until the nodes that were just promoted have become voters.
+    voters = {member.node_id for member in rest}
+    joining = sum(other.id not in voters and other.status.state == NodeState.NODE_STATE_READY for other in managers)
+    if 2 * (reachable + joining) <= len(rest) + joining:
         raise FailedPrecondition(
             f"demoting node {name_of(node)} would leave {reachable} reachable of {len(rest)} managers, "
             f"and {needed} are needed to decide anything: bring managers back first"

@@ -22,8 +22,8 @@ from flota.v1.objects_pb2 import Certificate, Node
 from flota.v1.types_pb2 import NodeRole, NodeState
 
 _log = structlog.get_logger("role")
-# SwarmKit's roleReconcileInterval.
-_RETRY = 5.0
+# Seconds between attempts. A demotion may wait for a promoted node to become a voter, which changes no stored object.
+_RETRY = 2.0
 # The poll interval and timeout, in seconds, of the wait for a node to receive the list of managers.
 _POLL_INTERVAL = 0.05
 _TIMEOUT = 10.0

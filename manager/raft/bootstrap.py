@@ -4,7 +4,8 @@ Both write a snapshot that holds the configuration, so that joining members also
 """
 
 from flota.manager.raft import membership
-from flota.manager.raft.interface import StateMachine
+from flota.manager.raft.interface import MembershipRefused, StateMachine
+from flota.manager.raft.log import RaftLog
 from flota.manager.raft.storage import Loaded, Storage
 from flota.v1.raft_pb2 import ConfChange, ConfState, Entry, HardState, Member, SnapshotMeta
 
@@ -20,8 +21,10 @@ def bootstrap(storage: Storage, member: Member, state_machine: StateMachine, loa
 
 def force_new_cluster(storage: Storage, member: Member, state_machine: StateMachine, loaded: Loaded) -> None:
     """Make this member the only one. All its entries are kept, including any that were never acknowledged."""
-    if loaded.snapshot.index:
-        state_machine.restore(storage.state(), loaded.snapshot.index)
+    if not loaded.snapshot.index:
+        raise MembershipRefused("this manager has not received the swarm's state yet: use another manager")
+    term_starts = RaftLog(loaded.snapshot, loaded.entries).term_starts
+    state_machine.restore(storage.state(), loaded.snapshot.index)
     conf = membership.copy_of(loaded.snapshot.conf_state)
     index, term = loaded.snapshot.index, loaded.snapshot.term
     for entry in loaded.entries:
@@ -35,7 +38,7 @@ def force_new_cluster(storage: Storage, member: Member, state_machine: StateMach
     others = [id for id in membership.member_ids(conf) if id != member.raft_id]
     alone = ConfState(voters=[member.raft_id], members=[member], removed=[*conf.removed, *others])
     loaded.hard_state = HardState(term=max(loaded.hard_state.term, term) + 1, commit=index)
-    loaded.snapshot = SnapshotMeta(index=index, term=term, conf_state=alone)
+    loaded.snapshot = SnapshotMeta(index=index, term=term, conf_state=alone, term_starts=term_starts)
     loaded.entries = []
     storage.save_snapshot(loaded.snapshot, state_machine.snapshot()())
     storage.persist(loaded.hard_state, [], restored=index)

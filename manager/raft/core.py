@@ -50,7 +50,8 @@ rejected while too many bytes are uncommitted, so that a leader that has lost it
 
 Raft assumes that a disk keeps what was written, which is false for a machine that is reverted to a snapshot. A
 heartbeat therefore names the term of the entry that it commits. A follower that lacks this entry commits nothing and
-rejects the heartbeat, and the leader probes its log again.
+rejects the heartbeat, and the leader probes its log again. The driver keeps members whose logs have diverged apart
+(history.py).
 
 Membership changes (4) are proposed as entries, and membership.py computes the resulting configuration. These rules keep
 two majorities from deciding independently:
@@ -195,6 +196,8 @@ class Raft:
         # Allowances for slow processors and for slow disks. The driver may change them at any time.
         self.lag_ticks = 0
         self.write_ticks = 0
+        # A random id of this process, set by the driver. It marks the first entry of each term that this member leads.
+        self.incarnation = 0
         # The number of terms that this member has entered since it last knew a leader.
         self._elections = 0
         self._random = random or Random(id)
@@ -509,7 +512,7 @@ class Raft:
         # Changes of the membership from earlier terms may still be uncommitted.
         self._conf_change_index = self.log.last_index
         # An entry in the leader's own term makes earlier entries committable (3.6.2) and reads possible (6.4).
-        self._append_entry(Entry(type=Entry.TYPE_NORMAL))
+        self._append_entry(Entry(type=Entry.TYPE_NORMAL, proposal_id=self.incarnation))
         self._broadcast_append()
 
     def _tick_leader(self) -> None:

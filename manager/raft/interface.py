@@ -27,6 +27,9 @@ class StateMachine(Protocol):
     def snapshot(self) -> Callable[[], Iterable[bytes]]:
         """Capture the state quickly. The returned function serializes it in chunks, and runs in a thread."""
 
+    def hasher(self) -> Callable[[], bytes]:
+        """Capture the state quickly. The returned function hashes it, and runs in a thread."""
+
     def restore(self, pieces: Iterable[bytes], index: int) -> None:
         """Replace the state with a snapshot taken at `index`. Chunk boundaries may differ from those written."""
 
@@ -145,3 +148,5 @@ class MemberStatus:
     write_time: float = 0.0
     # Whether the member has stopped sending, but not for longer than a pause explains.
     may_be_paused: bool = False
+    # Whether the member's log conflicts with this manager's, or its state has another hash than the others'.
+    diverged: bool = False

@@ -11,7 +11,10 @@ This module only does bookkeeping. The core's driver (node.py) writes the durabl
 
 from collections.abc import Sequence
 
-from flota.v1.raft_pb2 import Entry, SnapshotMeta
+from flota.v1.raft_pb2 import Entry, SnapshotMeta, TermStart
+
+# The number of terms whose starts outlast compaction.
+_KEPT_TERMS = 100
 
 
 class Compacted(Exception):
@@ -31,6 +34,20 @@ class RaftLog:
         self.stable = self.last_index
         self.committed = max(commit, self.snapshot.index)
         self.applied = self.snapshot.index
+        # The first entries of the newest terms, by which members compare their logs (history.py).
+        self.term_starts = list(self.snapshot.term_starts)
+        self._note_terms([entry for entry in self._entries if entry.index > self.snapshot.index], self.snapshot.term)
+
+    def _note_terms(self, entries: Sequence[Entry], previous_term: int | None) -> None:
+        for entry in entries:
+            if entry.term != previous_term:
+                self.term_starts.append(TermStart(index=entry.index, term=entry.term, incarnation=entry.proposal_id))
+                del self.term_starts[:-_KEPT_TERMS]
+                previous_term = entry.term
+
+    def term_starts_until(self, index: int) -> list[TermStart]:
+        """The term starts at or before `index`."""
+        return [start for start in self.term_starts if start.index <= index]
 
     @property
     def first_index(self) -> int:
@@ -83,6 +100,8 @@ class RaftLog:
         if first <= self.last_index:
             del self._entries[first - self.first_index :]
             self.stable = min(self.stable, first - 1)
+            self.term_starts = self.term_starts_until(first - 1)
+        self._note_terms(entries, self.term(first - 1))
         self._entries.extend(entries)
 
     def matches(self, index: int, term: int) -> bool:
@@ -134,5 +153,6 @@ class RaftLog:
         """Replace the whole log with a snapshot from the leader. `applied` advances once the snapshot is installed."""
         self.snapshot = meta
         self._entries.clear()
+        self.term_starts = list(meta.term_starts)
         self._before, self._before_term = meta.index, meta.term
         self.stable = self.committed = meta.index

@@ -53,6 +53,12 @@ class Finder:
         while len(self._hints) > _MAX_HINTS:
             del self._hints[next(iter(self._hints))]
 
+    @property
+    def addresses(self) -> list[str]:
+        """All addresses at which managers may be found."""
+        members = self._raft.conf.members
+        return list({*self._hints, *(member.address for member in members), *self._transport.addresses()})
+
     async def run(self) -> None:
         """Runs until cancelled."""
         pause = _FIRST_PAUSE
@@ -73,8 +79,7 @@ class Finder:
         return [one for one in others if one.raft_id in self._doubted or not self._quorum.takes_part(one.raft_id)]
 
     async def _search(self) -> None:
-        members = self._raft.conf.members
-        addresses = list({*self._hints, *(member.address for member in members), *self._transport.addresses()})
+        addresses = self.addresses
         answers = await asyncio.gather(*map(self._transport.ask, addresses))
         found: dict[str, list[str]] = {}
         for address, answer in zip(addresses, answers, strict=True):

@@ -65,6 +65,8 @@ class GroupChanges:
         """
         self._raft, self._member, self._transport, self._quorum = raft, member, transport, quorum
         self._propose, self._read_barrier, self._is_leader, self._send = propose, read_barrier, is_leader, send
+        # Whether a node is meant to be a manager.
+        self.may_join: Callable[[str], bool] = lambda node_id: True
         # Set when a learner is waiting to be promoted to voter.
         self._joined = asyncio.Event()
         # Set when a message arrives from any member. None while nobody is waiting.
@@ -191,7 +193,10 @@ class GroupChanges:
                     raise InvalidArgument.of("raft_id", f"{raft_id:x}", f"it belongs to {known.node_id}")
                 await self._change(ConfChange.TYPE_UPDATE, Member(raft_id=raft_id, node_id=answered, address=address))
             else:
-                # The node is rejoining with an empty disk. Its old member's log and votes are lost, so remove it.
+                # A demotion takes the same lock, so it either prevents this join or removes the new member.
+                if not self.may_join(answered):
+                    raise MembershipRefused(f"node {answered} is none of the swarm's managers")
+                # A node that rejoins has given up its old member's log and votes, so remove that member.
                 for old in [member for member in self._raft.conf.members if member.node_id == answered]:
                     await self._check_removal(old)
                     await self._change(ConfChange.TYPE_REMOVE, old)

@@ -25,6 +25,7 @@ from flota.base import deadlines
 from flota.base.background import TaskGroup, essential
 from flota.manager.raft import bootstrap, core, membership
 from flota.manager.raft.core import Config, Raft, Ready, Role
+from flota.manager.raft.history import HistoryWatch
 from flota.manager.raft.incoming_snapshot import IncomingSnapshot
 from flota.manager.raft.interface import (
     MembershipRefused,
@@ -45,7 +46,9 @@ from flota.manager.raft.proposals import Proposals
 from flota.manager.raft.quorum_watch import QuorumWatch
 from flota.manager.raft.read_barrier import ReadBarrier
 from flota.manager.raft.sender import Sender
+from flota.manager.raft.set_aside import SUCCESSOR
 from flota.manager.raft.snapshotter import Snapshotter
+from flota.manager.raft.state_check import StateCheck
 from flota.manager.raft.storage import Storage
 from flota.manager.raft.timings import LeaderOutage, Timings
 from flota.manager.raft.transport import RaftTransport
@@ -59,6 +62,11 @@ _T = TypeVar("_T")
 # seconds between leadership transfers.
 _REFILL_INTERVAL = 0.5
 _FULL_TRANSFER_INTERVAL = 600.0
+_CONFLICT = (
+    "this manager's log conflicts with that of other managers, as after the restore of a disk snapshot. It catches up "
+    "once they have a leader: start those that are down. If all run and none leads, run `flota swarm leave --force` on "
+    "all but the one whose state you keep, and force a new cluster there"
+)
 
 
 class RaftNode:
@@ -86,6 +94,7 @@ class RaftNode:
         self._next_disk_transfer = 0.0
         # Ids of proposals and reads. They are never reused, because an old response can arrive late.
         ids = itertools.count(SystemRandom().getrandbits(62) << 1)
+        raft.incarnation = next(ids)
         self._proposals = Proposals(ids, metrics)
         self._reads = ReadBarrier(ids)
         self._disk = LogWriter(
@@ -101,6 +110,9 @@ class RaftNode:
         # Set while this member leads.
         self.last_outage: LeaderOutage | None = None
         self.quorum = QuorumWatch(raft, transport, self._disk, self.timings, config)
+        self._state_check = StateCheck(raft, state_machine)
+        self.history = HistoryWatch(raft, self._state_check, lambda: self.is_leader, self._exclusion_changed)
+        self.quorum.has_diverged = lambda id: id in self.history.conflicts or self._state_check.differs(id)
         self.finder = Finder(raft, transport, self.quorum)
         self.changes = GroupChanges(
             raft,
@@ -222,6 +234,12 @@ class RaftNode:
         self._storage.close()
         self._notify()
 
+    async def retire(self, successor_id: int) -> None:
+        """Take no further part, and make the next start that of a new member with an empty log."""
+        self.mark_removed("it has joined again as a new member")
+        successor = Member(raft_id=successor_id, node_id=self.member.node_id, address=self.member.address)
+        await self._disk.retry_until_written(lambda: self._storage.save_member(successor, SUCCESSOR))
+
     async def _run(self) -> None:
         try:
             async with TaskGroup() as group:
@@ -233,6 +251,7 @@ class RaftNode:
                 group.create_task(self._watch_reserve())
                 group.create_task(self.changes.run())
                 group.create_task(self.finder.run())
+                group.create_task(self._state_check.run())
         except Exception:
             # After a failure, this member must not act as leader, regardless of the core's role.
             self._stopping = True
@@ -247,7 +266,16 @@ class RaftNode:
     @property
     def is_leader(self) -> bool:
         """Whether this member leads, has applied everything before its term, and can write to its disk."""
-        return self.raft.leads and not self._disk.trouble and not self._stopping and not self.removed.is_set()
+        return self.raft.leads and not self._disk.trouble and not self._stopping and not self.exclusion
+
+    @property
+    def exclusion(self) -> str:
+        """Why this member's state is not the group's: it was removed, or its log conflicts. Otherwise empty."""
+        return self.quorum.removal or self.quorum.conflict
+
+    def _exclusion_changed(self) -> None:
+        self.quorum.conflict = _CONFLICT if self.history.is_excluded else ""
+        self._notify()
 
     @property
     def led_term(self) -> int | None:
@@ -319,8 +347,8 @@ class RaftNode:
         return self._follow(lambda: self.peers)
 
     def problems(self) -> AsyncIterator[str]:
-        """Yield the current `disk_problem`, and then each change of it, until the node stops."""
-        return self._follow(lambda: self._disk.trouble)
+        """Yield the current `exclusion` or `disk_problem`, and then each change of it, until the node stops."""
+        return self._follow(lambda: self.exclusion or self._disk.trouble)
 
     async def _follow(self, poll: Callable[[], _T]) -> AsyncIterator[_T]:
         seen: list[_T] = []
@@ -357,8 +385,8 @@ class RaftNode:
         raise Stopping("this manager is stopping")
 
     async def wait_until_voter(self) -> None:
-        """Return once this member has caught up and is a voter."""
-        while not membership.may_vote(self.raft.conf, self.raft.id) and not self._stopping:
+        """Return once this member has caught up and is a voter, or is excluded."""
+        while not membership.may_vote(self.raft.conf, self.raft.id) and not self._stopping and not self.exclusion:
             await self._changed.wait()
 
     def _notify(self) -> None:
@@ -474,7 +502,8 @@ class RaftNode:
         self._set_clock()
         self._catch_up()
         for message in messages:
-            self.raft.step(message)
+            if core.sender_of(message) not in self.history.conflicts:
+                self.raft.step(message)
         self.changes.heard()
         self._send_urgent()
         self._wake_up()
@@ -512,6 +541,7 @@ class RaftNode:
         if not self.removed.is_set():
             _log.warning("this manager is no longer a member", reason=reason)
             self.removed.set()
+            self.quorum.removal = "this node was removed from the swarm's managers"
             self._notify()
 
     def _set_peers(self) -> None:
@@ -541,6 +571,7 @@ class RaftNode:
                 self.raft.tick()
                 self._transfer_to_quicker_disk()
                 self._send_urgent()
+            self.history.update()
             self._fail_stalled_proposals()
             self._metrics.commit_index.set(self.raft.log.committed)
             self._metrics.applied_index.set(self.raft.log.applied)
@@ -706,6 +737,8 @@ class RaftNode:
             elif entry.data:
                 result = self._state_machine.apply(entry.index, entry.data)
                 self._snapshots.bytes_since += len(entry.data)
+            elif entry.checks_state:
+                self._state_check.capture(entry.index)
             self._proposals.applied(entry, result)
         if entries:
             self.raft.applied(entries[-1].index)

@@ -42,6 +42,9 @@ class QuorumWatch:
         self.lag = 0.0
         # Maps a node id to its display name, for messages.
         self.name_of: Callable[[str], str] = lambda node_id: node_id
+        self.has_diverged: Callable[[int], bool] = lambda raft_id: False
+        # Why a conflict of logs excludes this member, and that it was removed; each is empty if it does not apply.
+        self.conflict = self.removal = ""
         # A member that has sent nothing since this process started gets a longer timeout, as it may be starting too.
         self._startup_grace_until = time.monotonic() + deadlines.MANAGER_STARTUP_GRACE
         self._resumed_at = _NEVER
@@ -141,6 +144,7 @@ class QuorumWatch:
             match=match,
             write_time=self._report_of(id).write_ms / 1000,
             may_be_paused=self._config.silence / 2 < idle_time < deadlines.COMMAND_TIMEOUT,
+            diverged=self.has_diverged(id),
         )
 
     def may_take_part(self, raft_id: int) -> bool:
@@ -185,7 +189,7 @@ class QuorumWatch:
         if now >= self.valid_until:
             led = self._last_contact(raft.leader) if raft.leader not in (core.NO_MEMBER, raft.id) else _NEVER
             self.valid_until = max(self._last_quorum_contact(), led) + self.silence
-        if now >= self.valid_until:
+        if now >= self.valid_until or self.conflict:
             return True
         return bool(self._disk.trouble) and (raft.role is Role.LEADER or not self.leader_address)
 
@@ -198,6 +202,8 @@ class QuorumWatch:
 
     def error(self) -> RaftError:
         """Return an error that explains why nothing can be committed."""
+        if exclusion := self.removal or self.conflict:
+            return RaftError(exclusion)
         if self._disk.trouble:
             return NoQuorum(f"this manager cannot write to its disk: {self._disk.trouble}")
         # Add a margin, so that rounding cannot count a member as reachable that has just timed out.
@@ -228,4 +234,5 @@ class QuorumWatch:
 
     def _describe(self, status: MemberStatus) -> str:
         problem = f", its disk refuses: {status.trouble}" if status.trouble else ""
+        problem += ", its history differs" if status.diverged else ""
         return f"{self.name_of(status.node_id)} ({status.address}{problem})"

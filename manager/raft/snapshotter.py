@@ -156,6 +156,7 @@ class Snapshotter:
             term = log.term(log.applied)
             assert term is not None
             meta = SnapshotMeta(index=log.applied, term=term, conf_state=self._raft.conf)
+            meta.term_starts.extend(log.term_starts_until(log.applied))
             self.tasks.create_task(self._take(meta, self._state_machine.snapshot(), reseals))
 
     async def _take(self, meta: SnapshotMeta, write: Callable[[], Iterable[bytes]], reseals: bool) -> None:

@@ -23,15 +23,14 @@ from pathlib import Path
 
 from flota.base.durable_files import sync_directory, write_durably
 from flota.base.format_versions import Unreadable, existing, json_text, read_json
-from flota.manager.raft import disk_reserve
+from flota.manager.raft import disk_reserve, set_aside
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.files import settle
 from flota.manager.raft.interface import StorageCorrupt
 from flota.manager.raft.segment import CURE, SegmentEnd, SegmentWriter, key_of, read_segment
+from flota.manager.raft.set_aside import MEMBER
 from flota.manager.raft.snapshots import SnapshotDraft, SnapshotFiles
 from flota.v1.raft_pb2 import Entry, HardState, LogRecord, Member, SnapshotMeta
-
-MEMBER = "member.json"
 
 
 @dataclass
@@ -88,6 +87,7 @@ class Storage:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise OSError(f"{directory} is in use by another manager process") from None
+            set_aside.finish(directory)
             storage = cls(directory, KeyRing.open(directory, keks), lock, segment_bytes)
             return storage, storage._load()
         except BaseException:
@@ -114,9 +114,9 @@ class Storage:
         except (ValueError, KeyError, TypeError) as error:
             raise StorageCorrupt(f"{path}: cannot be read ({error}); {CURE}") from None
 
-    def save_member(self, member: Member) -> None:
-        """Store the identity of this member."""
-        path = self._directory / MEMBER
+    def save_member(self, member: Member, name: str = MEMBER) -> None:
+        """Store the identity of this member, or that of its successor."""
+        path = self._directory / name
         document = {"raft_id": str(member.raft_id), "node_id": member.node_id, "address": member.address}
         write_durably(path, json_text(document, before=existing(path)))
 
@@ -270,6 +270,7 @@ class Storage:
 
     def renew_keys(self, kek: bytes | None) -> None:
         """Use new keys for all further records and snapshots. If `kek` is None, no autolock applies. Raises OSError."""
+        set_aside.renew_keys(self._directory, self.keys.kek, kek)
         self.keys.renew(kek)
         if self._writer is not None:
             self._writer.close()

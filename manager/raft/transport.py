@@ -10,7 +10,6 @@ unreachable, so that the core probes instead of pipelining.
 """
 
 import asyncio
-import contextlib
 import zlib
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -24,10 +23,12 @@ from flota.base import deadlines
 from flota.base.background import TaskGroup
 from flota.base.backoff import Backoff
 from flota.manager.raft.transport_service import Receiver, TransportServicer
+from flota.rpc.calls import reply
 from flota.rpc.errors import FailedPrecondition, Unavailable, error_from
 from flota.v1.features import LEVEL
 from flota.v1.raft_pb2 import (
     Member,
+    MemberHistory,
     MemberTimings,
     RaftBatch,
     RaftCheckRequest,
@@ -66,6 +67,7 @@ class _Peer:
         # The future that the writer waits on while the queue is empty.
         self._news: asyncio.Future[None] | None = None
         self._sent_timings: MemberTimings | None = None
+        self._sent_history: MemberHistory | None = None
         self.task: asyncio.Task[None] | None = None
 
     def send(self, message: RaftMessage) -> None:
@@ -85,7 +87,7 @@ class _Peer:
     async def run(self) -> None:
         backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=2 / 3, rng=self._random)
         while True:
-            with contextlib.suppress(grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError):
+            try:
                 async with self._channel_for(self.member.address) as channel:
                     call = RaftTransportStub(channel).Stream()
                     lag = self._own.timings.report.lag_ms / 1000
@@ -100,6 +102,12 @@ class _Peer:
                         self.connected = False
                         self._queue.clear()
                         self._queued_bytes = 0
+            except grpc.aio.AioRpcError as error:
+                # Even a worker may open this stream, so only a node that was removed from the swarm is denied.
+                if error.code() == grpc.StatusCode.PERMISSION_DENIED:
+                    self._own.mark_removed(error.details() or "")
+            except (TimeoutError, asyncio.InvalidStateError):
+                pass
             self._own.raft.report_unreachable(self.member.raft_id)
             await asyncio.sleep(backoff.next_delay())
 
@@ -121,9 +129,9 @@ class _Peer:
         own = self._own
         hello = RaftMessage(to=self.member.raft_id)
         setattr(hello, "from", own.raft.id)
-        self._sent_timings = None
+        self._sent_timings = self._sent_history = None
         first = RaftBatch(messages=[hello], sender=own.member, trouble=own.disk_problem, feature_level=LEVEL)
-        await call.write(self._with_timings(first))
+        await call.write(self._with_reports(first))
         loop = asyncio.get_running_loop()
         while True:
             if not self._queue:
@@ -144,18 +152,21 @@ class _Peer:
             batch.append(message)
             size += message.ByteSize()
         self._queued_bytes = max(0, self._queued_bytes - size)
-        return self._with_timings(RaftBatch(messages=batch, trouble=self._own.disk_problem))
+        return self._with_reports(RaftBatch(messages=batch, trouble=self._own.disk_problem))
 
-    def _with_timings(self, batch: RaftBatch) -> RaftBatch:
+    def _with_reports(self, batch: RaftBatch) -> RaftBatch:
         if (timings := self._own.timings.report) != self._sent_timings:
             batch.timings.CopyFrom(timings)
             self._sent_timings = timings
+        if (history := self._own.history.report) is not self._sent_history:
+            batch.history.CopyFrom(history)
+            self._sent_history = history
         return batch
 
     async def _read(self, call: Any) -> None:
-        while (reply := await call.read()) is not grpc.aio.EOF:
-            if reply.error:
-                self._own.mark_removed(reply.error)
+        while (answer := await call.read()) is not grpc.aio.EOF:
+            if answer.error:
+                self._own.mark_removed(answer.error)
 
 
 class RaftTransport:
@@ -299,6 +310,11 @@ class RaftTransport:
     async def ask(self, address: str) -> RaftCheckResponse | None:
         """Ask the manager at `address` for its identity. None if no manager of this swarm answers in time."""
         return await who_answers(self._channel_for(address))
+
+    async def identify(self, address: str) -> RaftCheckResponse:
+        """Like `ask`, but raises a FlotaError: PermissionDenied if that manager does not count this node as one."""
+        async with self._channel_for(address) as channel:
+            return await reply(RaftTransportStub(channel).Check(RaftCheckRequest(), timeout=_CALL_BACK))
 
     async def join(self, through: str, address: str, raft_id: int = 0) -> RaftJoinResponse:
         """Ask the manager at `through` for membership. Raises a FlotaError."""

@@ -15,6 +15,7 @@ import grpc
 
 from flota.manager.raft import membership
 from flota.manager.raft.core import Raft, sender_of
+from flota.manager.raft.history import HistoryWatch
 from flota.manager.raft.incoming_snapshot import IncomingSnapshot
 from flota.manager.raft.timings import Timings
 from flota.rpc.auth.callers import current_caller
@@ -42,6 +43,7 @@ class Receiver(Protocol):
     # This member, with the address under which others reach it.
     member: Member
     timings: Timings
+    history: HistoryWatch
 
     @property
     def disk_problem(self) -> str:
@@ -112,10 +114,13 @@ class TransportServicer(RaftTransportServicer):
                 _check_sender(receiver, batch.messages, batch.sender.node_id, sender)
                 if batch.messages:
                     sender = sender_of(batch.messages[0])
-                self._note(sender, batch.trouble)
                 if sender in receiver.raft.conf.removed:
                     yield RaftStreamReply(error=f"member {sender:x} was removed from the swarm's managers")
                     return
+                if batch.HasField("history") or batch.HasField("sender"):
+                    receiver.history.compare(sender, batch.history)
+                if sender not in receiver.history.conflicts:
+                    self._note(sender, batch.trouble)
                 if batch.HasField("sender"):
                     self.levels[sender] = batch.feature_level
                     self.timings.pop(sender, None)
@@ -172,8 +177,11 @@ class TransportServicer(RaftTransportServicer):
 
     async def Check(self, request: RaftCheckRequest, context: Any) -> RaftCheckResponse:
         """Confirm that this node's Raft service answers here."""
-        address = self.receiver.member.address if self.receiver is not None else ""
-        return RaftCheckResponse(node_id=self._node_id, address=address, other_addresses=self._other_addresses())
+        response = RaftCheckResponse(node_id=self._node_id, other_addresses=self._other_addresses())
+        if self.receiver is not None:
+            response.address = self.receiver.member.address
+            response.history.CopyFrom(self.receiver.history.current())
+        return response
 
 
 def _check_sender(receiver: Receiver, messages: Iterable[RaftMessage], introduced: str = "", sender: int = 0) -> None:

@@ -10,6 +10,7 @@ because a leader that was suspended may not know that it was deposed and that it
 commits nothing (no change, or a refused one) calls `catch_up` itself.
 """
 
+import hashlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Protocol, TypeVar
@@ -344,6 +345,21 @@ class Store:
             yield StoreSnapshot(events=told()).SerializeToString()
 
         return written
+
+    def hasher(self) -> Callable[[], bytes]:
+        """Freeze the store now; the returned function hashes its objects, and may run in any thread."""
+        frozen = self.everything()
+
+        def digest() -> bytes:
+            # XOR makes the result independent of the objects' order.
+            combined = 0
+            for count, stored in enumerate(frozen, 1):
+                combined ^= int.from_bytes(hashlib.sha256(stored.SerializeToString(deterministic=True)).digest())
+                if count % _WRITTEN_AT_ONCE == 0:
+                    time.sleep(_PAUSE)
+            return combined.to_bytes(32)
+
+        return digest
 
     def restore(self, pieces: Iterable[bytes], index: int = 0) -> None:
         """Replace everything by a snapshot taken at `index`. Open watches end with WatchClosed. Raises DecodeError."""

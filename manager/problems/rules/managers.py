@@ -47,6 +47,16 @@ STALLED = Code(
     "the state.",
     grace=20,
 )
+DIVERGED = Code(
+    "manager-diverged",
+    "node",
+    CRITICAL,
+    meaning="A manager's log conflicts with the leader's and it has not caught up by itself, or its state has another "
+    "hash than the others'. Managers of the same release compare hashes every five minutes.",
+    remedy="Demote it, and promote it again once it is a worker; it then gets a new copy of the state. To keep its "
+    "state too, first copy its `/var/lib/flota/raft`.",
+    grace=20,
+)
 SLOW_DISK = Code(
     "manager-disk-slow",
     "node",
@@ -77,7 +87,10 @@ def unavailable_managers(view: View) -> Findings:
         if (node := view.store.nodes.get(member.node_id)) is None:
             continue
         name = node_name(node)
-        if member.trouble:
+        if member.diverged:
+            text = f"manager {name} has another state than the other managers"
+            yield DIVERGED.problem(node, text, f"flota node demote {name}; promote it again once it is a worker")
+        elif member.trouble:
             text = f"manager {name} takes no part, its disk refuses: {member.trouble}{risk}"
             yield UNREACHABLE.problem(node, text, f"on {name}: flota doctor; free or replace that disk")
         elif not (member.reachable or member.leader):

@@ -2493,10 +2493,13 @@ class ManagerReport(_message.Message):
     LOCKED_FIELD_NUMBER: _builtins.int
     IDENTITY_SECRETS_FIELD_NUMBER: _builtins.int
     TROUBLE_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
     locked: _builtins.bool
     """The key-encryption key is not stored on disk, so the identity's private key must not be stored unencrypted either."""
     trouble: _builtins.str
     """Why this running manager cannot take part in Raft, such as a full disk; empty if it can."""
+    removed: _builtins.bool
+    """The other managers have removed this one from the Raft group."""
     @_builtins.property
     def unlock_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Autolock: the keys that may be needed to start this manager again, the newest last. Kept in memory only."""
@@ -2514,10 +2517,11 @@ class ManagerReport(_message.Message):
         locked: _builtins.bool = ...,
         identity_secrets: _abc.Iterable[_builtins.bytes] | None = ...,
         trouble: _builtins.str = ...,
+        removed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["identity_secrets", b"identity_secrets", "locked", b"locked", "trouble", b"trouble", "unlock_keys", b"unlock_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["identity_secrets", b"identity_secrets", "locked", b"locked", "removed", b"removed", "trouble", b"trouble", "unlock_keys", b"unlock_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -71,6 +71,7 @@ class ManagerConfig(_message.Message):
     RESTORE_INDEX_FIELD_NUMBER: _builtins.int
     CREDENTIAL_HELPERS_FIELD_NUMBER: _builtins.int
     CGROUP_PARENT_FIELD_NUMBER: _builtins.int
+    REJOIN_ADDRESSES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     cluster_id: _builtins.str
     hostname: _builtins.str
@@ -109,6 +110,10 @@ class ManagerConfig(_message.Message):
     def credential_helpers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps a registry's host[:port] to its credential helper (docker-credential-NAME) on this machine."""
 
+    @_builtins.property
+    def rejoin_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The host:port addresses that a user has just given to `swarm join`. The manager asks there whether it still is one."""
+
     def __init__(
         self,
         *,
@@ -129,10 +134,11 @@ class ManagerConfig(_message.Message):
         restore_index: _builtins.int = ...,
         credential_helpers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         cgroup_parent: _builtins.str = ...,
+        rejoin_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["init", b"init"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "cgroup_parent", b"cgroup_parent", "cluster_id", b"cluster_id", "credential_helpers", b"credential_helpers", "hostname", b"hostname", "identity_directory", b"identity_directory", "init", b"init", "join_addresses", b"join_addresses", "listen_address", b"listen_address", "metrics_address", b"metrics_address", "node_id", b"node_id", "raft_directory", b"raft_directory", "restore_file", b"restore_file", "restore_index", b"restore_index", "root_key", b"root_key", "socket", b"socket", "unlock_keys", b"unlock_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "cgroup_parent", b"cgroup_parent", "cluster_id", b"cluster_id", "credential_helpers", b"credential_helpers", "hostname", b"hostname", "identity_directory", b"identity_directory", "init", b"init", "join_addresses", b"join_addresses", "listen_address", b"listen_address", "metrics_address", b"metrics_address", "node_id", b"node_id", "raft_directory", b"raft_directory", "rejoin_addresses", b"rejoin_addresses", "restore_file", b"restore_file", "restore_index", b"restore_index", "root_key", b"root_key", "socket", b"socket", "unlock_keys", b"unlock_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,12 +47,17 @@ class Entry(_message.Message):
     TYPE_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     PROPOSAL_ID_FIELD_NUMBER: _builtins.int
+    CHECKS_STATE_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     index: _builtins.int
     type: Global___Entry.Type.ValueType
     data: _builtins.bytes
     proposal_id: _builtins.int
-    """Chosen by the proposer to recognise its own entry when it is applied; 0 = no proposer waits."""
+    """Chosen by the proposer to recognise its own entry when it is applied; 0 = no proposer waits. In the first entry of
+    a term, it is TermStart.incarnation.
+    """
+    checks_state: _builtins.bool
+    """Each member hashes its state when it applies this entry, which has no data."""
     def __init__(
         self,
         *,
@@ -61,10 +66,11 @@ class Entry(_message.Message):
         type: Global___Entry.Type.ValueType = ...,
         data: _builtins.bytes = ...,
         proposal_id: _builtins.int = ...,
+        checks_state: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "index", b"index", "proposal_id", b"proposal_id", "term", b"term", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_state", b"checks_state", "data", b"data", "index", b"index", "proposal_id", b"proposal_id", "term", b"term", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -254,24 +260,131 @@ class SnapshotMeta(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     CONF_STATE_FIELD_NUMBER: _builtins.int
+    TERM_STARTS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     term: _builtins.int
     @_builtins.property
     def conf_state(self) -> Global___ConfState: ...
+    @_builtins.property
+    def term_starts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TermStart]:
+        """The newest terms up to index, oldest first. Releases before 0.6.0 record none."""
+
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         term: _builtins.int = ...,
         conf_state: Global___ConfState | None = ...,
+        term_starts: _abc.Iterable[Global___TermStart] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["conf_state", b"conf_state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conf_state", b"conf_state", "index", b"index", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conf_state", b"conf_state", "index", b"index", "term", b"term", "term_starts", b"term_starts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SnapshotMeta: _TypeAlias = SnapshotMeta  # noqa: Y015
+
+@_typing.final
+class TermStart(_message.Message):
+    """TermStart identifies the first entry of a term."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    term: _builtins.int
+    incarnation: _builtins.int
+    """A random id of the leader's process; 0 before release 0.6.0."""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        term: _builtins.int = ...,
+        incarnation: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "index", b"index", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TermStart: _TypeAlias = TermStart  # noqa: Y015
+
+@_typing.final
+class StateHash(_message.Message):
+    """StateHash is the hash of a member's state at one index."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    ENCODING_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    digest: _builtins.bytes
+    encoding: _builtins.str
+    """The versions of flota and protobuf. Other versions may serialize the same state differently."""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        digest: _builtins.bytes = ...,
+        encoding: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "encoding", b"encoding", "index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StateHash: _TypeAlias = StateHash  # noqa: Y015
+
+@_typing.final
+class MemberHistory(_message.Message):
+    """MemberHistory is what members compare to detect that they have diverged (manager/raft/history.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RAFT_ID_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
+    TERM_STARTS_FIELD_NUMBER: _builtins.int
+    CONF_STATE_FIELD_NUMBER: _builtins.int
+    LEADS_FIELD_NUMBER: _builtins.int
+    STATE_HASH_FIELD_NUMBER: _builtins.int
+    raft_id: _builtins.int
+    term: _builtins.int
+    commit: _builtins.int
+    leads: _builtins.bool
+    """Whether it is the leader, and has committed an entry of its term."""
+    @_builtins.property
+    def term_starts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TermStart]:
+        """The newest terms of its log without a gap, oldest first, including uncommitted ones."""
+
+    @_builtins.property
+    def conf_state(self) -> Global___ConfState: ...
+    @_builtins.property
+    def state_hash(self) -> Global___StateHash: ...
+    def __init__(
+        self,
+        *,
+        raft_id: _builtins.int = ...,
+        term: _builtins.int = ...,
+        commit: _builtins.int = ...,
+        term_starts: _abc.Iterable[Global___TermStart] | None = ...,
+        conf_state: Global___ConfState | None = ...,
+        leads: _builtins.bool = ...,
+        state_hash: Global___StateHash | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["conf_state", b"conf_state", "state_hash", b"state_hash"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "conf_state", b"conf_state", "leads", b"leads", "raft_id", b"raft_id", "state_hash", b"state_hash", "term", b"term", "term_starts", b"term_starts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemberHistory: _TypeAlias = MemberHistory  # noqa: Y015
 
 @_typing.final
 class RaftMessage(_message.Message):
@@ -398,6 +511,7 @@ class RaftBatch(_message.Message):
     TROUBLE_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     TIMINGS_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     trouble: _builtins.str
     """Why the sender cannot write to its disk, and so neither votes nor acknowledges; empty = it can."""
     feature_level: _builtins.int
@@ -414,6 +528,10 @@ class RaftBatch(_message.Message):
     def timings(self) -> Global___MemberTimings:
         """Set in the first batch of a stream, and whenever it has changed. Releases before 0.5.0 never set it."""
 
+    @_builtins.property
+    def history(self) -> Global___MemberHistory:
+        """Set in the first batch of a stream, with each new term, and every few seconds. Releases before 0.6.0 never set it."""
+
     def __init__(
         self,
         *,
@@ -422,10 +540,11 @@ class RaftBatch(_message.Message):
         trouble: _builtins.str = ...,
         feature_level: _builtins.int = ...,
         timings: Global___MemberTimings | None = ...,
+        history: Global___MemberHistory | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender", "timings", b"timings"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "sender", b"sender", "timings", b"timings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level", "messages", b"messages", "sender", b"sender", "timings", b"timings", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level", "history", b"history", "messages", b"messages", "sender", b"sender", "timings", b"timings", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -550,6 +669,7 @@ class RaftCheckResponse(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     OTHER_ADDRESSES_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     """The callee's advertised host:port; empty during its startup, and from older releases."""
@@ -557,16 +677,21 @@ class RaftCheckResponse(_message.Message):
     def other_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The addresses at which the callee currently reaches other managers, for a caller that has lost contact with them."""
 
+    @_builtins.property
+    def history(self) -> Global___MemberHistory:
+        """Unset during the callee's startup, and from releases before 0.6.0."""
+
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         address: _builtins.str = ...,
         other_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        history: Global___MemberHistory | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "other_addresses", b"other_addresses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "history", b"history", "node_id", b"node_id", "other_addresses", b"other_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

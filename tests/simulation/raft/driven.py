@@ -44,6 +44,8 @@ LEASING = RaftConfig(snapshot_entries=25, keep_entries=5, lease=0.4)
 class DrivenWorld:
     """A simulated Raft group of real drivers, with its network, disks and clients."""
 
+    has_restores = False
+
     def __init__(self, seed: int, directory: Path) -> None:
         self.random = Random(seed)
         self.directory = directory
@@ -83,11 +85,12 @@ class DrivenWorld:
     def pulse(self, wire: Wire, name: str) -> None:
         target = self.wires.get(name)
         if target is not None and wire.receiver is not None and (wire.name, name) not in self.cut and name in self._up:
-            target.heard[wire.receiver.raft.id] = asyncio.get_running_loop().time()
+            if target.accepts(wire.receiver.raft.id, wire.receiver.history.report):
+                target.heard[wire.receiver.raft.id] = asyncio.get_running_loop().time()
             target.timings[wire.receiver.raft.id] = wire.receiver.timings.report
 
     def carry(self, wire: Wire, sender: Receiver, name: str, data: bytes) -> None:
-        message = RaftMessage.FromString(data)
+        message, report = RaftMessage.FromString(data), sender.history.report
         lost = self.random.random() < self.loss
 
         def arrive() -> None:
@@ -105,7 +108,8 @@ class DrivenWorld:
                     sender.mark_removed("removed")
                 return
             assert target is not None
-            target.heard[sender.raft.id] = asyncio.get_running_loop().time()
+            if target.accepts(sender.raft.id, report):
+                target.heard[sender.raft.id] = asyncio.get_running_loop().time()
             target.timings[sender.raft.id] = sender.timings.report
             # Register the sender once for each stream, not for each message: a leader probes a newly connected member.
             if (sender, receiver) not in self.streams:
@@ -144,7 +148,7 @@ class DrivenWorld:
     def _on_election(self, node: Watched) -> None:
         self.trace(f"{node.member.node_id} leads in term {node.raft.term}")
 
-    async def start(self, name: str, join: str | None = None) -> None:
+    async def start(self, name: str, join: str | None = None, **options: Any) -> None:
         wire, state = Wire(self, name), State()
         self.wires[name] = wire
         self._up.add(name)
@@ -152,7 +156,7 @@ class DrivenWorld:
             node = await Watched.open(
                 self.directory / name, node_id=name, address=name, state_machine=state, transport=wire,  # type: ignore[arg-type]
                 join=join, config=self._config, random=Random(self.random.getrandbits(32)),
-                metrics=RaftMetrics(CollectorRegistry()),
+                metrics=RaftMetrics(CollectorRegistry()), **options,
             )  # fmt: skip
         except FlotaError:
             self._up.discard(name)

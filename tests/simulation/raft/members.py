@@ -14,6 +14,7 @@ from flota.v1.raft_pb2 import (
     Entry,
     HardState,
     Member,
+    MemberHistory,
     MemberTimings,
     RaftCheckResponse,
     RaftJoinResponse,
@@ -47,6 +48,10 @@ class State(Registers):
     def snapshot(self) -> Callable[[], Iterable[bytes]]:
         data = self.dump()
         return lambda: (data[at : at + PIECE] for at in range(0, len(data), PIECE))
+
+    def hasher(self) -> Callable[[], bytes]:
+        data = self.dump()
+        return lambda: data
 
     def restore(self, pieces: Iterable[bytes], index: int) -> None:
         self.load(b"".join(pieces))
@@ -84,6 +89,7 @@ class Watched(RaftNode):
 
     def _send_urgent(self) -> None:
         # After each tick and each message.
+        assert self._world.has_restores or not self.history.conflicts, "a false conflict of logs"
         self._world.invariants.check(self)
         super()._send_urgent()
 
@@ -141,6 +147,7 @@ class Wire:
         self.receiver: Receiver | None = None
         self.heard: dict[int, float] = {}
         self.timings: dict[int, MemberTimings] = {}
+        self._reports: dict[int, MemberHistory] = {}
         self._peers: dict[int, str] = {}
 
     def attach(self, receiver: Receiver) -> None:
@@ -171,6 +178,20 @@ class Wire:
     async def ask(self, address: str) -> RaftCheckResponse | None:
         await asyncio.sleep(0.002)
         return RaftCheckResponse(node_id=address, address=address) if self.world.connected(self.name, address) else None
+
+    async def identify(self, address: str) -> RaftCheckResponse:
+        await self.check(address)
+        receiver = self.world.wires[address].receiver
+        return RaftCheckResponse(node_id=address, history=receiver and receiver.history.current())
+
+    def accepts(self, sender: int, report: MemberHistory) -> bool:
+        """Pass on a report that is new, and return whether its sender's log is free of conflicts."""
+        if self.receiver is None:
+            return True
+        if self._reports.get(sender) is not report:
+            self._reports[sender] = report
+            self.receiver.history.compare(sender, report)
+        return sender not in self.receiver.history.conflicts
 
     def redirect(self, raft_id: int, address: str) -> None:
         assert address == self._peers.get(raft_id, address), "no member changes its address here"

@@ -27,13 +27,23 @@ class Disks:
         self._sizes: dict[tuple[int, int], int] = {}
         self._names: dict[tuple[int, int], set[str]] = {}
         self._syncs_left: int | None = None
+        # May raise the error of a failing disk.
+        self.before_sync: Callable[[int], None] = lambda descriptor: None
 
     def take_over(self, patch: pytest.MonkeyPatch) -> None:
         """Replace fsync and fdatasync, so that nothing waits for a real disk."""
         patch.setattr(os, "fsync", self._sync)
         patch.setattr(os, "fdatasync", self._sync)
 
+    def sync_tree(self, directory: Path) -> None:
+        """Count everything in the directory as durable."""
+        for path in [directory, *directory.rglob("*")]:
+            descriptor = os.open(path, os.O_RDONLY)
+            self._sync(descriptor)
+            os.close(descriptor)
+
     def _sync(self, descriptor: int) -> None:
+        self.before_sync(descriptor)
         if self._syncs_left is not None:
             if self._syncs_left == 0:
                 raise PowerCut

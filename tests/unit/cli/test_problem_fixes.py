@@ -6,15 +6,19 @@ The commands and the leader's loops are real. The agents are simulated.
 import json
 import shlex
 from contextlib import nullcontext
+from dataclasses import replace
 from subprocess import CompletedProcess
+from types import SimpleNamespace
 
 import pytest
 
 from flota.manager.controllers.notifications.loop import Notifications
+from flota.manager.controllers.roles import RoleManager
 from flota.manager.operations.notifiers import create_notifier
 from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.metrics import ProblemMetrics
 from flota.rpc.auth.callers import current_caller
+from flota.v1.types_pb2 import NODE_ROLE_MANAGER
 from tests.cluster.problems.frame import IN_PROCESS, Scene, all_rows
 
 
@@ -30,6 +34,16 @@ class SceneInProcess(Scene):
         done = self._run(*words)
         assert not (check and done.status), done
         return done.out
+
+    def add_diverged_manager(self, name):
+        cluster = self._daemon.cluster
+        self._daemon.run(cluster.add_node(name, NODE_ROLE_MANAGER))
+        cluster.members[-1] = replace(cluster.members[-1], diverged=True)
+
+        async def remove_member(node_id):
+            cluster.members = [member for member in cluster.members if member.node_id != node_id]
+
+        self._daemon.begin_soon(RoleManager(cluster.store, SimpleNamespace(remove_member=remove_member), "").run())
 
     def execute(self, node_name, line, input):
         program, *words = shlex.split(line)

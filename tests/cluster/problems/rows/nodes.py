@@ -4,7 +4,7 @@ import json
 import shutil
 import time
 
-from tests.cluster.problems.frame import row
+from tests.cluster.problems.frame import IN_PROCESS, row
 from tests.cluster.waiting import wait_until
 
 
@@ -121,6 +121,12 @@ def hanging_disk(scene):
     scene.flota("node", "update", "--label-add", "change=1", "m1")
     scene.run_fix((yield))
     scene.fault("m3", "disk-hangs").unlink()
+
+
+@row("manager-diverged", IN_PROCESS, "m2", "manager m2 has another state")
+def diverged_manager(scene):
+    scene.add_diverged_manager("m2")
+    yield
 
 
 @row("manager-disk-slow", "managers", "m2", "manager m2 has a slow disk", stage=2, shows="the disk is slow")

@@ -126,6 +126,16 @@ async def test_a_demotion_must_leave_a_quorum(cluster: Cluster) -> None:
     assert (await update(cluster, "m3", desired_role=WORKER)).spec.desired_role == WORKER
 
 
+async def test_the_only_voter_can_be_demoted_straight_after_the_promotion_of_a_ready_node(cluster: Cluster) -> None:
+    await cluster.add_node("w1", WORKER, DOWN)
+    await cluster.add_node("w2")
+    await update(cluster, "w1", desired_role=MANAGER)
+    with refused(FailedPrecondition, "demoting node m1 would leave 0 reachable …"):
+        await update(cluster, "m1", desired_role=WORKER)
+    await update(cluster, "w2", desired_role=MANAGER)
+    assert (await update(cluster, "m1", desired_role=WORKER)).spec.desired_role == WORKER
+
+
 async def test_a_pending_promotion_can_be_cancelled(cluster: Cluster) -> None:
     await cluster.add_node("w1")
     assert (await update(cluster, "w1", desired_role=MANAGER)).role == WORKER

@@ -1,6 +1,7 @@
 """Managers with real certificates, servers on loopback and directories on disk, for tests and benchmarks of Raft."""
 
 import asyncio
+import hashlib
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -44,6 +45,10 @@ class Register:
     def snapshot(self) -> Callable[[], Iterable[bytes]]:
         frozen = list(self.applied)
         return lambda: (b"%d %s\n" % (index, data.hex().encode()) for index, data in frozen)
+
+    def hasher(self) -> Callable[[], bytes]:
+        write = self.snapshot()
+        return lambda: hashlib.sha256(b"".join(write())).digest()
 
     def restore(self, pieces: Iterable[bytes], index: int) -> None:
         self.reader(pieces, index)()

@@ -7,6 +7,7 @@ import shutil
 import sys
 import threading
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -372,3 +373,12 @@ async def test_a_leader_reports_its_replacement_while_its_disk_hangs(machines: M
     finally:
         released.set()
         await waiting
+
+
+async def test_a_manager_whose_node_was_removed_says_so(machines: Machines) -> None:
+    first, second = await machines.up(2)
+    await machines.crash(second)
+    first.trust = replace(first.trust, removed_nodes=frozenset({"m2"}))
+    await machines.start(second)
+    await eventually(second.node.removed.is_set)
+    assert str(second.node.quorum.error()) == "this node was removed from the swarm's managers"

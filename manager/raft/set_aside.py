@@ -1,0 +1,49 @@
+"""Keeps the log of a member that has rejoined under a new id, as a complete Raft directory: RAFT/set-aside-NUMBER.
+
+The running member only writes its new identity to RAFT/successor.json. The next start moves the files, and can repeat
+that after a crash at any point. All calls block.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+
+from flota.base.durable_files import sync_directory, write_durably
+from flota.manager.raft.encryption import KEYS, KeyRing
+from flota.manager.raft.interface import StorageCorrupt, StorageLocked
+
+_log = structlog.get_logger("raft")
+MEMBER, SUCCESSOR = "member.json", "successor.json"
+_PREFIX, _UNFINISHED = "set-aside-", "setting-aside"
+
+
+def finish(directory: Path) -> None:
+    """Set the log aside if the member has a successor. Raises OSError."""
+    unfinished = directory / _UNFINISHED
+    if (directory / SUCCESSOR).exists():
+        unfinished.mkdir(mode=0o700, exist_ok=True)
+        # The keys also stay in place: with autolock, they protect the node's private key.
+        for name in (KEYS, MEMBER):
+            write_durably(unfinished / name, (directory / name).read_bytes())
+        for name in ("log", "snapshots"):
+            if not (unfinished / name).exists():
+                (directory / name).rename(unfinished / name)
+        sync_directory(unfinished)
+        sync_directory(directory)
+        (directory / SUCCESSOR).replace(directory / MEMBER)
+        sync_directory(directory)
+    if unfinished.exists():
+        number = 1
+        while (kept := directory / f"{_PREFIX}{number}").exists():
+            number += 1
+        unfinished.rename(kept)
+        _log.warning("this manager has set its log aside, and gets the state of the others", path=str(kept))
+
+
+def renew_keys(directory: Path, former_kek: bytes, kek: bytes | None) -> None:
+    """Apply a change of autolock to the logs that were set aside, which also hold secrets. Raises OSError."""
+    for keys in directory.glob(f"{_PREFIX}*/{KEYS}"):
+        # Keys that cannot be opened expose nothing.
+        with suppress(StorageLocked, StorageCorrupt):
+            KeyRing.open(keys.parent, [former_kek]).renew(kek)
