@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.cluster.swarm import Swarm
 from tests.needs import TOOLS
-from tests.storm import bugs, checks, faults, growth, machines, recovery, upgrade, volumes, week, year
+from tests.storm import bugs, checks, faults, growth, machines, recovery, roles, upgrade, volumes, week, year
 from tests.storm.storm import Storm
 
 PARTS = {"services": faults.FAULTS, "volumes": volumes.FAULTS, "releases": week.EPISODES, "upgrade": upgrade.FAULTS}
@@ -33,7 +33,9 @@ def main():
     parser = argparse.ArgumentParser(prog="python -m tests.storm")
     parser.add_argument("--seed", type=int, default=random.randrange(100_000))
     parser.add_argument("--minutes", type=float, help="how long faults go on in each part, or how long the year takes")
-    parser.add_argument("--part", choices=[*PARTS, "recovery", "year"], help="only this one; year runs only so")
+    parser.add_argument(
+        "--part", choices=[*PARTS, "recovery", "roles", "year"], help="only this one; year runs only so"
+    )
     parser.add_argument("--only", nargs="+", choices=kinds, metavar="FAULT", help=f"some of: {', '.join(kinds)}")
     parser.add_argument("--bugs", choices=bugs.STORMS, help="run this storm with seeded bugs: each must be caught")
     options = parser.parse_args()
@@ -46,11 +48,14 @@ def main():
     if options.part == "year":
         return 0 if _run("year", (), options.seed, year.MINUTES if options.minutes is None else options.minutes) else 1
     outcomes = []
+    minutes = _MINUTES if options.minutes is None else options.minutes
     for part in [options.part] if options.part else PARTS:
         if chosen := [fault for fault in PARTS.get(part, ()) if fault.__name__ in (options.only or kinds)]:
-            outcomes.append(_run(part, chosen, options.seed, _MINUTES if options.minutes is None else options.minutes))
+            outcomes.append(_run(part, chosen, options.seed, minutes))
     if options.part in (None, "recovery") and not options.only:
         outcomes.append(recovery.run(Path("build/storm/recovery")))
+    if options.part in (None, "roles") and not options.only:
+        outcomes.append(roles.run(options.seed, minutes, Path(f"build/storm/{options.seed}-roles")))
     if not outcomes:
         parser.error(f"the part {options.part} has none of these faults")
     return 0 if all(outcomes) else 1
