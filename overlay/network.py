@@ -142,6 +142,7 @@ class Network:
             publisher,
             lambda: filter(None, map(self._model.networks.get, wanted.in_use())),
             self._reconcile_all,
+            self._follow_mtu,
         )
         reconciler.on_refusal = self._repair.check_now
         self.wan = Wan(self._model, underlay, kernel, self._reconcile_all, self._repair.check_now)
@@ -410,6 +411,22 @@ class Network:
                 await self._set_membership(self._node_id, self._local_address, self._vxlan_port, self._segments.linger)
                 self._reconcile_all()
                 self.wan.reach_changed()
+
+    async def _follow_mtu(self) -> None:
+        """Adapt the networks to a new MTU of the interface that has the node's address."""
+        underlay = self._underlay
+
+        def update() -> bool:
+            mtu, is_translated = interface_of(underlay.address)
+            # An address that has just vanished says nothing about the MTU.
+            if mtu == underlay.mtu or is_translated:
+                return False
+            underlay.mtu = mtu
+            return True
+
+        if await self._kernel.call(update):
+            self._reconcile_all()
+            self.wan.reach_changed()
 
     async def _set_membership(self, node_id: str, local_address: str, vxlan_port: int, linger: float) -> None:
         self._node_id = self._wanted.node_id = node_id

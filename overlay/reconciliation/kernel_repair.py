@@ -10,7 +10,7 @@ Missing state is restored on the kernel thread. Published ports are restored by 
 import asyncio
 import itertools
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
 import structlog
@@ -50,6 +50,7 @@ class KernelRepair:
         publisher: Publisher,
         networks: Callable[[], Iterable[Network]],
         lost: Callable[[], None],
+        follow_mtu: Callable[[], Awaitable[None]],
     ) -> None:
         self._kernel = kernel
         self._segments = segments
@@ -57,6 +58,7 @@ class KernelRepair:
         self._publisher = publisher
         self._networks = networks
         self._lost = lost
+        self._follow_mtu = follow_mtu
         self._wake = asyncio.Event()
         self._rules = True
         # The time and duration of each network's last check, and the time of the last kernel error (monotonic).
@@ -113,6 +115,7 @@ class KernelRepair:
             lost = await self._kernel.call(partial(self._segments.repair, rules=rules))
             lost |= rules and await self._publisher.reread_rules()
             lost |= await self._publisher.addresses_changed()
+            await self._follow_mtu()
         self._rules |= firewalls.failed or node.failed
         if await self._check_networks() or lost:
             self._lost()

@@ -13,18 +13,26 @@ from pathlib import Path
 
 from tests.cluster.swarm import Swarm
 from tests.needs import TOOLS
-from tests.storm import bugs, checks, faults, growth, machines, recovery, roles, upgrade, volumes, week, year
+from tests.storm import bugs, checks, faults, flows, growth, machines, recovery, roles, upgrade, volumes, week, year
 from tests.storm.storm import Storm
 
-PARTS = {"services": faults.FAULTS, "volumes": volumes.FAULTS, "releases": week.EPISODES, "upgrade": upgrade.FAULTS}
+PARTS = {
+    "services": faults.FAULTS,
+    "volumes": volumes.FAULTS,
+    "releases": week.EPISODES,
+    "upgrade": upgrade.FAULTS,
+    "flows": flows.FAULTS,
+}
 # The class and the checks of each part.
 _KINDS = {
     "services": (Storm, checks.ROWS),
     "volumes": (volumes.VolumeStorm, volumes.ROWS),
     "releases": (week.WeekStorm, week.ROWS),
     "upgrade": (upgrade.UpgradeStorm, checks.ROWS),
+    "flows": (flows.FlowStorm, flows.ROWS),
     "year": (year.YearStorm, year.ROWS),
 }
+_REPLACEMENTS = {"year": year.SHORT_HISTORY, "flows": flows.KEY_ROTATION}
 _MINUTES = 5.0
 
 
@@ -85,7 +93,7 @@ def _storm(part, chosen, seed, minutes, evidence, seeded=None):
         # The lab's nodes see /var/tmp.
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="storm-", dir="/var/tmp")))
         python = upgrade.previous_python(folder / "release") if part == "upgrade" else None
-        replacements = (year.SHORT_HISTORY if part == "year" else {}) | (seeded.replacements() if seeded else {})
+        replacements = _REPLACEMENTS.get(part, {}) | (seeded.replacements() if seeded else {})
         lab, hardware = stack.enter_context(machines.booted(replacements, python, tls_clocks=part == "year"))
         storm = kind(stack.enter_context(Swarm(lab)), folder, seed, hardware)
         if seeded:

@@ -43,14 +43,17 @@ class LostTasks:
             await asyncio.gather(self._probe(withdrawn), asyncio.sleep(_INTERVAL))
 
     def _withdrawn(self) -> dict[str, list[NetworkPeer]]:
-        """The remote tasks without new connections whose silence would mean that they are lost, by node ID."""
+        """The remote tasks whose silence would mean that they are lost, by node ID."""
         found: dict[str, list[NetworkPeer]] = {}
         for network_id in self._wanted.model.networks:
             peers, services = self._wanted.model.by_id(network_id)
             for peer in peers.values():
-                if peer.ready or peer.starting or not peer.addresses or peer.node_id == self._wanted.node_id:
+                # A service's last task stays ready on a DOWN node. Its misses count while its replacement starts.
+                if (peer.ready or peer.starting) and not peer.node_down:
                     continue
-                if peer.service_id in services and (peer.node_down or services[peer.service_id].answers_probes):
+                service = services.get(peer.service_id)
+                is_remote = peer.addresses and peer.node_id != self._wanted.node_id
+                if is_remote and service is not None and (peer.node_down or service.answers_probes):
                     found.setdefault(peer.node_id, []).append(peer)
         return found
 

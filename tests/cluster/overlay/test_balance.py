@@ -93,6 +93,25 @@ def test_a_task_reaches_its_own_service_even_when_balanced_to_itself(cluster: Cl
     assert Counter(line.split()[0] for line in lines) == {"10.90.1.11": 3, "10.90.1.12": 3, "10.90.1.13": 3}
 
 
+# Makes the task a VPN server for the namespace $1, with a veth pair as the tunnel.
+VPN = """set -e
+ip link add tun0 up type veth peer name tun0 netns $1; ip address add 10.91.0.1/24 dev tun0
+ip -n $1 address add 10.91.0.2/24 dev tun0; ip -n $1 link set tun0 up; ip -n $1 route add 10.90.1.0/24 via 10.91.0.1
+echo 1 >/proc/sys/net/ipv4/ip_forward
+nft 'table ip vpn { chain out { type nat hook postrouting priority 100; masquerade; }; }'
+"""
+
+
+def test_forwarded_packets_reach_virtual_addresses(cluster: Cluster) -> None:
+    cluster.a.inside(CLIENT, f"set {cluster.machines.wire}; {VPN}")
+    assert len(set(cluster.outside(_WITH_NAMES + ASK.format(count=3)))) == 3
+
+
+def test_tasks_follow_a_new_mtu_of_their_node(cluster: Cluster) -> None:
+    cluster.a.sh("ip link set eth0 mtu 1400")
+    wait_until(lambda: "mtu 1350" in cluster.a.inside(CLIENT, "ip link show eth0"), "the task's MTU", 60)
+
+
 def test_connections_are_refused_without_a_ready_task(cluster: Cluster) -> None:
     for one in WEBS:
         cluster.ready(one, False)

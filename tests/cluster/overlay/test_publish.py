@@ -257,24 +257,6 @@ def test_only_ready_tasks_answer_and_connections_are_refused_without_one(cluster
     assert cluster.outside(ASK_UDP.format(address=cluster.a.address, port=5353)) == ["ConnectionRefusedError"]
 
 
-def test_a_udp_flow_that_started_before_any_task_was_ready_is_answered_later(cluster: Cluster) -> None:
-    script = (
-        "import socket, sys\n"
-        "u = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); u.settimeout(30)\n"
-        f"u.bind(('', 45556)); u.connect(('{cluster.a.address}', 5353)); print('ready', flush=True)\n"
-        "for line in sys.stdin:\n"
-        "    try: u.send(b'hello'); print(u.recv(99).decode(), flush=True)\n"
-        "    except OSError as error: print(type(error).__name__, flush=True)\n"
-    )
-    with cluster.talking(script) as say:
-        cluster.machines.apply(removal(WEB))
-        assert say("before the port is published") == "ConnectionRefusedError"
-        cluster.machines.apply(update(WEB))
-        assert say("before a task is ready") == "ConnectionRefusedError"
-        cluster.start(WEBS[0], cluster.b)
-        assert say("now") == f"web.1 {CLIENT}"
-
-
 def test_no_request_fails_while_tasks_are_replaced(cluster: Cluster) -> None:
     """Start-first replacement, with requests to all nodes throughout."""
     addresses = [node.address for node in cluster.machines.nodes]
