@@ -27,7 +27,7 @@ from flota.manager.controllers.unjoined_nodes import UnjoinedNodeReaper
 from flota.manager.dispatcher import Dispatcher
 from flota.manager.dispatcher.images.replicator import ImageReplicator
 from flota.manager.nodecalls import NodeCalls
-from flota.manager.nodecalls.registry import keep_image
+from flota.manager.nodecalls.registry import WorkerRegistry, keep_image
 from flota.manager.operations import Operations
 from flota.manager.operations.rollbacks import rollback_refusal
 from flota.manager.operations.slice_meaning import record_stored_meanings
@@ -152,7 +152,11 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         *(external(_reused(loop)) for loop in parts.external_servicers),
         _alone(
             lambda: ImageReplicator(
-                store, dispatcher.image_holders, partial(keep_image, node_calls), dispatcher.credentials
+                store,
+                dispatcher.image_holders,
+                partial(keep_image, node_calls),
+                partial(WorkerRegistry, node_calls, credentials=dispatcher.credentials),
+                dispatcher.credentials,
             )
         ),
         _alone(lambda: Prefetcher(store, clock, node_calls, dispatcher.credentials)),

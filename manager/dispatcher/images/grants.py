@@ -1,20 +1,35 @@
 """Decides which services get a private image from other nodes when its registry does not give it out.
 
-A service is granted the images that it has run, and those that another service has run with the same stored login.
-Tasks are the evidence. Because old tasks are deleted, the leader also records the grants in the service's history.
-Images are identified by `image_key`.
+A service is granted an image once it has run it, and the image's registry has accepted the service's login. Running it
+is not enough, because a node runs a cached image for every service. Services with the same stored login share a grant.
+Grants are stored in the service's history. Images are identified by `image_key`.
 """
 
+import asyncio
 import copy
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import NamedTuple
 
+import structlog
+
+from flota.base.background import TaskGroup
 from flota.manager.dispatcher.images.holders import ImageHolders
-from flota.manager.store import Store
+from flota.manager.operations.image_pins import Registry, resolve
+from flota.manager.store import Store, StoreError, Transaction
+from flota.rpc.errors import FlotaError, PermissionDenied
 from flota.specs.image_ownership import image_key
+from flota.specs.rules.images import same_registry
 from flota.specs.services.hooks import steps_of
 from flota.specs.services.task_images import for_node, images_of
-from flota.v1.objects_pb2 import Service, ServiceHistory, Task
+from flota.v1.image_references import ImageReference
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import Mount, TaskState
+
+_log = structlog.get_logger("dispatcher")
+_MAX_CONCURRENT = 4
+# Seconds between the checks of one claim.
+_MIN_BACKOFF, _MAX_BACKOFF = 5.0, 3600.0
 
 
 def is_granted(store: Store, service_id: str, key: str) -> bool:
@@ -22,38 +37,97 @@ def is_granted(store: Store, service_id: str, key: str) -> bool:
     service = store.services.get(service_id)
     if service is None:
         return False
-    if _has_run(store, service, key):
+    if key in _grants(store, service):
         return True
     login = service.spec.task.container.registry_auth
     for other in store.services if login else ():
         container = other.spec.task.container
-        if container.registry_auth == login and image_key(container.image) == key and _has_run(store, other, key):
+        if container.registry_auth == login and image_key(container.image) == key and key in _grants(store, other):
             return True
     return False
 
 
-def with_new_grants(store: Store, holders: ImageHolders, service: Service) -> ServiceHistory | None:
-    """Return the service's history with the grants that only its tasks show so far; None if there are none."""
+def _grants(store: Store, service: Service) -> Sequence[str]:
     history = store.histories.get(service.id)
-    if history is None:
-        return None
-    images = (*images_of(service.spec.task), *images_of(service.previous_spec.task))
-    keys = set(map(image_key, images))
-    unrecorded = keys.difference(history.granted_images)
-    new = {key for key in unrecorded if holders.may_be_private(key) and _has_run(store, service, key)}
-    if not new:
-        return None
-    keys.update(image_key(image) for revision in history.revisions for image in images_of(revision.spec.task))
-    changed = copy.deepcopy(history)
-    changed.granted_images[:] = sorted(new | keys.intersection(history.granted_images))
-    return changed
+    return history.granted_images if history is not None else ()
 
 
-def _has_run(store: Store, service: Service, key: str) -> bool:
-    history = store.histories.get(service.id)
-    if history is not None and key in history.granted_images:
-        return True
-    return any(key in map(image_key, _images_run(store, task)) for task in store.tasks.by("service", service.id))
+class Claim(NamedTuple):
+    """A service's image that may be private and is not granted yet, and the login with which its nodes pull it."""
+
+    service_id: str
+    image: str
+    login: str
+
+
+class Granter:
+    """Asks registries about claims, and stores the grants. `registry_of` gives access to registries from a node."""
+
+    def __init__(self, store: Store, registry_of: Callable[[str], Registry]) -> None:
+        self._store, self._registry_of = store, registry_of
+        self._checks: dict[Claim, asyncio.Task[None]] = {}
+        self._limiter = asyncio.Semaphore(_MAX_CONCURRENT)
+
+    def check(self, claims: set[Claim], holders: ImageHolders, group: TaskGroup) -> None:
+        """Start a check for each new claim, and forget the claims that no service has any more."""
+        for claim in self._checks.keys() - claims:
+            self._checks.pop(claim).cancel()
+        for claim in sorted(claims - self._checks.keys()):
+            self._checks[claim] = group.create_task(self._check(claim, holders), name=f"grant {claim.image}")
+
+    async def _check(self, claim: Claim, holders: ImageHolders) -> None:
+        backoff = _MIN_BACKOFF
+        while True:
+            try:
+                async with self._limiter:
+                    if await self._is_accepted(claim, holders):
+                        await self._store.update(partial(_record, claim))
+                        return
+            except PermissionDenied:
+                # Frequent attempts with a wrong password could lock its account.
+                backoff = _MAX_BACKOFF
+            except (FlotaError, StoreError) as error:
+                _log.debug("cannot check a service's registry login", image=claim.image, reason=str(error))
+            await asyncio.sleep(backoff)
+            backoff = min(2 * backoff, _MAX_BACKOFF)
+
+    async def _is_accepted(self, claim: Claim, holders: ImageHolders) -> bool:
+        # A node that has run the image already knows the login, and may reach a registry that the managers cannot.
+        node_id = last_node_to_run(self._store, claim.service_id, image_key(claim.image))
+        if not node_id:
+            return False
+        digest = (await resolve(self._registry_of(node_id), claim.image, claim.login)).digest
+        held = holders.find(digest, node_id)
+        # A node resolves an image ID by itself, and any other repository could claim to have the digest.
+        repositories = held.private_repositories
+        return held.id != digest and (not repositories or ImageReference.parse(claim.image).name in repositories)
+
+
+def claims_of(store: Store, holders: ImageHolders, service: Service) -> Iterator[Claim]:
+    """Yield the claims of the service's current and previous spec."""
+    for spec in (service.spec.task, service.previous_spec.task):
+        for image in images_of(spec):
+            key = image_key(image)
+            is_open = holders.may_be_private(key) and key not in _grants(store, service)
+            if is_open and last_node_to_run(store, service.id, key):
+                login = spec.container.registry_auth if same_registry(image, spec.container.image) else ""
+                yield Claim(service.id, image, login)
+
+
+def _record(claim: Claim, tx: Transaction) -> None:
+    """Store the grant, and drop those of images to which the service cannot return."""
+    service, history = tx.services.get(claim.service_id), copy.deepcopy(tx.histories.get(claim.service_id))
+    if service is not None and history is not None:
+        specs = (service.spec, service.previous_spec, *(revision.spec for revision in history.revisions))
+        keys = {image_key(image) for spec in specs for image in images_of(spec.task)}
+        history.granted_images[:] = sorted(keys & {*history.granted_images, image_key(claim.image)})
+        tx.update(history)
+
+
+def last_node_to_run(store: Store, service_id: str, key: str) -> str:
+    """Return the node of the service's newest task that has run the image, or ""."""
+    tasks = sorted(store.tasks.by("service", service_id), key=lambda task: -task.meta.created_at.seconds)
+    return next((task.node_id for task in tasks if key in map(image_key, _images_run(store, task))), "")
 
 
 def _images_run(store: Store, task: Task) -> Iterator[str]:

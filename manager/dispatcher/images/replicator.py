@@ -11,17 +11,17 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 
 import structlog
 
 from flota.base.background import TaskGroup
-from flota.manager.dispatcher.images.grants import with_new_grants
+from flota.manager.dispatcher.images.grants import Claim, Granter, claims_of
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.needed import NeededImages, Use
 from flota.manager.dispatcher.images.only_copies import OnlyCopies
 from flota.manager.dispatcher.images.service_copies import MissingCopy, missing_copies, standbys
-from flota.manager.store import Store, Transaction
+from flota.manager.operations.image_pins import Registry
+from flota.manager.store import Store
 from flota.rpc.errors import FlotaError
 from flota.specs.constraints import node_fits
 from flota.specs.image_ownership import image_key
@@ -30,7 +30,7 @@ from flota.specs.services.task_images import may_run_on
 from flota.v1 import features
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import KeepImageRequest
-from flota.v1.objects_pb2 import Node, Service, ServiceHistory
+from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import NodeRole, NodeState
 
 _log = structlog.get_logger("dispatcher")
@@ -42,7 +42,7 @@ _REPORTED_AFTER = 5.0
 _RETRY_AFTER = 60.0
 _COPY_LIMIT = 3600.0
 _AT_ONCE = 4
-# Services that are checked before other tasks may run, and grants that are written in one iteration.
+# Services that are checked before other tasks may run.
 _BATCH_SIZE = 20
 
 # Asks a node to copy an image from the others. Raises FlotaError.
@@ -71,12 +71,14 @@ class ImageReplicator:
         store: Store,
         holders: Callable[[], ImageHolders | None],
         keep: Keep,
+        registry_of: Callable[[str], Registry],
         credentials: Callable[[str], Awaitable[str]] | None = None,
     ) -> None:
         self._credentials = credentials
         self._store = store
         self._holders = holders
         self._keep = keep
+        self._granter = Granter(store, registry_of)
         self._needed = NeededImages(store)
         # The inputs and result of the last `_wanted` call.
         self._known: tuple[object, dict[str, _Wanted]] = None, {}
@@ -102,18 +104,17 @@ class ImageReplicator:
                 await asyncio.sleep(_PERIOD)
 
     async def _check_services(self, holders: ImageHolders, group: TaskGroup) -> None:
-        """Record new grants, and start the missing copies of each service's images."""
+        """Check new claims to private images, and start the missing copies of each service's images."""
         if not features.supports(self._store.cluster, features.SERVICE_IMAGE_COPIES):
             return
         standby_ids = standbys(self._store)
-        grants: list[ServiceHistory] = []
+        claims: set[Claim] = set()
         errors: dict[tuple[str, str], str] = {}
         on_standbys: dict[tuple[str, str], str] = {}
         for number, service in enumerate(list(self._store.services), 1):
             if number % _BATCH_SIZE == 0:
                 await asyncio.sleep(0)
-            if len(grants) < _BATCH_SIZE and (history := with_new_grants(self._store, holders, service)) is not None:
-                grants.append(history)
+            claims.update(claims_of(self._store, holders, service))
             nodes = standby_ids.get(service.spec.annotations.name, set())
             for missing in missing_copies(self._store, holders, service, nodes):
                 self._copy_for(service, missing, holders, group)
@@ -125,10 +126,7 @@ class ImageReplicator:
                 await asyncio.sleep(0)
         self._errors = {attempt: error for attempt, error in self._errors.items() if attempt in errors}
         holders.missing_on_standbys = on_standbys
-        for changed in grants:
-            # A failed write is retried in the next iteration.
-            with suppress(FlotaError):
-                await self._store.update(partial(Transaction.update, thing=changed))
+        self._granter.check(claims, holders, group)
 
     def _copy_for(self, service: Service, missing: MissingCopy, holders: ImageHolders, group: TaskGroup) -> None:
         """Start the copy, unless it has to wait. It goes to a node that could run the service, if there is one."""

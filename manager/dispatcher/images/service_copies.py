@@ -7,7 +7,7 @@ to a registry's digest needs two nodes in any case.
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from flota.manager.dispatcher.images.grants import is_granted
+from flota.manager.dispatcher.images.grants import is_granted, last_node_to_run
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.store import Store
@@ -65,9 +65,10 @@ def _second_copy(store: Store, holders: ImageHolders, service: Service, image: s
         return
     if _is_being_pulled(store, service, holder):
         return
+    if holders.may_be_private(key) and not is_granted(store, service.id, key):
+        return
     # Until an update has run its image, the other nodes of the service may still be prefetching it.
-    must_have_run = holders.may_be_private(key) or is_under_way(service)
-    if must_have_run and not is_granted(store, service.id, key):
+    if is_under_way(service) and not last_node_to_run(store, service.id, key):
         return
     candidates = (
         node

@@ -1410,8 +1410,8 @@ class ServiceHistory(_message.Message):
 
     @_builtins.property
     def granted_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The private images that the service has run, each as its digest or else its full name. Nodes give them to its tasks
-        even if the registry refuses.
+        """The private images whose registry has accepted the service's login, each as its digest or else its full name. Nodes
+        give them to its tasks even if the registry refuses.
         """
 
     def __init__(

@@ -8,6 +8,7 @@ from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.replicator import ImageReplicator
 from flota.rpc.errors import PermissionDenied
 from flota.v1.images_pb2 import HeldImage, HeldImages
+from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.scheduled import jobs
@@ -17,6 +18,18 @@ from tests.unit.manager.problems.support import found
 IMAGE = "sha256:" + "a" * 64
 DIGEST = "sha256:" + "b" * 64
 PRIVATE = HeldImages(port=1, images=[HeldImage(id=IMAGE, digests=[DIGEST], private_repositories=["r.test/app"])])
+
+
+class Registry:
+    """Registries as a node sees them. They have every digest, and accept one login."""
+
+    def __init__(self, node_id):
+        pass
+
+    async def resolve(self, reference, registry_auth):
+        if registry_auth != "e30=":
+            raise PermissionDenied("the login is refused")
+        return ResolveImageResponse(digest=reference.partition("@")[2])
 
 
 @on_virtual_time
@@ -33,7 +46,7 @@ async def test_an_image_that_no_other_node_may_copy_is_reported() -> None:
             return [one.text for one in await found(world.store, 0, "image-on-one-node")]
 
         def lead():
-            return asyncio.create_task(ImageReplicator(world.store, lambda: holders, keep).run())
+            return asyncio.create_task(ImageReplicator(world.store, lambda: holders, keep, Registry).run())
 
         holders.put(first.id, HeldImages(port=1, images=[HeldImage(id=IMAGE)]))
         task = f'container {{ image: "app:1@{IMAGE}" }} placement {{ constraints: "node.id=={first.id}" }}'
@@ -81,7 +94,7 @@ async def test_a_private_image_gets_a_second_copy_once_its_service_has_run_it() 
         task = f'container {{ image: "r.test/app@{DIGEST}" registry_auth: "e30=" }}'
         task += f' placement {{ constraints: "node.id!={excluded.id}" }}'
         web = await world.add(f"replicated {{ replicas: 0 }} task {{ {task} }}", "web")
-        replicator = asyncio.create_task(ImageReplicator(world.store, lambda: holders, keep).run())
+        replicator = asyncio.create_task(ImageReplicator(world.store, lambda: holders, keep, Registry).run())
         await asyncio.sleep(30)
         assert asked == []
         for replicas in (1, 0):
@@ -90,6 +103,13 @@ async def test_a_private_image_gets_a_second_copy_once_its_service_has_run_it() 
         assert asked == [(allowed.id, web.id, "")]
         assert not world.store.tasks.by("service", web.id)
         assert is_granted(world.store, web.id, DIGEST), "the grant outlasts the tasks"
+        await world.edit('task { container { registry_auth: "renewed" } }', "web")
+        for name, host, login in (("anonymous", "r", ""), ("refused", "r", "bad"), ("elsewhere", "other", "e30=")):
+            task = f'container {{ image: "{host}.test/app@{DIGEST}" registry_auth: "{login}" }}'
+            other = await world.add(f"replicated {{ replicas: 1 }} task {{ {task} }}", name)
+            await asyncio.sleep(30)
+            assert any(task.service_id == other.id for task in world.running())
+            assert not is_granted(world.store, other.id, DIGEST), name
         replicator.cancel()
 
 
@@ -114,7 +134,7 @@ async def test_a_standby_gets_the_image_and_is_listed_until_then() -> None:
         )
         home = VolumeHome(id="h", name="data", node_id=first.id, writers=["db"], copies=[{"node_id": standby.id}])
         await world.store.update(lambda tx: tx.create(home))
-        replicator = asyncio.create_task(ImageReplicator(world.store, lambda: holders, keep).run())
+        replicator = asyncio.create_task(ImageReplicator(world.store, lambda: holders, keep, Registry).run())
         await asyncio.sleep(30)
         (text,) = await listed()
         assert text.endswith("could not start service db, because it lacks an image: the login has expired")

@@ -18,7 +18,7 @@ from flota.v1.images_pb2 import (
     HeldImage,
     HeldImages,
 )
-from flota.v1.objects_pb2 import Service
+from flota.v1.objects_pb2 import Service, ServiceHistory
 from tests.unit.manager.dispatcher.swarm import MANAGER, Agent, Swarm, task
 
 ID = "sha256:" + "1" * 64
@@ -85,25 +85,22 @@ async def test_a_node_may_fetch_the_image_of_an_update_to_its_services(swarm: Sw
     assert [[source.node_id for source in claim.sources] for claim in claims] == [[], [], [], ["n2"]]
 
 
-async def test_a_private_image_is_granted_only_to_services_that_ran_it_or_share_their_login(swarm: Swarm) -> None:
+async def test_a_private_image_is_granted_only_to_services_with_an_accepted_login(swarm: Swarm) -> None:
     digest, agent = "sha256:" + "3" * 64, await swarm.node("n1")
     await agent.join()
     held = HeldImages(port=7946, images=[HeldImage(id=ID, digests=[digest], private_repositories=["r.test/app"])])
     await agent.stub.Heartbeat(HeartbeatRequest(session_id=agent.session_id, images=held))
-    logins = {"ran": "ours", "sibling": "ours", "anonymous": "", "guessing": "theirs", "skipped-step": ""}
+    logins = {"ran": "ours", "sibling": "ours", "anonymous": "", "guessing": "theirs"}
+    await swarm.create(ServiceHistory(id="ran", granted_images=[digest]))
     for name, login in logins.items():
         service = Service(id=name)
         service.spec.annotations.name = name
         container = service.spec.task.container
         container.image, container.registry_auth = f"r.test/app@{digest}", login
-        if name == "skipped-step":
-            container.pre_start.add(image=container.image)
-            container.image = "busybox"
         made = task(f"t-{name}", "n1")
         made.service_id = name
         made.spec.CopyFrom(service.spec.task)
-        if name in ("ran", "skipped-step"):
-            made.running_since.seconds = 1
+        made.running_since.seconds = 1
         await swarm.create(service)
         await swarm.create(made)
     for name in (*logins, ""):
