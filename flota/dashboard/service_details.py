@@ -13,6 +13,7 @@ from flota.client.formatting import seconds_of
 from flota.client.summaries import display_name
 from flota.dashboard.charts import size
 from flota.specs.docker_api.values import word
+from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate, RequestCounts
 from flota.v1.specs_pb2 import ServiceSpec
@@ -64,6 +65,10 @@ class MountLine(NamedTuple):
     source: str
     target: str
     read_only: bool
+
+    @property
+    def warning(self) -> str:
+        return f"The API socket {SOCKET_CONTROL}." if has_docker_socket(self.source) else ""
 
 
 def mounts(spec: ServiceSpec) -> list[MountLine]:

@@ -86,6 +86,9 @@ class Backend:
         self._kept.add(task)
         task.add_done_callback(self._kept.discard)
 
+    async def release(self) -> None:
+        """Called at the end of the request for which this backend was made."""
+
     async def close(self) -> None:
         """Cancel background work, close the channel."""
         for task in self._kept:

@@ -24,6 +24,7 @@ from flota.docker_api.endpoints.routes import ROUTES
 from flota.docker_api.remote_users import ManagerHere, Visitors
 from flota.docker_api.server import application
 from flota.docker_api.tls_connections import TlsConnections
+from flota.docker_api.workloads import Workloads
 from flota.rpc.errors import FlotaError
 
 _log = structlog.get_logger("gateway")
@@ -71,7 +72,8 @@ async def serve(
             backend = Backend(daemon)
             stack.push_async_callback(backend.close)
             if plain is not None:
-                runner = await _runner(stack, application(backend, ROUTES, activity.count), idle)
+                workloads = Workloads(backend, others.identity)
+                runner = await _runner(stack, application(backend, ROUTES, activity.count, workloads.of), idle)
                 await web.SockSite(runner, plain).start()
             if secure is not None:
                 await _serve_others(stack, secure, others, backend, activity)

@@ -40,7 +40,7 @@ from flota.v1.users_pb2_grpc import UsersStub
 _TIMEOUT = 30.0
 _PAUSE = 0.5
 # Client-streaming calls whose first message names the container.
-_NAMED_BY_START = frozenset(f"/flota.v1.Containers/{name}" for name in ("ExecIn", "AttachTo", "WriteArchive"))
+NAMED_BY_START = frozenset(f"/flota.v1.Containers/{name}" for name in ("ExecIn", "AttachTo", "WriteArchive"))
 _NO_MANAGER = "this machine is no manager: users' certificates are for managers"
 
 
@@ -135,10 +135,10 @@ class PersonBackend(Backend):
         """Authorize and make a call to the local daemon. Used by the interceptors below."""
         path = details.method.decode() if isinstance(details.method, bytes) else details.method
         first = request
-        if path in _NAMED_BY_START:
+        if path in NAMED_BY_START:
             first = await anext(request)
             request = _chain(first, request)
-        name, id = _subject(getattr(first, "start", first)), new_id()
+        name, id = subject_of(getattr(first, "start", first)), new_id()
         right = await self._hold_right(path, name, id)
         call = await begin(details, request)
         if not hasattr(call, "add_done_callback"):
@@ -247,7 +247,7 @@ async def _chain(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
         yield request
 
 
-def _subject(request: Any) -> str:
+def subject_of(request: Any) -> str:
     """The object that a request names, for the audit log."""
     if isinstance(request, CreateContainerRequest):
         task = request.container.task

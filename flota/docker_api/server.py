@@ -14,11 +14,10 @@ from flota.docker_api.backend import Backend
 from flota.docker_api.buildkit.connections import SESSIONS, Sessions
 from flota.docker_api.failures import HttpFailure, failure_of
 from flota.docker_api.http import BACKEND, HEADERS, PERSON, Call, Handler, Route, refusal
-from flota.docker_api.remote_users import PersonBackend
 from flota.rpc.errors import FlotaError
 
 # Returns the backend of a request's user. Raises PermissionDenied.
-PersonOf = Callable[[web.Request], Awaitable[PersonBackend | None]]
+PersonOf = Callable[[web.Request], Awaitable[Backend | None]]
 Web = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _log = structlog.get_logger("gateway")
 _VERSION = r"/v{version:\d+\.\d+}"

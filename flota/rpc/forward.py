@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Any, TypeAlias, cast
 
 import grpc
@@ -22,6 +23,8 @@ from flota.rpc.trailers import ANSWERED_KEY, PERHAPS, TURNED_AWAY_KEY, forwarded
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 CALLER_KEY = "flota-caller"
+# Carries `Caller.workload`. Earlier releases ignore this key, but would misread a longer value of CALLER_KEY.
+WORKLOAD_KEY = "flota-workload"
 REQUEST_ID_KEY = "flota-request-id"
 DROPPED = "the called manager is no longer the leader: try again"
 
@@ -55,7 +58,7 @@ async def forward_unary(
     method: Method, channel: grpc.aio.Channel, request: bytes, context: Any, caller: Caller
 ) -> bytes:
     """Forward one unary call to the leader as `caller`. Raises LeaderLost, and AioRpcError with the leader's error."""
-    kept = (REQUEST_ID_KEY, IDEMPOTENCY_KEY)
+    kept = (REQUEST_ID_KEY, IDEMPOTENCY_KEY, WORKLOAD_KEY)
     metadata = [(key, value) for key, value in context.invocation_metadata() if key in kept]
     metadata.append((CALLER_KEY, caller.to_metadata()))
     ask: Any = channel.unary_unary(method.path)
@@ -101,7 +104,7 @@ def forwarding_handler(
 
     def begin(request: Any, context: Any, channel: grpc.aio.Channel = channel) -> Any:
         caller = check(context)
-        kept = (REQUEST_ID_KEY, CONSISTENCY_KEY, IDEMPOTENCY_KEY)
+        kept = (REQUEST_ID_KEY, CONSISTENCY_KEY, IDEMPOTENCY_KEY, WORKLOAD_KEY)
         metadata = [(key, value) for key, value in context.invocation_metadata() if key in kept]
         if caller is not None:
             metadata.append((CALLER_KEY, caller.to_metadata()))
@@ -263,30 +266,29 @@ def failing_handler(method: Method, error: FlotaError) -> Handler:
     return rpc_handler(method, one, many, None, None)
 
 
-class _OnBehalf:
-    """A channel wrapper that adds the impersonated user to the metadata of every call."""
-
-    def __init__(self, channel: grpc.aio.Channel, caller: Caller | Callable[[], Caller]) -> None:
+class _WrappedChannel:
+    def __init__(self, channel: grpc.aio.Channel, around: Callable[..., Any]) -> None:
         self._channel = channel
-        self._caller = caller
-
-    @property
-    def _name(self) -> tuple[str, str]:
-        return CALLER_KEY, (self._caller() if callable(self._caller) else self._caller).to_metadata()
+        self._around = around
 
     def __getattr__(self, kind: str) -> Any:
         """Wrap the channel's call factories (unary_unary, unary_stream, …), which stubs use."""
         make = getattr(self._channel, kind)
         if kind not in ("unary_unary", "unary_stream", "stream_unary", "stream_stream"):
             return make
+        return lambda path, *arguments, **options: partial(self._around, path, make(path, *arguments, **options))
 
-        def made(*arguments: Any, **options: Any) -> Callable[..., Any]:
-            call = make(*arguments, **options)
-            return lambda *given, metadata=(), **more: call(*given, metadata=(*(metadata or ()), self._name), **more)
 
-        return made
+def wrapped(channel: grpc.aio.Channel, around: Callable[..., Any]) -> grpc.aio.Channel:
+    """Return a channel whose calls are made by `around(path, begin, *arguments, **options)`."""
+    return cast(grpc.aio.Channel, _WrappedChannel(channel, around))
 
 
 def on_behalf_of(caller: Caller | Callable[[], Caller], channel: grpc.aio.Channel) -> grpc.aio.Channel:
     """Wrap a channel between managers so that its calls are authorized with the permissions of `caller`."""
-    return cast(grpc.aio.Channel, _OnBehalf(channel, caller))
+
+    def around(path: str, begin: Callable[..., Any], *arguments: Any, metadata: Any = (), **options: Any) -> Any:
+        name = CALLER_KEY, (caller() if callable(caller) else caller).to_metadata()
+        return begin(*arguments, metadata=(*(metadata or ()), name), **options)
+
+    return wrapped(channel, around)

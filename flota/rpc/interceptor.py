@@ -22,6 +22,7 @@ from flota.rpc.contract import Method, methods
 from flota.rpc.errors import FlotaError, NoLeader, PermissionDenied, TurnedAway, Unauthenticated, Undecided
 from flota.rpc.forward import (
     CALLER_KEY,
+    WORKLOAD_KEY,
     Handler,
     LeaderLost,
     failing_handler,
@@ -213,6 +214,8 @@ class Interceptor(grpc.aio.ServerInterceptor):
             if not forwarded or (caller.kind == Kind.CALLER_LOCAL and not caller.address):
                 # For a call by root on another manager, use that manager's address.
                 caller = replace(caller, address=host_of_peer(context.peer()))
+        if caller.kind == Kind.CALLER_LOCAL and WORKLOAD_KEY in metadata:
+            caller = replace(caller, workload=metadata[WORKLOAD_KEY])
         if caller.kind != Kind.CALLER_USER:
             try:
                 check_call(method, caller)

@@ -14,7 +14,7 @@ import copy
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
 import structlog
@@ -23,11 +23,20 @@ from flota.manager.access.audit_changes import changes_of, hide_credentials
 from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.store import Store, StoreError, Transaction
 from flota.manager.store.transaction import Write
-from flota.rpc.auth.callers import Caller
+from flota.rpc.auth.callers import Caller, current_caller
+from flota.rpc.auth.rights import RECORDED_HERE
 from flota.rpc.contract import Method
-from flota.rpc.errors import FlotaError
+from flota.rpc.errors import FlotaError, InvalidArgument, ResourceExhausted
 from flota.v1 import audit_pb2_grpc, features
-from flota.v1.audit_pb2 import AuditChange, AuditPage, AuditRecord, ListAuditRequest, ListAuditResponse
+from flota.v1.audit_pb2 import (
+    AuditChange,
+    AuditPage,
+    AuditRecord,
+    ListAuditRequest,
+    ListAuditResponse,
+    ReportCallRequest,
+    ReportCallResponse,
+)
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import BackupLocation, BackupTarget
 from flota.v1.ids import new_id
@@ -48,6 +57,8 @@ _MAX_MERGED = 500
 _NAMING_FIELDS = ("name", "stack", "task", "task_id", "reference")
 # Records per minute for a removed user. A client that keeps retrying must not push other records out of the log.
 _MAX_OF_REMOVED_USER, _MINUTE = 10, 60.0
+# Records per minute that a node may report, for the same reason.
+_MAX_OF_NODE = 300
 # Calls that only set fields. They are recorded only if a field changes.
 _UPDATES = frozenset(
     ("UpdateService", "UpdateSecret", "UpdateConfig", "SetBackupTarget", "PauseUpdate", "ResumeUpdate", "SuspendStack")
@@ -195,6 +206,18 @@ class Audit(audit_pb2_grpc.AuditServicer):
             records=[one for one in records if seconds(one.at) >= since and (not request.user or one.who == who)]
         )
 
+    async def ReportCall(self, request: ReportCallRequest, context: Any) -> ReportCallResponse:
+        """Record a node-local call, with the node's address. Raises InvalidArgument, ResourceExhausted."""
+        if request.method not in RECORDED_HERE:
+            raise InvalidArgument.of("method", request.method, "a method that changes a node is needed")
+        if not request.workload.startswith(("service ", "container ")):
+            raise InvalidArgument.of("workload", request.workload, "service NAME or container NAME is needed")
+        caller = replace(current_caller(), workload=request.workload)
+        if not self._admits(("node", caller.node_id), _MAX_OF_NODE):
+            raise ResourceExhausted(f"a node may report {_MAX_OF_NODE} calls a minute")
+        self._enqueue(self._record(caller, Action(request.method.rpartition("/")[2], request.subject)), request.error)
+        return ReportCallResponse()
+
     def _subject(self, request: Any) -> str:
         """Return the name of the request's object if known: an id is meaningless once the object is removed."""
         # Unwrap the first message of a stream, or a request that is forwarded to a node.
@@ -297,6 +320,8 @@ def _pages(pages: Iterable[AuditPage]) -> list[AuditPage]:
 def _who(caller: Caller) -> str:
     if caller.kind == Kind.CALLER_USER:
         return f"user {caller.user}"
+    if caller.workload:
+        return _short(caller.workload)
     return "root" if caller.kind == Kind.CALLER_LOCAL else f"node {caller.node_id}"
 
 

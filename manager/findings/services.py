@@ -65,6 +65,7 @@ def _of_change(tx: Transaction, change: Change, specs: forecast.Changes, is_depl
     if after is None:
         return
     yield from settings.of_service(tx, after)
+    yield from settings.of_new_sockets(before, after)
     if before is not None:
         yield from data.unmounted(tx, before, after.spec)
         yield from interruptions.of_update(tx, before, after)

@@ -1,4 +1,4 @@
-"""Findings about settings of a service that cannot take effect."""
+"""Findings about settings of a service that cannot take effect, or that have more effect than they seem to."""
 
 import asyncio
 from collections.abc import Iterator, Sequence
@@ -8,12 +8,13 @@ from flota.manager.operations.routes import on_proxy_ports, resolution_warnings,
 from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
 from flota.specs.constraints import node_fits
-from flota.specs.findings import Finding
+from flota.specs.findings import Finding, Severity
 from flota.specs.networks.policy import policy_warnings
 from flota.specs.rules.task import OVER_NODES, unknown_keys
 from flota.specs.schedules import schedule_warnings
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.task_images import platform_warnings
+from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -32,6 +33,14 @@ def of_service(tx: Transaction, service: Service) -> Iterator[str]:
     constraints = tx.cluster.spec.front_door_constraints if tx.cluster is not None else ()
     proxies = (node for node in tx.nodes if node_fits(constraints, node))
     yield from route_warnings(proxies, on_proxy_ports(tx), spec)
+
+
+def of_new_sockets(before: Service | None, after: Service) -> Iterator[Finding]:
+    """Yield a note for each mount of Docker's socket that the service did not have."""
+    known = {mount.source for mount in (before or Service()).spec.task.container.mounts}
+    for mount in after.spec.task.container.mounts:
+        if mount.source not in known and has_docker_socket(mount.source):
+            yield Finding(f"the API socket at {mount.source} {SOCKET_CONTROL}", Severity.NOTE, key="volumes")
 
 
 async def of_references(tx: Transaction, services: Sequence[Service]) -> list[Finding]:

@@ -41,6 +41,8 @@ class Caller:
     user_role: "UserRole.ValueType" = UserRole.USER_ROLE_UNSPECIFIED
     # The stacks that an operator may change; empty = all.
     stacks: frozenset[str] = frozenset()
+    # For a local caller that uses a mount of Docker's socket: "service NAME" or "container NAME". It grants nothing.
+    workload: str = ""
 
     def to_metadata(self) -> str:
         """Serialize the caller for a call that a manager forwards to the leader."""

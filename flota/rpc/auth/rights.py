@@ -100,6 +100,7 @@ RECORDED = frozenset(
     for path, role in (NEEDED | NEEDED_HERE).items()
     if role > UserRole.USER_ROLE_VIEWER and not path.rpartition("/")[2].startswith(_READ_ONLY)
 ) | {"/flota.v1.Users/RenewCertificate"}
+RECORDED_HERE = RECORDED.intersection(NEEDED_HERE)
 # Streaming calls whose handler checks the caller's role and stacks only when the stream opens.
 INTO_TASKS = frozenset(f"/flota.v1.Tasks/{name}" for name in ("Exec", "Attach", "Forward", "Copy"))
 

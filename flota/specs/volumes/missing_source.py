@@ -1,8 +1,17 @@
 """Docker's own paths, and the advice for a bind mount whose source does not exist."""
 
+import posixpath
+
 DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
 FLOTA_SOCKET = "/run/flota/docker.sock"
 _DOCKER_STATE, _FLOTA_STATE = "/var/lib/docker", "/var/lib/flota"
+SOCKET_CONTROL = "gives control of its node, and on a manager of the whole swarm, even if it is read-only"
+
+
+def has_docker_socket(source: str) -> bool:
+    """Whether a bind mount of this path has Docker's socket or flota's equivalent."""
+    path = posixpath.normpath(source).removeprefix("/var")
+    return path in (*DOCKER_SOCKETS, FLOTA_SOCKET, "/run/flota/flota.sock", "/run/flota", "/run")
 
 
 def is_docker_state(source: str) -> bool:

@@ -35,7 +35,9 @@ class AuditRecord(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     who: _builtins.str
-    """"user ann", "node ID", or "root" for a caller on a manager's socket."""
+    """"user ann", "node ID", or "root" for a caller on a manager's socket. "service NAME" or "container NAME" for a
+    caller that has mounted Docker's socket.
+    """
     address: _builtins.str
     """Address that the call came from; empty for the leader itself."""
     call: _builtins.str
@@ -177,3 +179,49 @@ class ListAuditResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListAuditResponse: _TypeAlias = ListAuditResponse  # noqa: Y015
+
+@_typing.final
+class ReportCallRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKLOAD_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    workload: _builtins.str
+    """"service NAME" or "container NAME"."""
+    method: _builtins.str
+    """The full method name, such as /flota.v1.Containers/CreateContainer."""
+    subject: _builtins.str
+    """As in AuditRecord."""
+    error: _builtins.str
+    def __init__(
+        self,
+        *,
+        workload: _builtins.str = ...,
+        method: _builtins.str = ...,
+        subject: _builtins.str = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "method", b"method", "subject", b"subject", "workload", b"workload"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportCallRequest: _TypeAlias = ReportCallRequest  # noqa: Y015
+
+@_typing.final
+class ReportCallResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportCallResponse: _TypeAlias = ReportCallResponse  # noqa: Y015

@@ -34,6 +34,11 @@ class AuditStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.ReportCall = channel.unary_unary(
+                '/flota.v1.Audit/ReportCall',
+                request_serializer=flota_dot_v1_dot_audit__pb2.ReportCallRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_audit__pb2.ReportCallResponse.FromString,
+                _registered_method=True)
         self.ListAudit = channel.unary_unary(
                 '/flota.v1.Audit/ListAudit',
                 request_serializer=flota_dot_v1_dot_audit__pb2.ListAuditRequest.SerializeToString,
@@ -44,6 +49,13 @@ class AuditStub:
 class AuditServicer:
     """Missing associated documentation comment in .proto file."""
 
+    def ReportCall(self, request, context):
+        """Records a change that a container has made to the calling node through Docker's socket.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListAudit(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -53,6 +65,11 @@ class AuditServicer:
 
 def add_AuditServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'ReportCall': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportCall,
+                    request_deserializer=flota_dot_v1_dot_audit__pb2.ReportCallRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_audit__pb2.ReportCallResponse.SerializeToString,
+            ),
             'ListAudit': grpc.unary_unary_rpc_method_handler(
                     servicer.ListAudit,
                     request_deserializer=flota_dot_v1_dot_audit__pb2.ListAuditRequest.FromString,
@@ -68,6 +85,33 @@ def add_AuditServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Audit:
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def ReportCall(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Audit/ReportCall',
+            flota_dot_v1_dot_audit__pb2.ReportCallRequest.SerializeToString,
+            flota_dot_v1_dot_audit__pb2.ReportCallResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def ListAudit(request,

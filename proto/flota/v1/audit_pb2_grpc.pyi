@@ -31,14 +31,26 @@ class AuditStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AuditAsyncStub: ...
+    ReportCall: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ReportCallRequest, _audit_pb2.ReportCallResponse]
+    """Records a change that a container has made to the calling node through Docker's socket."""
     ListAudit: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ListAuditRequest, _audit_pb2.ListAuditResponse]
 
 @_typing.type_check_only
 class AuditAsyncStub(AuditStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
+    ReportCall: _aio.UnaryUnaryMultiCallable[_audit_pb2.ReportCallRequest, _audit_pb2.ReportCallResponse]  # type: ignore[assignment]
+    """Records a change that a container has made to the calling node through Docker's socket."""
     ListAudit: _aio.UnaryUnaryMultiCallable[_audit_pb2.ListAuditRequest, _audit_pb2.ListAuditResponse]  # type: ignore[assignment]
 
 class AuditServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def ReportCall(
+        self,
+        request: _audit_pb2.ReportCallRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_audit_pb2.ReportCallResponse, _abc.Awaitable[_audit_pb2.ReportCallResponse]]:
+        """Records a change that a container has made to the calling node through Docker's socket."""
+
     @_abc_1.abstractmethod
     def ListAudit(
         self,

@@ -8,6 +8,7 @@ import pytest
 
 from tests.cluster.git_sync.shop import Shop
 from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("git"), pytest.mark.slow]
 DB = """
@@ -24,6 +25,8 @@ WEB = """
               "./storage:/storage"]
     tmpfs: /run:exec
 """
+# The machine's folders that its curl needs.
+LIBRARIES = [path for path in ("/usr", "/lib", "/lib64") if Path(path).exists()]
 
 
 def test_a_project_keeps_its_files_and_data(make_lab, tmp_path: Path) -> None:
@@ -44,9 +47,13 @@ def test_a_project_keeps_its_files_and_data(make_lab, tmp_path: Path) -> None:
         assert "to the empty volume shop_data" in shop.as_operator(*follow).stderr
 
         mounts = "--mount=source=shop_data,target=/data", "--mount=type=bind,src=/var/run/docker.sock,dst=/docker.sock"
+        mounts += tuple(f"--mount=type=bind,src={path},dst={path},ro" for path in LIBRARIES)
         shop.flota("service", "create", "--name=import", "--init", *mounts, "busybox:latest", "sleep", "1d")
         shop.flota("cp", "--archive", f"{folder}/data/.", "import:/data")
-        shop.flota("exec", "import", "test", "-S", "/docker.sock")
+        curl = "/usr/bin/curl", "-f", "--unix-socket", "/docker.sock", "--json", '{"Name": "inside"}'
+        shop.flota("exec", "import", *curl, "http://localhost/volumes/create")
+        audit = "audit", "--format={{.Who}}: {{.Call}} {{.Subject}}"
+        wait_until(lambda: "service import: CreateVolume inside" in shop.flota(*audit), "the audit record")
         shop.flota("service", "rm", "import")
         site = {"site/page": "one", "site/link": Path("page"), "site/.dockerignore": "*"}
         shop.runs(commit({"compose.yml": DB + WEB, "storage/cache/views/.gitkeep": "", **site}))
