@@ -40,6 +40,8 @@ class Binding:
     held: bool = False
     # The reason, for users, why no node is eligible for now.
     obstacle: str = ""
+    # Whether the nodes have yet to say if they have it. Until then, placement has not failed.
+    is_unchecked: bool = False
 
     @property
     def is_path(self) -> bool:

@@ -392,7 +392,12 @@ def fits_after(old: Task, demand: Demand, nodes: NodeSet, stops_first: bool) -> 
 
 
 def explain(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> str:
-    """Why no node of `infos` can take the task: "no suitable node (X; Y)", most frequent reason first."""
+    """Why no node of `infos` can take the task: "no suitable node (X; Y)", most frequent reason first.
+
+    Empty while the nodes are checked for bind sources.
+    """
+    if any(home.is_unchecked for home in demand.homes):
+        return ""
     infos = list(infos)
     refused = Counter(refusal.name for info in infos if (refusal := first_refusal(demand, info, nodes)) is not None)
     words = {one.name: one for one in FILTERS}

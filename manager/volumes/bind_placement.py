@@ -52,7 +52,7 @@ def bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
         return
     paths = ", ".join(sorted(sources))
     if not task.HasField("bind_search"):
-        yield Binding(paths, (), ("any node",), obstacle="the nodes are being checked")
+        yield Binding(paths, (), ("any node",), obstacle="the nodes are being checked", is_unchecked=True)
         return
     # The scheduler calls this for each task of a batch, so it must not read all nodes.
     suitable = set(task.bind_search.suitable_node_ids).intersection(*(other.node_ids for other in common))

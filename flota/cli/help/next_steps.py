@@ -32,7 +32,7 @@ _STEPS = (
     (".*", r"invalid subnet '([\d.]+)': a prefix length .*", r"For example: \1/24"),
     (
         "service create",
-        r"\(copy it there with its content.*|waits for bind source \S+ on any node.*",
+        r"\(copy it there with its content.*",
         "If the service needs no existing files, create the directory on a node",
     ),
     (

@@ -78,6 +78,7 @@ async def test_a_new_leader_decides_nothing_new_for_pending_tasks(seed, monkeypa
             await asyncio.sleep(100)
             before = pending(world)
             assert not any("being checked" in reason for reason, _ in before.values()), before
+            assert all(world.store.tasks.get(id).status.error for id in before), before
             await world.change_leader()
             await asyncio.sleep(1)
             assert pending(world) == before, f"{before} became {pending(world)}"

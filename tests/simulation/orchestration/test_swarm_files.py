@@ -13,8 +13,10 @@ from flota.manager.orchestrator.relocation_policy import moves_before_reboot
 from flota.manager.problems import model
 from flota.manager.problems.rules.services import repeating
 from flota.manager.volumes.bind_sources import missing
+from flota.manager.volumes.bind_tracker import BindTracker
 from flota.rpc.errors import Unavailable
 from flota.v1.objects_pb2 import Task
+from flota.v1.stack_pb2 import DeployInput
 from flota.v1.types_pb2 import NodeState
 from tests.simulation.orchestration.homes import DRAIN, set_swarm
 from tests.simulation.orchestration.storage_plans import deploy, file, problems, swarm
@@ -68,6 +70,16 @@ async def test_tasks_go_to_the_node_with_their_bind_source_and_take_their_volume
         assert {task.node_id for task in world.store.tasks} == {node_id}
 
 
+@on_virtual_time
+async def test_a_task_has_no_error_while_the_nodes_are_checked_for_its_bind_source(monkeypatch):
+    monkeypatch.setattr(BindTracker, "batch_delay", 10)
+    async with swarm(7) as world:
+        spec = world.servers.stack_of(file(web=f"volumes: [{CERTIFICATES}]"))
+        await world.submit("ApplyStack", DeployInput(spec=spec))
+        await asyncio.sleep(5)
+        assert [(task.node_id, task.status.error) for task in world.store.tasks] == [("", "")]
+
+
 async def preview_drain(world, node_id):
     node = world.store.nodes.get(node_id)
     plan = await plan_drain(world.store, world.clock, node, Facts((), lambda node_id: 0))
@@ -111,7 +123,7 @@ async def test_replicas_whose_source_is_everywhere_keep_their_nodes_in_an_update
         (["/srv/a:/a", "/srv/a:/a"], 1, "it runs only on"),
         (["/var/lib/docker/volumes:/v"], 0, "/var/lib/flota/volumes"),
         (["/var/lib/docker:/v:ro"], 3, "/var/lib/flota"),
-        (["/var/run/docker.sock:/d.sock"] * 2, 3, ""),
+        (["/var/run/docker.sock:/d.sock"] * 2, 3, "gives control of its node"),
     ],
 )
 @on_virtual_time
