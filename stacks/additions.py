@@ -25,10 +25,18 @@ def apply_additions(stack: Stack, existing: Mapping[str, Service], cluster: Clus
         if name not in stack.additions:
             specs.append(spec)
         elif is_supported and (name not in existing or existing[name].takes_additions):
-            specs.append(_merged(spec, stack.additions[name]))
+            additions = stack.additions[name]
+            on_host = additions.host_network
+            if on_host and (conflict := additions.host_network_conflict):
+                on_host = _is_on_host(existing.get(name))
+                text = (
+                    f"network_mode: host {'stays in effect, although' if on_host else 'is ignored, because'} {conflict}"
+                )
+                findings.append(stack.located(Finding(text, Severity.NOTE, service=name, key="network_mode")))
+            specs.append(_merged(spec, additions, on_host=on_host))
         else:
             specs.append(spec)
-            text = f"a service from before feature level 7 ignores {', '.join(stack.additions[name].keys)}"
+            text = f"a service from before release 0.5.0 ignores {', '.join(stack.additions[name].keys)}"
             remedy = f"to apply that once all managers are upgraded, run `flota service rm {name}` and deploy again"
             findings.append(Finding(text, Severity.NOTE, remedy=remedy, service=name))
     stack.services = specs
@@ -40,26 +48,29 @@ def withhold_host_network(stack: Stack, existing: Mapping[str, Service]) -> list
     """Ignore a new `network_mode: host` of a user who may not use it. Earlier releases deployed such a file."""
     findings = []
     for name, additions in sorted(stack.additions.items()):
-        networks = existing.get(name, Service()).spec.task.networks
-        if additions.host_network and not any(network.target == HOST for network in networks):
+        if additions.host_network and not additions.host_network_conflict and not _is_on_host(existing.get(name)):
             stack.additions[name] = copy.deepcopy(additions)
             stack.additions[name].host_network = False
             findings.append(Finding("network_mode: host is ignored, because it needs the role admin", service=name))
     return list(map(stack.located, findings))
 
 
-def _merged(original: ServiceSpec, additions: StackSpec.Additions) -> ServiceSpec:
+def _is_on_host(service: Service | None) -> bool:
+    return service is not None and any(network.target == HOST for network in service.spec.task.networks)
+
+
+def _merged(original: ServiceSpec, additions: StackSpec.Additions, *, on_host: bool) -> ServiceSpec:
     spec = copy.deepcopy(original)
     networks = {network.target: network for network in additions.networks}
     for network in spec.task.networks:
-        if network.target in networks:
+        if network.target in networks and not on_host:
             # The service's own name stays last, as in an exported file.
             network.aliases[:] = [*networks[network.target].aliases, *network.aliases]
     mounts = {mount.target: mount for mount in additions.mounts}
     for mount in spec.task.container.mounts:
         if mount.target in mounts:
             mount.MergeFrom(mounts[mount.target])
-    if additions.host_network:
+    if on_host:
         del spec.task.networks[1:], spec.endpoint.ports[:]
         for network in spec.task.networks:
             network.target = HOST

@@ -62,8 +62,6 @@ class Stack:
     # As in StackSpec.
     locations: dict[str, FileLocation] = field(default_factory=dict)
     explicit_restarts: list[str] = field(default_factory=list)
-    # By service name and target: a file of a writable mount that consists mostly of data that git ignores.
-    shipped_data: dict[tuple[str, str], str] = field(default_factory=dict)
 
     @property
     def specs(self) -> list[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]:

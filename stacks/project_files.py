@@ -121,13 +121,6 @@ def ignored_data(path: Path, origin: Origin, excluded: Collection[Path]) -> Iter
             yield file
 
 
-def is_mostly(path: Path, files: Collection[Path], excluded: Collection[Path]) -> bool:
-    """Whether `files` are at least half of the files at or below `path`. Placeholders do not count."""
-    found = (entry for entry, status in entries(path, excluded) if not stat.S_ISDIR(status.st_mode))
-    counted = {entry for entry in found if not is_placeholder(entry.name, is_written=True)}
-    return 2 * len(counted.intersection(files)) >= len(counted)
-
-
 def subfolders(path: Path) -> list[str]:
     """The relative paths of the folders below `path`, parents first."""
     folders = [entry for entry, status in entries(path) if stat.S_ISDIR(status.st_mode)] if path.is_dir() else []

@@ -37,7 +37,7 @@ NODE_PORTS: dict[_Port, str] = {
 }
 _PROXY_PORTS = ((_TCP, 80), (_TCP, 443), (_UDP, 443))
 # The parts that task DNS names add to the service name: tasks.web, web.3, web.3.ID.
-_TASK_NAMES = re.compile(r"^tasks\.|\.\d+(\.\w+)?$")
+TASK_NAMES = re.compile(r"^tasks\.|\.\d+(\.\w+)?$")
 
 
 def _vital_ports(tx: Transaction, manager_addresses: Iterable[str]) -> dict[_Port, str]:
@@ -108,9 +108,9 @@ def check_aliases(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Se
     new = _names_on_networks(spec) - _names_on_networks(before or ServiceSpec())
     for network in sorted({network for network, _ in new}):
         neighbours = (other.spec.annotations for other in tx.services.by("network", network))
-        named = {name: one for one in neighbours if not may_change(caller, stack_of(one)) for name in _dns_names(one)}
+        named = {name: one for one in neighbours if not may_change(caller, stack_of(one)) for name in dns_names(one)}
         for name in sorted(name for on, name in new if on == network):
-            if (other := named.get(name) or named.get(_TASK_NAMES.sub("", name))) is not None:
+            if (other := named.get(name) or named.get(TASK_NAMES.sub("", name))) is not None:
                 raise not_own(caller, f"the service {other.name}, which DNS knows as {name},", stack_of(other))
 
 
@@ -118,7 +118,7 @@ def _names_on_networks(spec: ServiceSpec) -> set[tuple[str, str]]:
     return {(one.target, name.lower()) for one in spec.task.networks for name in (spec.annotations.name, *one.aliases)}
 
 
-def _dns_names(annotations: Annotations) -> list[str]:
+def dns_names(annotations: Annotations) -> list[str]:
     """Return a service's DNS names, such as shop_web and web.shop (overlay/desired/dns_records.py)."""
     name, stack = annotations.name.lower(), stack_of(annotations).lower()
     return [name, f"{name.removeprefix(f'{stack}_')}.{stack}"] if stack else [name]

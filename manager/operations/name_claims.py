@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from flota.manager.access.permissions import needs_role, stack_of
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Transaction
-from flota.v1.objects_pb2 import Service
+from flota.rpc.auth.callers import Caller
+from flota.v1.objects_pb2 import Network, Service
 from flota.v1.specs_pb2 import ServiceSpec
 
 # Matches the templates whose value an operator cannot choose. Other templates, such as a label or a string literal,
@@ -25,13 +26,17 @@ def claim_names(tx: Transaction, op: Operation, service: Service, stored: Servic
             continue
         claims[key] = op.next_version()
         network = tx.networks.get(network_id)
-        is_foreign = caller.stacks and network is not None and stack_of(network.spec.annotations) not in caller.stacks
-        if network is not None and is_foreign and re.search(r"\.|\{\{", _FIXED_TEMPLATE.sub("", name)):
-            # Such a name could answer other stacks' queries for an internet domain.
+        if network is not None and needs_admin(caller, network, name):
             kind = "that may have a dot" if "{{" in name else "with a dot"
             raise needs_role(caller, f"the name {name} {kind}, on shared network {network.spec.annotations.name},")
     service.name_claims.clear()
     service.name_claims.update({key: index for key, index in claims.items() if index})
+
+
+def needs_admin(caller: Caller, network: Network, name: str) -> bool:
+    """Whether a stack's operator could use the name to answer other stacks' queries for an internet domain."""
+    is_foreign = caller.stacks and stack_of(network.spec.annotations) not in caller.stacks
+    return bool(is_foreign and re.search(r"\.|\{\{", _FIXED_TEMPLATE.sub("", name)))
 
 
 def _names(spec: ServiceSpec) -> Iterator[tuple[str, str]]:

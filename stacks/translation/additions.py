@@ -9,6 +9,7 @@ from flota.specs.rules.names import check_alias
 from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.model import Stack
+from flota.stacks.translation.host_network import conflicts
 from flota.stacks.translation.names import scoped
 from flota.v1.network_options import HOST, PREDEFINED
 from flota.v1.specs_pb2 import ServiceSpec
@@ -30,7 +31,8 @@ def collect_additions(stack: Stack, services: Map, spot: Spot) -> None:
     for key, spec in specs.items():
         _move_tmpfs_options(stack, spec)
         if services[key].get("network_mode") == HOST:
-            _use_host_network(stack, spec, services[key], spot.of(services, key))
+            conflict = next(conflicts(key, specs, services), "")
+            _use_host_network(stack, spec, services[key], spot.of(services, key), conflict)
     aliases = _Aliases(stack, specs)
     for key, service in services.items():
         if name := service.get("container_name"):
@@ -48,7 +50,7 @@ def _move_tmpfs_options(stack: Stack, spec: ServiceSpec) -> None:
             mount.ClearField("tmpfs_options")
 
 
-def _use_host_network(stack: Stack, spec: ServiceSpec, service: Map, spot: Spot) -> None:
+def _use_host_network(stack: Stack, spec: ServiceSpec, service: Map, spot: Spot, conflict: str) -> None:
     if any(network.target == HOST for network in spec.task.networks):
         return
     here = spot.of(service, "network_mode")
@@ -56,7 +58,10 @@ def _use_host_network(stack: Stack, spec: ServiceSpec, service: Map, spot: Spot)
     if service["networks"] != {"default": {}} or spec.routes or has_policy:
         note(here, "host is ignored, because the service has networks, routes or a network policy", remedy="remove one")
         return
-    additions_for(stack, spec.annotations.name, "network_mode: host").host_network = True
+    additions = additions_for(stack, spec.annotations.name, "network_mode: host")
+    additions.host_network, additions.host_network_conflict = True, conflict
+    if conflict:
+        return
     if any(port.published_port != port.target_port for port in spec.endpoint.ports):
         note(here, "on the node's network, ports: has no effect", remedy="remove one of the two keys")
     if len(stack.services) > 1:
@@ -79,7 +84,8 @@ class _Aliases:
 
     def networks_of(self, key: str) -> set[str]:
         spec = self._specs.get(key, ServiceSpec())
-        if self._stack.additions.get(spec.annotations.name, StackSpec.Additions()).host_network:
+        additions = self._stack.additions.get(spec.annotations.name, StackSpec.Additions())
+        if additions.host_network and not additions.host_network_conflict:
             return set()
         return {network.target for network in spec.task.networks}.difference(PREDEFINED)
 

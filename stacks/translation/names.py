@@ -11,6 +11,8 @@ from flota.stacks.compose.tree import Spot
 
 NAMESPACE = STACK
 IMAGE = "com.docker.stack.image"
+# A service's label: the names of other stacks' services that it did not get as aliases, joined by commas.
+WITHHELD_NAMES = "flota.stack.withheld-names"
 
 _STACK = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_-]*[a-zA-Z0-9])?")
 _MAX_SERVICE = 63

@@ -28,7 +28,6 @@ from flota.stacks.project_files import (
     has_content,
     ignored_data,
     is_configuration,
-    is_mostly,
     subfolders,
 )
 from flota.stacks.translation.additions import additions_for
@@ -85,7 +84,6 @@ def translate_with_files(
             effect = "no service writes to it, so check the path, commit its files, or fill the volume"
         text = f"{shown} has no files of the project, so it is the volume {scoped(name, key)}: {effect}"
         warnings.append(Finding(text, severity, file=place.file, line=place.line))
-    shipped_data: dict[tuple[str, str], str] = {}
     shipments: dict[Path, Shipment] = {}
     for bind in binds:
         if bind.path in data:
@@ -99,29 +97,24 @@ def translate_with_files(
                 shipments[bind.path] = Shipment.of(name, bind.shown, bind.path, frozenset(filled), origin)
         bind.become("image", shipments[bind.path].image, {"subpath": CONTENT, "x-writable": bind.writes})
         if bind.writes:
-            ignored, is_data = _ignored_data(bind, data, origin)
-            warnings.append(_own_copy(bind, ignored))
-            if is_data:
-                shipped_data[scoped(name, bind.service), bind.entry["target"]] = ignored
+            warnings.append(_own_copy(bind, _ignored_data(bind, data, origin)))
     warnings += _unseen_writes(binds, data)
     stack = translate(replace(project, tree=tree), name, building=building, preview=preview)
     # These come first, because a revision keeps a limited number of warnings.
     stack.warnings[:0] = warnings
     stack.shipments = list({one.image: one for one in shipments.values()}.values())
     stack.local_data = {scoped(name, key): data[path].shown for path, key in keys.items() if path in filled}
-    stack.shipped_data = shipped_data
     for path in sorted(keys.keys() - filled):
         with _blaming(data[path].spot, data[path].shown):
             _add_subfolders(stack, path, binds)
     return stack
 
 
-def _ignored_data(bind: _Bind, data: dict[Path, _Bind], origin: Origin) -> tuple[str, bool]:
-    """Return a data file in the mount that git ignores, or "", and whether the mount consists mostly of such files."""
+def _ignored_data(bind: _Bind, data: dict[Path, _Bind], origin: Origin) -> str:
+    """Return a file in the mount that git ignores and that may be data, or ""."""
     with _blaming(bind.spot, bind.shown):
-        if files := list(ignored_data(bind.path, origin, data)):
-            return str(bind.shown / files[0].relative_to(bind.path)), is_mostly(bind.path, files, data)
-    return "", False
+        file = next(ignored_data(bind.path, origin, data), None)
+    return str(bind.shown / file.relative_to(bind.path)) if file else ""
 
 
 def _own_copy(bind: _Bind, ignored: str) -> Finding:

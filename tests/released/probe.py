@@ -5,6 +5,7 @@ This file also runs with the code of earlier releases, whose own fake node it th
 
 import asyncio
 import contextlib
+import inspect
 import json
 import os
 import shlex
@@ -47,20 +48,35 @@ def plain(message):
 
 def specs_of(case, **read_options):
     """Return the case's service specs by name, as the managers store them."""
-    with tempfile.TemporaryDirectory() as scratch, patch.dict(os.environ, SHELL):
-        folder = shutil.copytree(CORPUS, Path(scratch).resolve() / "project")
-        with contextlib.chdir(folder):
-            if case in COMMANDS:
-                specs = [_of_command(COMMANDS[case])]
-            else:
-                Path("compose.yml").write_text(json.dumps(STACKS[case]))
-                is_followed = case.startswith("followed-")
-                stack = _of_commit(folder, read_options) if is_followed else load_stack(["compose.yml"], (), (), "shop")
-                specs = stack.services
+    with project_of(case) as folder:
+        specs = [_of_command(COMMANDS[case])] if case in COMMANDS else _stack_in(folder, case, read_options).services
     for spec in specs:
         for mount in spec.task.container.mounts:
             mount.source = mount.source.replace(str(folder), "/project")
     return {spec.annotations.name: with_defaults(spec) for spec in specs}
+
+
+@contextlib.contextmanager
+def project_of(case):
+    """Enter a folder with the case's files, and the environment of its command."""
+    with tempfile.TemporaryDirectory() as scratch, patch.dict(os.environ, SHELL):
+        folder = shutil.copytree(CORPUS, Path(scratch).resolve() / "project")
+        with contextlib.chdir(folder):
+            if case in STACKS:
+                Path("compose.yml").write_text(json.dumps(STACKS[case]))
+            if case.startswith("followed-"):
+                Path(".env").write_text("DB_PASSWORD=committed\nCOLOUR=committed\nCOMMITTED=1\n")
+            if case.startswith("shipped-"):
+                Path("app.jar").write_text("built")
+                Path(".gitignore").write_text("*.jar")
+                subprocess.run("git init -q && git add .", shell=True, check=True)
+            yield folder
+
+
+def _stack_in(folder, case, read_options):
+    if case.startswith("followed-"):
+        return _of_commit(folder, read_options)
+    return load_stack(["compose.yml"], (), (), "shop", **({"shipping": True} if case.startswith("shipped-") else {}))
 
 
 def _of_command(words):
@@ -77,7 +93,6 @@ def _of_commit(folder, read_options):
         daemon = ["git", "daemon", "--inetd", "--export-all", "--log-destination=none", f"--base-path={folder.parent}"]
         subprocess.run(daemon, stdin=connection, stdout=connection, timeout=60, check=False)
 
-    Path(".env").write_text("DB_PASSWORD=committed\nCOLOUR=committed\nCOMMITTED=1\n")
     for line in ("init -qb main", "add -f .", "commit -qm first"):
         subprocess.run(["git", "-c", "user.name=test", "-c", "user.email=test@example.com", *line.split()], check=True)
     with socketserver.TCPServer(("127.0.0.1", 0), serve) as server:
@@ -133,7 +148,7 @@ def _observe(case):
         # These fields are all that tells a later release which one has stored the objects.
         row["task"] = {key: value for key, value in plain(task).items() if key in ("kind", "slice_ends")}
         row["revision"] = {"lists_warnings": True} if hasattr(StackRevision(), "lists_warnings") else {}
-        if not spec.task.container.secrets:
+        if not spec.task.container.secrets and not case.startswith("shipped-"):
             row["behaviour"] = run(behaviours(task))
         yield row
 
@@ -141,6 +156,8 @@ def _observe(case):
 def _write(file):
     follows_with_variables = hasattr(FollowSpec(), "variables")
     cases = [case for case in (*COMMANDS, *STACKS) if follows_with_variables or not case.startswith("followed-")]
+    ships = "shipping" in inspect.signature(load_stack).parameters
+    cases = [case for case in cases if ships or not case.startswith("shipped-")]
     file.write_text("".join(json.dumps(row, sort_keys=True) + "\n" for case in cases for row in _observe(case)))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -22,7 +21,6 @@ from flota.stacks.project_files import entries, has_content, is_placeholder
 from flota.v1 import features
 from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 from flota.v1.local_pb2 import ResolveImageRequest
-from flota.v1.objects_pb2 import Service
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -81,7 +79,6 @@ async def ship_files(session: Session, stack: Stack, *, preview: bool) -> None:
     """Pin the stack's mounts to images of their files. A preview builds none. Raises CommandFailed, ClientError."""
     await _check(session, stack)
     services = await services_of(session, stack.name)
-    check_shipped_data(stack, services)
     running = {image.partition("@")[0]: image for one in services for image in images_of(one.spec.task)}
     images = {}
     for one in stack.shipments:
@@ -92,22 +89,6 @@ async def ship_files(session: Session, stack: Stack, *, preview: bool) -> None:
             echo(f"Shipping {one.shown}")
             images[one.image] = await ship(session, stack.name, one)
     use_shipped(stack, images)
-
-
-def check_shipped_data(stack: Stack, services: Iterable[Service]) -> None:
-    """Raise CommandFailed if a mount that is not deployed yet would ship data."""
-    deployed = {
-        (service.spec.annotations.name, mount.target)
-        for service in services
-        for mount in service.spec.task.container.mounts
-        if mount.image_writable
-    }
-    for name, target in sorted(stack.shipped_data.keys() - deployed):
-        raise CommandFailed(
-            f"service {name}: git ignores {stack.shipped_data[name, target]}, so it is data, but writes to {target} "
-            "would end with each task: copy it into a named volume, or mount it by its absolute path on a node; "
-            "if the service only reads it, add :ro"
-        )
 
 
 async def _check(session: Session, stack: Stack) -> None:

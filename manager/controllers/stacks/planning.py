@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from flota.manager.access.permissions import is_admin, may_read_secret
 from flota.manager.controllers.stacks import network_modes
+from flota.manager.controllers.stacks.added_names import withhold_names
 from flota.manager.controllers.stacks.data_guard import check_data_kept
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.writes import write
@@ -120,6 +121,7 @@ async def make_plan(
     state = state_of(store, name)
     if not is_admin(op.caller_in(tx)):
         warnings += withhold_host_network(stack, state.services)
+    warnings += await withhold_names(store, op.caller_in(tx), stack, state.services)
     # Work that grows with the stack's size runs in a thread, because the event loop sends Raft heartbeats.
     warnings += await asyncio.to_thread(apply_additions, stack, state.services, store.cluster)
     await asyncio.to_thread(_check, stack)

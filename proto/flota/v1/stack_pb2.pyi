@@ -83,7 +83,10 @@ class StackSpec(_message.Message):
         NETWORKS_FIELD_NUMBER: _builtins.int
         MOUNTS_FIELD_NUMBER: _builtins.int
         KEYS_FIELD_NUMBER: _builtins.int
+        HOST_NETWORK_CONFLICT_FIELD_NUMBER: _builtins.int
         host_network: _builtins.bool
+        host_network_conflict: _builtins.str
+        """What contradicts host_network in the file. If set, only a service that is already on that network gets it."""
         @_builtins.property
         def networks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NetworkAttachmentConfig]:
             """Each is merged into the service's attachment or mount with the same target."""
@@ -101,10 +104,11 @@ class StackSpec(_message.Message):
             networks: _abc.Iterable[_types_pb2.NetworkAttachmentConfig] | None = ...,
             mounts: _abc.Iterable[_types_pb2.Mount] | None = ...,
             keys: _abc.Iterable[_builtins.str] | None = ...,
+            host_network_conflict: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["host_network", b"host_network", "keys", b"keys", "mounts", b"mounts", "networks", b"networks"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["host_network", b"host_network", "host_network_conflict", b"host_network_conflict", "keys", b"keys", "mounts", b"mounts", "networks", b"networks"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

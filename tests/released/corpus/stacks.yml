@@ -1,4 +1,5 @@
 # Each key is a case, and its value a Compose file. Those named followed-* are read from git, with the variables in probe.py.
+# Those named shipped-* are deployed with --ship-files.
 variables:
   services:
     app:
@@ -52,3 +53,16 @@ followed-env-file:
 followed-interpolation:
   services:
     app: {image: busybox, environment: {A: $DB_PASSWORD, B: $COLOUR, C: $COMMITTED}}
+host-mode:
+  services:
+    mapped: {image: busybox, network_mode: host, ports: ["8099:8098"]}
+    client: {image: busybox, network_mode: host, environment: [DB_HOST=db]}
+    db: {image: busybox, container_name: postgres, tmpfs: ["/run:exec,uid=7"]}
+names:
+  services:
+    api: {image: busybox, container_name: bank_api, networks: [shared]}
+    web: {image: busybox, container_name: shop.example.com, links: ["api:backend"], networks: [shared]}
+  networks: {shared: {external: true}}
+shipped-build-output:
+  services:
+    app: {image: busybox, volumes: ["./app.jar:/app.jar"]}

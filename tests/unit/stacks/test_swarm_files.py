@@ -6,8 +6,7 @@ import subprocess
 import pytest
 
 from flota.checkout.ignored_data import data_patterns
-from flota.cli.failures import CommandFailed
-from flota.cli.stack.shipping import LocalFolder, check_shipped_data
+from flota.cli.stack.shipping import LocalFolder
 from flota.stacks.additions import apply_additions
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import read_variables
@@ -80,6 +79,30 @@ def test_a_setting_that_cannot_work_is_left_out_with_a_warning(keys, warning):
     assert warning in translated.warnings[0]
 
 
+@pytest.mark.parametrize(
+    ("keys", "db_keys", "conflict"),
+    [
+        ("ports: ['8099:8098']", "", "8099:8098"),
+        ("ports: ['127.0.0.1:80:80']", "", "port 80"),
+        ("ports: ['80:80'], scale: 2", "", "replicas"),
+        ("sysctls: [net.core.somaxconn=9]", "", "sysctl"),
+        ("links: [db]", "", "web connects to db"),
+        ("environment: [DB_HOST=db]", "", "web connects to db"),
+        ("", "command: 'wget http://web/a'", "db connects to web"),
+        ("environment: [DB_HOST=db], extra_hosts: ['db:127.0.0.1']", "", ""),
+        ("ports: ['80:80', '81'], depends_on: [db], environment: [USER=db, 'URL=db://db:1234@localhost/db']", "", ""),
+    ],
+)
+def test_a_contradicted_host_mode_applies_only_to_a_service_that_already_has_it(keys, db_keys, conflict):
+    text = f"services: {{web: {{image: x, network_mode: host, {keys}}}, db: {{image: x, {db_keys}}}}}"
+    on_host = Service(takes_additions=True, spec={"task": {"networks": [{"target": "host"}]}})
+    for existing in ({}, {"s_web": on_host}):
+        translated = stack(text)
+        assert conflict in "".join(apply_additions(translated, existing, Cluster(feature_level=7)))
+        (spec,) = (spec for spec in translated.services if spec.annotations.name == "s_web")
+        assert (spec.task.networks[0].target == "host") == bool(existing or not conflict)
+
+
 def test_an_export_keeps_aliases_and_tmpfs_options():
     spec = applied(stack(web("container_name: www, tmpfs: [/a, '/b:exec,size=1m,mode=700,ro', /c]")))
     exported = json.dumps({"services": {"web": service_tree(spec, "s", {"s_default": "default"}, {})}})
@@ -93,29 +116,23 @@ def test_a_field_after_a_space_is_another_argument():
 
 @pytest.mark.needs("git")
 @pytest.mark.parametrize(
-    ("mount", "data", "is_refused"),
+    ("mount", "data"),
     [
-        ("./shop.db:/m", "shop.db", True),
-        ("./media:/m", "media/a.jpg", True),
-        ("./app:/m", "app/uploads/a.jpg", False),
-        ("./app:/m, ./app/uploads:/m/uploads", "", False),
-        ("./shop.db:/m:ro", "", False),
-        ("./app/.env:/m", "", False),
+        ("./shop.db:/m", "shop.db"),
+        ("./media:/m", "media/a.jpg"),
+        ("./app:/m", "app/uploads/a.jpg"),
+        ("./app:/m, ./app/uploads:/m/uploads", ""),
+        ("./shop.db:/m:ro", ""),
+        ("./app/.env:/m", ""),
     ],
 )
-def test_ignored_data_is_refused_as_a_new_mount_and_named_among_code(tmp_path, mount, data, is_refused):
+def test_ignored_data_in_a_writable_mount_gets_a_warning(tmp_path, mount, data):
     names = ("shop.db", "app/index.js", "app/uploads/a.jpg", "app/node_modules/a.js", "app/.env", "app/a.log")
     names += ("media/.htaccess", "media/.gitkeep", "media/a.jpg")
     write(tmp_path, __gitignore="*.db\n*.jpg\n*.log\nnode_modules\n.env", **dict.fromkeys(names, "x"))
     subprocess.run("git init -q && git add .", shell=True, cwd=tmp_path, check=True)
     translated = shipped(tmp_path, mount)
-    check_shipped_data(translated, [Service(spec=translated.services[0])])
     assert any(f"git ignores {data}" in warning for warning in translated.warnings) == bool(data)
-    if is_refused:
-        with pytest.raises(CommandFailed, match=f"git ignores {data}, so it is data"):
-            check_shipped_data(translated, [])
-    else:
-        check_shipped_data(translated, [])
 
 
 @pytest.mark.parametrize(
