@@ -19,7 +19,7 @@ from flota.cli.output.screen import echo, order, screen_lines
 from flota.client.session import Session
 from flota.client.waiting import REDRAW_SECONDS, Display, Waiter
 from flota.specs.services.convergence import Progress, TaskLine
-from flota.specs.wording import readable
+from flota.specs.wording import brief, readable
 from flota.v1.objects_pb2 import Service, Task
 
 _MAX_BARS = 20
@@ -117,7 +117,7 @@ class LiveDisplay(Display):
         width, height = shutil.get_terminal_size()
         lines = [line for block in self._blocks.values() for line in block] + self._notes
         # The terminal must not wrap a line itself: the next redraw counts the lines.
-        lines = [row[: width - 1] for line in lines for row in screen_lines(line, width - 1)][-(height - 1) :]
+        lines = [row[: width - 1] for line in lines for row in screen_lines(brief(line), width - 1)][-(height - 1) :]
         back = f"\x1b[{self._drawn}A" if self._drawn else ""
         order(back + "".join(f"\r\x1b[2K{line}\n" for line in lines) + "\x1b[J")
         sys.stdout.flush()

@@ -15,7 +15,7 @@ from flota.client.formatting import capital
 from flota.client.session import failure_of
 from flota.dashboard.pages import CLUSTER, browser_session_of
 from flota.specs.findings import Finding, Severity
-from flota.specs.wording import readable
+from flota.specs.wording import brief
 
 _MAX_JOBS = 32
 _MAX_LINES = 200
@@ -75,12 +75,12 @@ class Job:
 
     def say(self, text: str, tone: str = "") -> None:
         """Add lines of output; beyond a limit the oldest are dropped."""
-        self.lines = [*self.lines, *((tone, line) for line in readable(text).splitlines())][-_MAX_LINES:]
+        self.lines = [*self.lines, *((tone, line) for line in brief(text).splitlines())][-_MAX_LINES:]
 
     def fail(self, report: str) -> None:
         """Record a failure. The report's first line is the error; the others are log lines and advice."""
         error, _, details = report.partition("\n")
-        self.error = capital(readable(error))
+        self.error = capital(brief(error))
         self.say(self.error, "bad")
         self.say(details)
 

@@ -24,6 +24,7 @@ from flota.dashboard.services import task_listing, unreachable_waits
 from flota.dashboard.view_models import NodeView
 from flota.specs.errors import BadValue
 from flota.specs.findings import Severity, at_least
+from flota.specs.node_names import node_name
 from flota.specs.syntax.pairs import key_value
 from flota.v1.control_pb2 import GetJoinTokensRequest
 from flota.v1.reboots_pb2 import MaintenancePlan, PlanMaintenanceRequest
@@ -123,17 +124,21 @@ async def availability(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/nodes/{name}/role")
 async def role(request: web.Request) -> web.StreamResponse:
-    """Change the role: manager or worker."""
+    """Change the role to manager or worker, also of the nodes whose IDs are in the field `others`."""
     wanted = await field_of(request, "role")
     if wanted not in ("manager", "worker"):
         raise ClientError(f"invalid role {wanted!r}: manager or worker is needed")
-    found = find(request)
+    ids, nodes = [find(request).id, *(await field_of(request, "others")).split()], request.app[CLUSTER].tables.nodes
+    if unknown := set(ids) - nodes.keys():
+        raise ClientError(f"no such node: {min(unknown)}")
+    names = " and ".join(node_name(nodes[id]) for id in ids)
 
     def apply(spec: NodeSpec) -> None:
         spec.desired_role = NodeRole.Value(f"NODE_ROLE_{wanted.upper()}")
 
-    await change(session_of(request), found.id, apply, warner(request))
-    return await done(request, f"{found.name} becomes a {wanted}")
+    for id in ids:
+        await change(session_of(request), id, apply, warner(request))
+    return await done(request, f"{names} become {wanted}s" if ids[1:] else f"{names} becomes a {wanted}")
 
 
 @routes.post("/nodes/{name}/label")

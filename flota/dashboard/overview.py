@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from aiohttp import web
@@ -18,7 +18,7 @@ from flota.dashboard.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, browser_se
 from flota.dashboard.problems import problem_list, visible_problems
 from flota.dashboard.usage_history import ALL
 from flota.dashboard.view_models import NodeView, ServiceView, urgent_first
-from flota.specs.wording import readable
+from flota.specs.wording import brief
 from flota.v1.stack_records import is_record
 from flota.v1.store_pb2 import SwarmEvent
 from flota.v1.task_states import is_wanted
@@ -55,7 +55,7 @@ async def overview(request: web.Request) -> web.StreamResponse:
             "bars": bars,
             "charts": charts(app[FIGURES].points(ALL, far), wall_time(), far),
             "far": far,
-            "events": [told for event in reversed(app[CLUSTER].events) if (told := tell(event))][:_MAX_EVENTS],
+            "events": counted(app[CLUSTER].events)[:_MAX_EVENTS],
         }
 
     return await show(request, "overview.html", make)
@@ -108,6 +108,14 @@ _UPDATES = {
 _VERBS = {"create": "was created", "remove": "was removed", "running": "started", "complete": "completed"}
 
 
+def counted(events: Sequence[SwarmEvent]) -> list[tuple[EventLine, int]]:
+    """Return the newest line of each repeated event with its count, newest first."""
+    repeats: dict[tuple[str, str], list[EventLine]] = {}
+    for line in filter(None, map(tell, reversed(events))):
+        repeats.setdefault((line.what, line.text), []).append(line)
+    return [(lines[0], len(lines)) for lines in repeats.values()]
+
+
 def tell(event: SwarmEvent) -> EventLine | None:
     """One line for an event; None for events that the page omits."""
     attributes = event.attributes
@@ -123,7 +131,7 @@ def tell(event: SwarmEvent) -> EventLine | None:
         if node := attributes.get("node", ""):
             text += f" on {node}"
         if reason:
-            text += f": {readable(reason)}"
+            text += f": {brief(reason)}"
         name = name.removesuffix(f".{event.id}")
         return EventLine(_TONES.get(event.action, ""), name, text, f"/tasks/{event.id}", at)
     if event.kind == "backup":
@@ -148,7 +156,7 @@ def tell(event: SwarmEvent) -> EventLine | None:
         return None
     text = ", ".join(changes) if changes else _VERBS.get(event.action, event.action)
     tone = "bad" if attributes.get("state.new") == "down" else _TONES.get(event.action, "")
-    return EventLine(tone, name, readable(text), link, at)
+    return EventLine(tone, name, brief(text), link, at)
 
 
 # --- search -----------------------------------------------------------------------------------------------------------

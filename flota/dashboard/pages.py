@@ -36,7 +36,9 @@ from flota.dashboard.cluster import Watched
 from flota.dashboard.polled_state import web_page_of
 from flota.dashboard.usage_history import Figures
 from flota.dashboard.view_models import Views
-from flota.specs.wording import readable
+from flota.specs.findings import grouped
+from flota.specs.wording import brief
+from flota.stacks.port_changes import condensed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -123,7 +125,9 @@ def environment() -> jinja2.Environment:
         "clock": lambda seconds: time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds)),
         "bytes": size,
         "capital": capital,
-        "readable": readable,
+        "condensed": condensed,
+        "grouped": grouped,
+        "readable": brief,
         "segment": segment,
         "web_page": web_page_of,
     }

@@ -11,7 +11,7 @@ from flota.dashboard.pages import CLUSTER, browser_session_of, segment
 from flota.dashboard.remedies import Remedy, remedies
 from flota.dashboard.tones import is_expected, tone_of
 from flota.specs.problems import by_cause, is_advice, may_see, severity_word
-from flota.specs.wording import readable
+from flota.specs.wording import brief
 from flota.v1.problems_pb2 import Problem
 
 _MAX_CAUSES = 30
@@ -60,7 +60,7 @@ def problem_list(request: web.Request, matches: Callable[[Problem], bool], shown
     def row(problem: Problem, *consequences: Problem) -> ProblemRow:
         return ProblemRow(
             problem,
-            _without_reason(readable(problem.text), readable(shown_errors)),
+            _without_reason(brief(problem.text), brief(shown_errors)),
             link_of(problem),
             tone_of([problem], "off"),
             "waiting" if is_expected(problem) else severity_word(problem),

@@ -134,15 +134,17 @@ def _for_nodes(command: list[str], cluster: Watched) -> Iterator[Remedy]:
             for node in named(name):
                 question = f"Let {name} take tasks again?"
                 yield Remedy(f"Activate {name}", f"/nodes/{node.id}/availability", question, {"availability": "active"})
-        case ["node", "promote" | "demote" as verb, *names]:
-            role = "manager" if verb == "promote" else "worker"
+        case ["node", "promote", *names]:
+            # All or none: a swarm with two managers is more fragile than one with a single manager.
+            ids = [node.id for node in named(*names) if node.status.state == NodeState.NODE_STATE_READY]
+            if ids and len(ids) == len(names):
+                listed, fields = " and ".join(names), {"role": "manager", "others": " ".join(ids[1:])}
+                question = f"Make {listed} {'managers' if ids[1:] else 'a manager'}?"
+                yield Remedy(f"Promote {listed}", f"/nodes/{ids[0]}/role", question, fields)
+        case ["node", "demote", *names]:
             for node in named(*names):
-                if verb == "promote" and node.status.state != NodeState.NODE_STATE_READY:
-                    continue
                 name = node_name(node)
-                yield Remedy(
-                    f"{verb.capitalize()} {name}", f"/nodes/{node.id}/role", f"Make {name} a {role}?", {"role": role}
-                )
+                yield Remedy(f"Demote {name}", f"/nodes/{node.id}/role", f"Make {name} a worker?", {"role": "worker"})
 
 
 def _for_admins(command: list[str], cluster: Watched) -> Iterator[Remedy]:

@@ -14,7 +14,7 @@ from flota.client.stacks import actions
 from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import find_revision, history, services_of
 from flota.client.stacks.releases import decide, release_of
-from flota.client.stacks.reporting import Reporter
+from flota.client.stacks.reporting import GroupingReporter, Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of
 from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, VIEWS, browser_session_of, require, segment, session_of, show
@@ -26,7 +26,7 @@ from flota.dashboard.view_models import ServiceView, urgent_first
 from flota.specs import stack_releases
 from flota.specs.dashboard import host_of
 from flota.specs.problems import is_advice
-from flota.specs.wording import readable
+from flota.specs.wording import brief
 from flota.v1.following_pb2 import SyncStackRequest
 from flota.v1.stack_pb2 import Release, StackRevision
 
@@ -74,7 +74,7 @@ def _status(request: web.Request, name: str) -> tuple[str, str] | None:
 
 def _without(error: str, text: str) -> str:
     """Return the part of `text` that precedes `error`, or all of it if it does not repeat the error."""
-    if error and (repeated := re.search(re.escape(readable(error)), readable(text), re.IGNORECASE)):
+    if error and (repeated := re.search(re.escape(brief(error)), brief(text), re.IGNORECASE)):
         return repeated.string[: repeated.start()].rstrip(": ")
     return text
 
@@ -142,7 +142,7 @@ def _removed_by(revision: StackRevision, services: Iterable[str]) -> str:
     return ", ".join(sorted({*services} - {spec.annotations.name for spec in revision.services}))
 
 
-class _JobReporter(Reporter):
+class _JobReporter(GroupingReporter):
     """Writes the progress of a run to the stack's page."""
 
     def __init__(self, job: Job, touch: Callable[[], None]) -> None:

@@ -20,7 +20,7 @@ from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.status import evaluate
 from flota.specs.schedules import FAILURES, last_result, state_word
 from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
-from flota.specs.wording import readable
+from flota.specs.wording import brief
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.problems_pb2 import Problem
@@ -222,7 +222,7 @@ def task_renamer(tasks: Iterable[Task]) -> Callable[[str], str]:
     def name(match: re.Match[str]) -> str:
         return f"task {display_name(by_id[match[1]])}" if match[1] in by_id else match[0]
 
-    return lambda text: re.sub(r"(?:task )?\b([0-9a-z]{12})\b", name, readable(text))
+    return lambda text: re.sub(r"(?:task )?\b([0-9a-z]{12})\b", name, brief(text))
 
 
 def _coloured(view: _View, problems: list[Problem]) -> _View:
@@ -276,7 +276,7 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
         name=spec.annotations.name,
         stack=spec.annotations.labels.get(NAMESPACE, ""),
         mode=mode_words(service),
-        image=readable(short_image(spec.task.container.image)),
+        image=brief(short_image(spec.task.container.image)),
         ports=ports_text(service.endpoint.ports),
         done=rollout.ready if job else running + completed,
         wanted=rollout.desired,
@@ -335,7 +335,7 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         hue=hue,
         service=service.spec.annotations.name,
         node=task.node_id,
-        note=readable(task.status.error) or (waiting_note(task) if style in ("starting", "waiting") else ""),
+        note=brief(task.status.error) or (waiting_note(task) if style in ("starting", "waiting") else ""),
         since=seconds_of(nodes[task.node_id].status.silent_since if style == "silent" else task.status.timestamp),
         wanted=_is_to_run(task),
     )

@@ -8,6 +8,9 @@ from typing import Any
 
 from flota.v1 import findings_pb2 as api
 
+# Fewer findings of one kind are shown separately, each with its own line number.
+_MIN_GROUP = 3
+
 
 class Severity(IntEnum):
     """See findings.proto."""
@@ -32,6 +35,9 @@ class Finding(str):
     service: str
     # The service's Compose key that causes the finding, such as "deploy.replicas". It selects the line in a stack file.
     key: str
+    # For `grouped`: the text that all findings of this kind share, and what this one is about.
+    summary: str
+    item: str
 
     def __new__(
         cls,
@@ -43,6 +49,8 @@ class Finding(str):
         line: int = 0,
         service: str = "",
         key: str = "",
+        summary: str = "",
+        item: str = "",
     ) -> Finding:
         location = f"{file}:{line}" if file and line else file
         subject = f"service {service}" if service else ""
@@ -51,6 +59,7 @@ class Finding(str):
         vars(finding).update(
             text=text, severity=severity, remedy=remedy, file=file, line=line, service=service, key=key
         )
+        finding.summary, finding.item = summary, item
         return finding
 
     @classmethod
@@ -64,14 +73,25 @@ class Finding(str):
 
     def edited(self, edit: Callable[[str], str]) -> Finding:
         """Return a copy in which `edit` has rewritten each text."""
-        return self.but(**{name: edit(getattr(self, name)) for name in ("text", "remedy", "file", "service")})
+        return self.but(
+            **{name: edit(getattr(self, name)) for name in ("text", "remedy", "file", "service", "summary", "item")}
+        )
 
     @classmethod
     def from_message(cls, message: api.Finding) -> Finding:
         """Read a message. An unknown severity counts as a warning."""
         severity = next((known for known in Severity if known == int(message.severity)), Severity.WARNING)
         file, line = message.location.file, message.location.line
-        return cls(message.text, severity, remedy=message.remedy, file=file, line=line, service=message.service)
+        return cls(
+            message.text,
+            severity,
+            remedy=message.remedy,
+            file=file,
+            line=line,
+            service=message.service,
+            summary=message.summary,
+            item=message.item,
+        )
 
     def to_message(self) -> api.Finding:
         """Return the message."""
@@ -81,6 +101,8 @@ class Finding(str):
             remedy=self.remedy,
             location=api.FileLocation(file=self.file, line=self.line) if self.file else None,
             service=self.service,
+            summary=self.summary,
+            item=self.item,
         )
 
 
@@ -92,6 +114,23 @@ def at_least(severity: Severity, warnings: Iterable[str]) -> list[Finding]:
 def by_severity(warnings: Iterable[str]) -> list[Finding]:
     """Return the distinct findings that a change shows, the most severe first."""
     return sorted(at_least(Severity.NOTE, warnings), key=lambda finding: -finding.severity)
+
+
+def grouped(warnings: Iterable[str]) -> list[Finding]:
+    """Merge the findings of each kind into one with a list, for display."""
+    kinds: dict[object, list[Finding]] = {}
+    for finding in map(Finding.of, dict.fromkeys(warnings)):
+        kind = finding.severity, finding.summary or finding.text, finding.remedy, finding.file
+        kinds.setdefault(kind if finding.service or finding.item else finding, []).append(finding)
+    return [finding for alike in kinds.values() for finding in (alike if len(alike) < _MIN_GROUP else [_merged(alike)])]
+
+
+def _merged(alike: list[Finding]) -> Finding:
+    first = alike[0]
+    entries = (" in ".join(filter(None, (finding.item, finding.service))) for finding in alike)
+    listed = ", ".join(dict.fromkeys(entries))
+    text = f"{first.summary}: {listed}" if first.summary else f"each of the services {listed}: {first.text}"
+    return Finding(text, first.severity, remedy=first.remedy, file=first.file, line=first.line)
 
 
 def to_message(findings: Iterable[Finding]) -> api.Findings:

@@ -73,7 +73,7 @@ def is_swarm_cronjob(spec: ServiceSpec) -> bool:
 def schedule_warnings(service: Service) -> list[str]:
     name = service.spec.annotations.name
     if is_enabled_by_labels(service.spec) and not service.HasField("schedule_status"):
-        why = "the swarm is below feature level 4"
+        why = "not all managers run flota 0.2.0 or later"
         if not asks_for_runs(service.spec):
             why = "it is restarted whenever it ends; for a job, set the restart condition none or on-failure"
         return [f"flota does not follow the swarm-cronjob labels of {name}: {why}"]

@@ -13,6 +13,8 @@ _FAILED_TASK = r"(?<=failure or early termination of )task [0-9a-z]+"
 # The names that image_ownership.py gives to images.
 _BUILT_IMAGE = r"built\.invalid/[0-9a-f]{8}/([\w./-]*\w)(?::(\w+))?(?:@sha256:([0-9a-f]+))?"
 _VERSION_LENGTH = 12
+# A digest, or else a command, which needs its digests whole.
+_DIGEST = rf"(\bflota [^;\n]*)|(sha256:[0-9a-f]{{{_VERSION_LENGTH}}})[0-9a-f]{{{64 - _VERSION_LENGTH}}}"
 
 
 def readable(text: str) -> str:
@@ -23,7 +25,12 @@ def readable(text: str) -> str:
         text = re.sub(_FAILED_TASK, "a task", text)
     if "built.invalid/" in text:
         text = re.sub(_BUILT_IMAGE, _built_image, text)
-    return text
+    return text.replace("one of 1 nodes that fit", "the only node that fits")
+
+
+def brief(text: str) -> str:
+    """Like `readable`, and with abbreviated digests. For messages that no program reads."""
+    return re.sub(_DIGEST, lambda match: match[1] or match[2], readable(text))
 
 
 def _exit(match: re.Match[str]) -> str:

@@ -17,7 +17,7 @@ from flota.specs.constraints import affinities_of, service_fits
 from flota.specs.findings import Finding
 from flota.specs.limits import DEFAULT_REPLICAS_PER_NODE
 from flota.specs.node_names import node_name
-from flota.specs.rules.task import unknown_keys
+from flota.specs.rules.task import unmeetable
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
 from flota.specs.volumes.writers import is_global
@@ -41,7 +41,7 @@ async def without_node(tx: Transaction, changes: Sequence[Change], now: float) -
         if service := after or before:
             kept[service.id] = staying
         # A constraint with an unknown key has a finding of its own.
-        if after and _task_count(after) > len(staying) and not unknown_keys(after.spec.task.placement):
+        if after and _task_count(after) > len(staying) and not unmeetable(after.spec.task.placement):
             services += [] if _fits_one_node(after, tx) else [after]
         await asyncio.sleep(0)
     if not services:

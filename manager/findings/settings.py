@@ -10,7 +10,7 @@ from flota.manager.store import Transaction
 from flota.specs.constraints import node_fits
 from flota.specs.findings import Finding, Severity
 from flota.specs.networks.policy import policy_warnings
-from flota.specs.rules.task import OVER_NODES, unknown_keys
+from flota.specs.rules.task import OVER_NODES, unmeetable
 from flota.specs.schedules import schedule_warnings
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.task_images import platform_warnings
@@ -53,10 +53,7 @@ async def of_references(tx: Transaction, services: Sequence[Service]) -> list[Fi
 
 
 def _of_placement(spec: ServiceSpec) -> list[str]:
-    warnings = [
-        f"constraint {expression!r} has a key that no node has: no task will ever be scheduled"
-        for expression in unknown_keys(spec.task.placement)
-    ]
+    warnings = unmeetable(spec.task.placement)
     warnings += [
         f"placement preference {one.spread.descriptor} is ignored: tasks are dealt evenly over nodes anyway"
         for one in spec.task.placement.preferences

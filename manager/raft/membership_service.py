@@ -21,6 +21,7 @@ from flota.manager.raft.quorum_watch import QuorumWatch
 from flota.manager.raft.transport import RaftTransport
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, Unavailable
+from flota.v1.features import release_of
 from flota.v1.raft_pb2 import (
     ConfChange,
     ConfState,
@@ -294,8 +295,8 @@ class MembershipServicer(RaftMembershipServicer):
             raise InvalidArgument.of("address", request.address, "host:port is needed")
         if not request.raft_id and request.feature_level < (needed := self._needed_level()):
             raise FailedPrecondition(
-                f"this node's release of flota is too old to be a manager here: it has feature level "
-                f"{request.feature_level}, the swarm uses level {needed}; upgrade flota on it first"
+                f"this node's release of flota is too old to be a manager here: "
+                f"upgrade it to {release_of(needed)} first"
             )
         address = request.address
         if host.strip("[]") in ("", "0.0.0.0", "::"):

@@ -123,10 +123,14 @@ def _is_placed_by_sources(spec: ServiceSpec, before: ServiceSpec | None, tables:
 def _of_source(source: str, answers: Answers, is_placed: bool) -> Iterator[Finding]:
     if answers.lacking and answers.having and is_placed:
         text = f"it runs only on {listed(answers.having)}, where the bind source {source} exists"
-        yield Finding(text, Severity.NOTE)
+        summary = f"tasks run only on {listed(answers.having)}, where their bind sources exist"
+        yield Finding(text, Severity.NOTE, summary=summary, item=source)
     elif answers.lacking:
         where = f"{listed(answers.lacking)}, where the bind source {source} does not exist"
-        yield Finding(f"its tasks cannot start on {where} ({remedy(source)})")
+        summary = (
+            f"tasks cannot start on {listed(answers.lacking)}, where a bind source does not exist ({remedy(source)})"
+        )
+        yield Finding(f"its tasks cannot start on {where} ({remedy(source)})", summary=summary, item=source)
     if answers.having and is_docker_state(source):
         yield Finding(f"{source} has Docker's files, not flota's", remedy=remedy(source))
     if answers.with_other_engine:

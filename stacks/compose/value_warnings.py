@@ -44,7 +44,8 @@ def finding_at(at: Place | Spot, text: str, severity: Severity = Severity.WARNIN
     """Return a finding about the value at this place."""
     error = at.error(text) if isinstance(at, Spot) else ComposeError(text, at.file, at.line)
     text = f"{error.key}: {error.message}" if error.key else error.message
-    return Finding(text, severity, remedy=remedy, file=error.file, line=error.line).edited(one_line)
+    finding = Finding(text, severity, remedy=remedy, file=error.file, line=error.line)
+    return finding.but(summary=error.message, item=error.key).edited(one_line)
 
 
 def note_quotes(text: str, place: Place) -> None:

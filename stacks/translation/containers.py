@@ -67,12 +67,13 @@ class Containers:
                 self._set_volume(mount, here)
             elif mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only or "pre_start" in service):
                 # Compose keeps anonymous volumes. Do not warn with pre_start, which often uses one to pass files.
-                text = (
-                    f"each task gets a new anonymous volume at {mount.target}, so an update "
-                    "does not keep its data (give the volume a name)"
-                )
+                effect = "so an update does not keep its data (give the volume a name)"
+                text = f"each task gets a new anonymous volume at {mount.target}, {effect}"
+                summary = f"each task gets a new anonymous volume at these paths, {effect}"
                 severity = Severity.NOTE if holds_dependencies(mount) else Severity.DATA_LOSS
-                self._warnings.append(Finding(text, severity, service=name, key="volumes"))
+                self._warnings.append(
+                    Finding(text, severity, service=name, key="volumes", summary=summary, item=mount.target)
+                )
             container.mounts.append(mount)
         for text in service.get("tmpfs", ()):
             mount, ignored = parse_short_tmpfs(text)

@@ -83,7 +83,9 @@ def translate_with_files(
             severity = Severity.WARNING
             effect = "no service writes to it, so check the path, commit its files, or fill the volume"
         text = f"{shown} has no files of the project, so it is the volume {scoped(name, key)}: {effect}"
-        warnings.append(Finding(text, severity, file=place.file, line=place.line))
+        summary = f"each of these folders has no files of the project, so it is a volume ({effect})"
+        item = f"{shown} as {scoped(name, key)}"
+        warnings.append(Finding(text, severity, file=place.file, line=place.line, summary=summary, item=item))
     shipments: dict[Path, Shipment] = {}
     for bind in binds:
         if bind.path in data:
@@ -119,14 +121,15 @@ def _ignored_data(bind: _Bind, data: dict[Path, _Bind], origin: Origin) -> str:
 
 def _own_copy(bind: _Bind, ignored: str) -> Finding:
     severity = Severity.HINT if bind.path.is_file() and is_configuration(bind.path) else Severity.NOTE
-    text = (
-        f"each task gets its own copy of {bind.shown}, so writes to {bind.entry['target']} end with the task "
-        "(add :ro, or keep data in a named volume)"
-    )
+    effect = "end with the task (add :ro, or keep data in a named volume)"
+    text = f"each task gets its own copy of {bind.shown}, so writes to {bind.entry['target']} {effect}"
+    summary = f"each task gets its own copy of these paths, so writes {effect}"
     if ignored:
         severity = Severity.DATA_LOSS
         text = f"git ignores {ignored}, so it may be data, but {text}"
-    return Finding(text, severity, service=bind.service, file=bind.spot.place.file, line=bind.spot.place.line)
+        summary = f"git ignores files that may be data, but {summary}"
+    place, item = bind.spot.place, ignored or bind.shown
+    return Finding(text, severity, service=bind.service, file=place.file, line=place.line, summary=summary, item=item)
 
 
 def _add_subfolders(stack: Stack, path: Path, binds: list[_Bind]) -> None:

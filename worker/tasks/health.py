@@ -42,6 +42,9 @@ _NOT_RUN = -1
 
 # Runs one check. Raises TimeoutError, ContainerError; NotStarted or OSError if the node is at fault.
 Execute = Callable[["Check"], Awaitable[Completed]]
+# A shell's exit status for a missing program. For one of theirs, crun and runc write "executable file … not found".
+_NOT_FOUND = 127
+_WITHOUT_PROGRAM = "flota's HTTP check needs no program in the image: --health-http PORT/PATH, or x-flota.health_http"
 
 
 class Unhealthy(Exception):
@@ -216,7 +219,8 @@ class Health:
         if self._check.port:
             return done.output
         output = done.output if len(done.output) <= _MAX_OUTPUT else done.output[:_MAX_OUTPUT] + "…"
-        return f"exit code {done.code}" + (f": {output}" if output else "")
+        advice = f" ({_WITHOUT_PROGRAM})" if done.code == _NOT_FOUND or "executable file" in done.output else ""
+        return f"exit code {done.code}" + (f": {output}" if output else "") + advice
 
     async def _result(self) -> Completed:
         """Run the check. Retry if the node could not start it, because that says nothing about the task's health."""

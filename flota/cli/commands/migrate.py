@@ -175,10 +175,7 @@ async def _add_to_swarm(session: Session, more: ClusterSpec) -> None:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
         if not features.supports(cluster, features.REGISTRY_SETTINGS):
             # A leader of an earlier release would store the settings but ignore them.
-            raise CommandFailed(
-                f"nothing was created: registry settings need feature level {features.REGISTRY_SETTINGS.level}, "
-                f"and the swarm has {cluster.feature_level}: upgrade flota on all managers"
-            )
+            raise CommandFailed(f"nothing was created: {features.refusal(cluster, features.REGISTRY_SETTINGS)}")
         cluster.spec.MergeFrom(more)
         await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))
 

@@ -51,4 +51,6 @@ async def ps(
         raise await no_such_stack(session, name)
     tasks = await tasks_of(session, [service.id for service in services])
     names = hostnames((await session.control.ListNodes(ListNodesRequest())).nodes)
-    print_tasks([task for task in tasks if passes(task, wanted, names)], names, form, quiet, no_trunc, no_resolve)
+    print_tasks(
+        [task for task in tasks if passes(task, wanted, names)], names, form, quiet, no_trunc, no_resolve, compact=True
+    )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from flota.cli.output.problems import problem_lines
+from flota.cli.output.screen import is_for_people
 from flota.cli.output.tables import align, table_lines
 from flota.cli.output.tasks import task_names, with_task_names
 from flota.client.formatting import since
@@ -188,6 +189,12 @@ def _scores(verdicts: Iterable[NodeVerdict], limit: int) -> list[str]:
     scored = sorted(
         (verdict for verdict in verdicts if verdict.HasField("score")), key=lambda verdict: verdict.score.rank
     )
+    if scored and is_for_people():
+        return [
+            "",
+            "best nodes for another task (less is better, from left to right):",
+            *map(_score_line, scored[:limit]),
+        ]
     rows = [["  RANK", "NODE", "PENALTY", "IN ZONE", "ON NODE", "FAILURES", "SINGLES", "LOAD"]]
     for verdict in scored[:limit]:
         score = verdict.score
@@ -197,6 +204,24 @@ def _scores(verdicts: Iterable[NodeVerdict], limit: int) -> list[str]:
         terms = [penalty, zones, str(verdict.tasks_of_service), f"{score.failures:g}", singles, f"{score.load:.1%}"]
         rows.append([f"  {score.rank}", verdict.hostname or verdict.node_id, *terms])
     return ["", "best nodes for another task:", *table_lines(rows)] if scored else []
+
+
+def _score_line(verdict: NodeVerdict) -> str:
+    score = verdict.score
+    terms = [
+        *score.drawbacks,
+        *(f"{_counted(count, 'task')} of this service in its zone" for count in score.tasks_in_zones),
+    ]
+    terms.append(f"{_counted(verdict.tasks_of_service, 'task')} of this service")
+    if score.failures:
+        terms.append(_counted(score.failures, "recent failure"))
+    terms += [f"{_counted(count, 'single-node service')} in its zone" for count in score.singles[:-1]]
+    terms += [_counted(count, "single-node service") for count in score.singles[-1:]]
+    return f"  {score.rank}. {verdict.hostname or verdict.node_id}: {', '.join(terms)}, {score.load:.1%} load"
+
+
+def _counted(count: float, noun: str) -> str:
+    return f"{count:g} {noun}{'s' * (count != 1)}"
 
 
 def _score_data(score: NodeVerdict.Score) -> dict[str, object]:

@@ -41,6 +41,29 @@ def fitted(header: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> 
                 yield from filled(f"  {header[index].lower()}: {row[index]}", width, 4)
 
 
+def one_line_each(
+    header: Sequence[str], rows: Sequence[Sequence[str]], width: int, optional: Sequence[str], below: str
+) -> Iterator[str]:
+    """Like `fitted`, but leave out `optional` columns until the rows fit. The column `below` goes under its rows."""
+    columns = {title: [title, *(row[index] for row in rows)] for index, title in enumerate(header)}
+    notes = ["", *columns[below][1:]]
+    widths = {
+        index: max(map(columns_of, cells))
+        for index, (title, cells) in enumerate(columns.items())
+        if title != below and any(cells[1:])
+    }
+    droppable = list(map(header.index, optional))
+    while sum(widths.values()) + _GAP * (len(widths) - 1) > width:
+        if not droppable:
+            yield from fitted(header, rows, width)
+            return
+        widths.pop(droppable.pop(0), None)
+    for row, note in zip([header, *rows], notes, strict=True):
+        yield from _row_lines(row, widths)
+        if note:
+            yield from filled(f"  {below.lower()}: {note}", width, 4)
+
+
 def _min_width(header: str, cells: Sequence[str]) -> int:
     lines = [line for cell in cells for line in filled(cell, max(_MIN_WRAPPED, len(cell) // _MAX_LINES))]
     return max(map(columns_of, [*filled(header, 0), *lines]))

@@ -17,7 +17,7 @@ from typing import Any, TextIO, cast
 import click
 
 from flota.client.lines import lines_of
-from flota.specs.wording import readable
+from flota.specs.wording import brief, readable
 
 # Control characters except tab, line separators, and bidirectional formatting characters.
 _CONTROL = "[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]"
@@ -68,6 +68,8 @@ def echo(*lines: str, err: bool = False, exact: bool = False) -> None:
     """Print each argument as a line. `exact` lines may be read by programs, and are reworded only for people."""
     stream = sys.stderr if err else sys.stdout
     width, reword = width_of(stream), not exact or is_for_people()
+    if err and not exact and stream.isatty():
+        lines = tuple(brief(line) for text in lines for line in lines_of(text))
     text = "".join(f"{row}\n" for line in lines for row in screen_lines(line, width, reword=reword))
     if isinstance(stream, _Guarded):
         click.echo(text, stream.file, nl=False)

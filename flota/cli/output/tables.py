@@ -109,16 +109,18 @@ def _cell(value: object) -> str:
     return value if isinstance(value, str) else str(value)
 
 
-def table_lines(table: Sequence[Sequence[str]]) -> list[str]:
-    """Lay out a header and its rows for standard output."""
+def table_lines(table: Sequence[Sequence[str]], optional: Sequence[str] = (), below: str = "") -> list[str]:
+    """Lay out a header and its rows for standard output. For `optional` and `below`, see `one_line_each`."""
     if is_for_people():
         table = [[readable(cell).replace("\t", " ") for cell in row] for row in table]
     table = [list(map(escaped, row)) for row in table]
     lines, width = align(table), width_of(sys.stdout)
     if not width or max(map(len, lines)) <= width:
         return lines
-    from flota.cli.output.narrow_tables import fitted
+    from flota.cli.output.narrow_tables import fitted, one_line_each
 
+    if optional and table[1:]:
+        return list(one_line_each(table[0], table[1:], width, optional, below))
     return list(fitted(table[0], table[1:], width))
 
 

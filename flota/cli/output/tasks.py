@@ -11,14 +11,15 @@ import re
 from collections.abc import Container, Iterable, Mapping
 
 from flota.base.wall_time import seconds_until
-from flota.cli.output.screen import is_for_people
-from flota.cli.output.tables import Column, print_rows
+from flota.cli.output.screen import echo, is_for_people
+from flota.cli.output.tables import Column, print_rows, table_lines
 from flota.client.formatting import capital, ellipsis, natural, short_id, short_image, since
 from flota.client.summaries import address_text, display_name, protocol_word
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.service_tasks import awaits_restart, is_to_restart
 from flota.specs.sort_keys import creation_order
+from flota.specs.wording import brief
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import PortConfig
@@ -73,10 +74,12 @@ def print_tasks(
     no_resolve: bool = False,
     why: bool = False,
     given_up: Container[str] = (),
+    compact: bool = False,
 ) -> None:
     """Print `tasks`; `nodes` maps ids to hostnames; `why` adds the newest decision about each.
 
-    `given_up` are the ids of tasks that should run but will not be restarted.
+    `given_up` are the ids of tasks that should run but will not be restarted. With `compact`, a narrow terminal gets
+    fewer columns, so that a task without an error takes one line.
 
     Raises BadFlag for a bad template.
     """
@@ -101,6 +104,10 @@ def print_tasks(
         rows.append(row)
         above = name
     columns = (*COLUMNS, _WHY) if why else COLUMNS
+    if compact and is_for_people():
+        cells = [[column.header for column in columns], *([row[column.field] for column in columns] for row in rows)]
+        echo(*table_lines(cells, optional=("ID", "DESIRED STATE", "IMAGE"), below="ERROR"), exact=True)
+        return
     print_rows(columns, rows, form, quiet, more_headers={_WHY.field: _WHY.header})
 
 
@@ -113,7 +120,7 @@ def _short_error(error: str) -> str:
 def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
     status = task.status
     # In a terminal, a long error wraps.
-    error = status.error if no_trunc or is_for_people() else _short_error(status.error)
+    error = status.error if no_trunc else brief(status.error) if is_for_people() else _short_error(status.error)
     moment = status.timestamp if status.HasField("timestamp") else task.meta.created_at
     note = " (not ready)" if classify(task) is Phase.UNHEALTHY else " (given up)" if given_up else ""
     return {

@@ -10,10 +10,10 @@ import click
 
 from flota.cli.output.colours import painted
 from flota.cli.output.objects import print_data
-from flota.cli.output.screen import echo
+from flota.cli.output.screen import echo, is_for_people
 from flota.cli.session import warn
 from flota.client.formatting import ellipsis
-from flota.specs.findings import Finding, Severity, at_least
+from flota.specs.findings import Finding, Severity, at_least, grouped
 
 if TYPE_CHECKING:
     from flota.stacks.plan import Action, Change, Plan, Step
@@ -27,16 +27,15 @@ _LONGEST = 200
 def warn_of_files(warnings: Iterable[str]) -> list[Finding]:
     """Print and return the warnings from reading the files. They come first, as they may explain a failed build."""
     findings = at_least(Severity.WARNING, warnings)
-    for finding in findings:
+    for finding in grouped(findings):
         warn(finding)
     return findings
 
 
 def show_plan(made: Plan, warnings: Collection[str], form: str | None, shown: Collection[str] = ()) -> None:
     """Print a plan, and the warnings that are not `shown` yet. Raises click's Exit with status 2 if it has changes."""
-    for warning in warnings:
-        if warning not in shown:
-            warn(warning)
+    for warning in grouped(warning for warning in warnings if warning not in shown):
+        warn(warning)
     if form is not None:
         print_data(as_data(made), form)
     else:
@@ -64,7 +63,9 @@ def step_lines(step: Step) -> Iterable[str]:
     notes += [step.note] if step.note else []
     yield painted(head, colour, f"  ({'; '.join(notes)})" if notes else "")
     if step.action != "create" or step.kind == "service":
-        yield from map(_change, step.changes)
+        from flota.stacks.port_changes import condensed
+
+        yield from map(_change, condensed(step.changes) if is_for_people() else step.changes)
 
 
 def _summary(plan: Plan) -> str:

@@ -11,12 +11,12 @@ from flota.cli.output.screen import echo
 from flota.cli.progress import new_display
 from flota.cli.session import warn
 from flota.client.compat.deploy_lock import LockLost
-from flota.client.stacks.reporting import Reporter
+from flota.client.stacks.reporting import GroupingReporter
 from flota.client.waiting import Display
 from flota.stacks.changes import not_deployed
 
 
-class Printer(Reporter):
+class Printer(GroupingReporter):
     """A Reporter that prints to the terminal. `quiet` hides the progress display."""
 
     def __init__(self, quiet: bool) -> None:

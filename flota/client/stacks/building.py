@@ -165,7 +165,7 @@ def _why_missing(architecture: str, used: Iterable[Build], built: Built, swarm: 
     if failure := built.failures[one.service].get(architecture):
         return f"its build for {architecture} failed: {one_line(failure)}"
     if not swarm.has_variants:
-        return f"a build for {architecture} needs feature level {features.IMAGE_VARIANTS.level}: upgrade all managers"
+        return features.refusal(None, features.IMAGE_VARIANTS, f"a build for {architecture}")
     return f"the platforms of its build do not include {architecture}"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 import grpc
@@ -14,6 +15,7 @@ from flota.client.reconnect import until_true
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.reporting import Reporter, wait_for
 from flota.client.waiting import Display, failure_report
+from flota.specs.findings import Finding
 from flota.specs.stack_releases import mix_of
 from flota.v1.stack_pb2 import GetStackRequest, Release, StackEvent, StackRun, WatchStackRunRequest
 
@@ -115,6 +117,9 @@ class RunWatcher:
         self._has_failed = bool(run.failure or run.release.reason)
         lag = 0 if self._has_failed else _DISPLAY_LAG
         self._reporter.pending = list(run.pending_services)
+        if not self._reported:
+            leading = takewhile(lambda event: event.HasField("finding"), run.events)
+            self._reporter.warn_all([Finding.from_message(event.finding) for event in leading])
         for event in run.events[self._reported :]:
             await self._end_display(lag)
             self._reported += 1

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from flota.client.stacks.inventory import tasks_of
 from flota.client.waiting import Display, Waiter
-from flota.specs.findings import Finding
+from flota.specs.findings import Finding, grouped
 from flota.stacks.changes import goal_of
 from flota.v1.stack_pb2 import StackEvent
 
@@ -64,6 +64,11 @@ class Reporter:
             self.warned.add(text)
             self.warn(text)
 
+    def warn_all(self, findings: Sequence[Finding]) -> None:
+        """Report findings that arrive together."""
+        for finding in findings:
+            self.warn_once(finding)
+
     def display(self, several: bool) -> Display | None:
         """A display for the tasks' progress during a wait, for one or several services; None for a quiet wait."""
         return None
@@ -86,6 +91,14 @@ class Reporter:
             case _:
                 self.say(event.text)
         return None
+
+
+class GroupingReporter(Reporter):
+    """A reporter for people, which shows findings of one kind as one."""
+
+    def warn_all(self, findings: Sequence[Finding]) -> None:
+        super().warn_all(grouped(finding for finding in findings if finding not in self.warned))
+        self.warned.update(findings)
 
 
 class SessionReporter(Reporter):

@@ -31,6 +31,7 @@ _SPREAD = re.compile(r"(?:node|engine)\.labels\..+")
 # Prefixes and names of known constraint keys.
 _KNOWN_KEYS = frozenset(key for key in constraints.KEYS if not key.endswith(".KEY"))
 _KNOWN_PREFIXES = tuple(f"{key.rpartition('.')[0]}." for key in constraints.KEYS if key.endswith((".KEY", ".NAME")))
+_FIXED_VALUES = {"node.role": ("manager", "worker"), "node.platform.os": ("linux",)}
 
 
 def check_task(task: TaskSpec) -> None:
@@ -155,6 +156,20 @@ def unknown_keys(placement: Placement) -> list[str]:
         if key not in _KNOWN_KEYS and not key.startswith(_KNOWN_PREFIXES):
             found.append(expression)
     return found
+
+
+def unmeetable(placement: Placement) -> list[str]:
+    """Describe each valid constraint that no node can ever meet, with what is allowed instead."""
+    never = "no task will ever be scheduled"
+    texts = [
+        f"constraint {expression!r} has a key that no node has: {never}; keys are {', '.join(constraints.KEYS)}"
+        for expression in unknown_keys(placement)
+    ]
+    for constraint in constraints.parse_all(placement.constraints):
+        values = _FIXED_VALUES.get(constraint.key.lower())
+        if values and not constraint.negated and constraint.value.lower() not in values:
+            texts.append(f"no node can meet '{constraint}', so {never}: {constraint.key} is {' or '.join(values)}")
+    return texts
 
 
 def check_attachment(attachment: NetworkAttachmentConfig) -> None:

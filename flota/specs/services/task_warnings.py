@@ -20,6 +20,7 @@ _KILLED = 128 + signal.SIGKILL
 _MIN_MONITOR_TIME = 2.0
 # Workers report at most this many ports of a task.
 _MAX_PORTS = 100
+_MAX_NAMED_PORTS = 5
 
 
 def was_killed(task: Task) -> bool:
@@ -49,10 +50,19 @@ def about_closed_ports(service: Service, slots: Iterable[Slot], nodes: Nodes) ->
     tasks = [task for task in known if not ports <= _open_ports(task)]
     if tasks:
         port = min(ports - _open_ports(tasks[0]))
-        yield (
-            f"{_named(tasks, nodes)}: does not listen on the published or routed port {port}; "
-            "the program may still be starting, use another port, or be bound to 127.0.0.1"
-        )
+        guess = "the program may still be starting, use another port, or be bound to 127.0.0.1"
+        advice = about_open_ports(service, tasks[0], port) or guess
+        yield f"{_named(tasks, nodes)}: does not listen on the published or routed port {port}; {advice}"
+
+
+def about_open_ports(service: Service, task: Task, closed: int) -> str:
+    """Name the ports on which a task listens instead of `closed`, and the fix for a swapped mapping; or return ""."""
+    ports = service.spec.endpoint.ports
+    others = sorted(set(task.status.container.listening_ports) - {closed, *(port.target_port for port in ports)})
+    for port in ports:
+        if port.target_port == closed and (swapped := port.published_port) in others:
+            return f"it listens on port {swapped}, so write {closed}:{swapped} (published port first)"
+    return f"it listens on port {', '.join(map(str, others[:_MAX_NAMED_PORTS]))}" if others else ""
 
 
 def about_image_volumes(service: Service, slots: Iterable[Slot]) -> Iterator[str]:

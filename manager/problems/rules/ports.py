@@ -8,6 +8,7 @@ from flota.manager.store import tasks_of
 from flota.specs.rollout.lifecycle import is_up
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job
+from flota.specs.services.task_warnings import about_open_ports
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import REPLICAS
 from flota.v1.types_pb2 import PortConfig
@@ -38,6 +39,8 @@ def published_ports(view: View, service: Service) -> Findings:
     if closed and (affected := [one for one in ports if one.target_port == min(closed)]):
         where = f"port {min(closed)} in {closed.count(min(closed))} of {len(running)} tasks of service {name}"
         text = f"{_named(affected)} refuses connections: no program listens at {where}"
+        example = next(task for task in running if _closed_port(view, task) == min(closed))
+        text = "; ".join(filter(None, (text, about_open_ports(service, example, min(closed)))))
         is_down = len(closed) == len(running) and len({one.target_port for one in ports}) == 1
         severity, cause = CRITICAL if is_down else WARNING, failed_update_id(view, service)
         yield NO_BACKEND.problem(service, text, f"flota service ps {name}", severity=severity, cause=cause)

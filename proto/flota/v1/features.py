@@ -26,7 +26,7 @@ from flota.v1.objects_pb2 import Cluster, Node
 
 LEVEL = 8
 # Nodes report the version of their release, not a level.
-_LEVEL_OF_RELEASE = {"0.1.": 3, "0.2.": 4, "0.3.": 5, "0.4.": 6, "0.5.": 7}
+_LEVEL_OF_RELEASE = {"0.1.": 3, "0.2.": 4, "0.3.": 5, "0.4.": 6, "0.5.": 7, "0.6.": 8}
 
 
 class Feature(NamedTuple):
@@ -124,11 +124,16 @@ def supports(subject: Cluster | Node | None, feature: Feature) -> bool:
     return _level(subject) >= feature.level
 
 
+def release_of(level: int) -> str:
+    """The first release that has the level. Users know releases, not levels."""
+    return next((f"{release}0" for release, known in _LEVEL_OF_RELEASE.items() if known >= level), "a later release")
+
+
 def refusal(cluster: Cluster | None, feature: Feature, what: str = "") -> str:
     """The error text for a feature that the cluster does not support yet. `what` replaces the feature's name."""
     return (
-        f"{what or feature.what} needs feature level {feature.level}, and the swarm has {_level(cluster)}: "
-        "upgrade flota on all managers; the level rises ten minutes after the last"
+        f"{what or feature.what} needs flota {release_of(feature.level)} on all managers: "
+        "upgrade them; it is available ten minutes after the last"
     )
 
 

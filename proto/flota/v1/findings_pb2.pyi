@@ -57,11 +57,16 @@ class Finding(_message.Message):
     REMEDY_FIELD_NUMBER: _builtins.int
     LOCATION_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    ITEM_FIELD_NUMBER: _builtins.int
     severity: Global___Finding.Severity.ValueType
     text: _builtins.str
     remedy: _builtins.str
     service: _builtins.str
     """Empty if the request names the service, or the finding concerns none."""
+    summary: _builtins.str
+    """For showing findings of one kind as a list: the text that they share, and this one's entry in the list."""
+    item: _builtins.str
     @_builtins.property
     def location(self) -> Global___FileLocation:
         """Unset if the change does not come from a file."""
@@ -74,10 +79,12 @@ class Finding(_message.Message):
         remedy: _builtins.str = ...,
         location: Global___FileLocation | None = ...,
         service: _builtins.str = ...,
+        summary: _builtins.str = ...,
+        item: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["location", b"location"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["location", b"location", "remedy", b"remedy", "service", b"service", "severity", b"severity", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["item", b"item", "location", b"location", "remedy", b"remedy", "service", b"service", "severity", b"severity", "summary", b"summary", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -182,7 +182,7 @@ async def test_no_new_status_fields_are_stored_below_feature_level_5():
         assert world.state == ("synced", "c2")
         # This record cannot wait for a level: the next revision hides which release deployed the stack.
         assert [field.name for field, _ in world.status.ListFields() if field.number >= 30] == ["env_file_values"]
-        with pytest.raises(FailedPrecondition, match="feature level 5"):
+        with pytest.raises(FailedPrecondition, match=r"needs flota 0.3.0"):
             await world.do(git_sync.suspend, "shop", True)
 
 

@@ -218,7 +218,7 @@ async def test_a_failing_notifier_is_reported_to_the_others():
 async def test_new_topics_require_feature_level_5(topic):
     async with notified() as (world, _):
         await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 4))
-        with pytest.raises(FailedPrecondition, match="needs feature level 5"):
+        with pytest.raises(FailedPrecondition, match=r"needs flota 0.3.0"):
             await world.do(notifiers.create_notifier, "n2", "", HEARTBEAT, [topic])
 
 

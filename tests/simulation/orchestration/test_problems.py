@@ -112,7 +112,7 @@ async def test_problems_are_not_stored_below_feature_level_5():
         await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 4))
         assert await leader.states_after(100) == ["active"]
         assert not len(world.store.problems)
-        with pytest.raises(FailedPrecondition, match="an acknowledgement needs feature level 5"):
+        with pytest.raises(FailedPrecondition, match=r"an acknowledgement needs flota 0.3.0"):
             await leader.acknowledge(60)
         await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 5))
         await asyncio.sleep(10)

@@ -475,7 +475,7 @@ async def test_cronjob_labels_are_ignored_on_servers_and_adopted_after_an_upgrad
         with pytest.raises(InvalidArgument, match=r"invalid label swarm.cronjob.schedule 'often': five fields"):
             await world.add(f"{NO_RESTART} {labels(schedule='often')}")
         await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 3))
-        with pytest.raises(FailedPrecondition, match="a schedule needs feature level 4"):
+        with pytest.raises(FailedPrecondition, match=r"a schedule needs flota 0.2.0"):
             await world.add()
         await world.add(f"{NO_RESTART} {labels(schedule='CRON_TZ=Asia/Kolkata 0 * * * *', skip_running='true')}")
         await asyncio.sleep(10)

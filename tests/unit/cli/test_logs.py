@@ -311,7 +311,7 @@ def test_lines_of_a_removed_service_are_prefixed_with_its_name(swarm: Daemon, ta
 
 def test_grep_is_refused_below_feature_level_5(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
     swarm.set_level(4)
-    assert "needs feature level 5" in flota("logs", "--grep", "error", "web").err
+    assert "needs flota 0.3.0" in flota("logs", "--grep", "error", "web").err
     assert swarm.logs.requests == []
 
 
@@ -339,5 +339,5 @@ def test_all_log_commands_search_alike(swarm: Daemon, tasks: list[Task], flota: 
     for flags in ("-A 1", "--purge --grep a", "--purge --tail 0", "--purge --since 0", "--purge --access"):
         assert flota(*command.split(), *flags.split()).status == 125
     swarm.set_level(5)
-    assert "needs feature level 6" in flota(*words).err
+    assert "needs flota 0.4.0" in flota(*words).err
     assert flota(*command.split(), "-i", "--grep", "a").status == 0

@@ -140,7 +140,7 @@ async def test_a_failed_build_restricts_dependent_services_to_the_other_architec
     ("service", "swarm", "reason"),
     [
         (inline("FROM x", "platforms: [linux/amd64]"), MIXED, "the platforms of its build do not include arm64"),
-        (BUILD, Swarm("amd64", [AMD, ARM], has_variants=False), "a build for arm64 needs feature level 5"),
+        (BUILD, Swarm("amd64", [AMD, ARM], has_variants=False), "a build for arm64 needs flota 0.3.0"),
     ],
 )
 async def test_an_architecture_that_is_not_built_causes_a_warning(service, swarm, reason):

@@ -120,7 +120,7 @@ def test_queued_nodes_are_cancelled(machines, flota):
 def test_nothing_is_stored_below_feature_level_5(machines, flota):
     machines.daemon.set_level(4)
     for words in (("node", "reboot", "w1"), ("swarm", "update", "--reboot-window", "@weekly")):
-        assert "needs feature level 5" in flota(*words).err
+        assert "needs flota 0.3.0" in flota(*words).err
 
 
 def test_the_window_is_checked_set_and_removed(machines, flota):

@@ -26,7 +26,7 @@ def test_migrate_adds_dockers_settings_once(swarm: Daemon, flota: Flota) -> None
         migrate = ("migrate", "--from", f"tcp://{server.address}")
         assert flota(*migrate).lines == ["+ registry mirror https://mirror.test", "+ insecure registry 10.0.0.0/8"]
         swarm.set_level(3)
-        assert "need feature level 4" in flota(*migrate, "--apply").err
+        assert "needs flota 0.2.0" in flota(*migrate, "--apply").err
         assert settings(swarm) == ([], ["own.test:5000"])
         swarm.set_level(4)
         for _ in range(2):

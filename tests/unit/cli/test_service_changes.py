@@ -16,6 +16,7 @@ from flota.cli import progress
 from flota.cli.main import main
 from flota.cli.output import repeats
 from flota.client import lookup, services
+from flota.specs.constraints import KEYS
 from flota.v1.control_pb2 import RemoveServiceRequest
 from flota.v1.objects_pb2 import Service
 from tests.unit.cli.conftest import Flota, Ran, on_terminal, with_defaults
@@ -136,7 +137,10 @@ def test_quiet_and_formatted_output_have_no_progress(working: Daemon, flota: Flo
         "ID": spec_of(working, "b").id,
         "Name": "b",
         "Replicas": 1,
-        "Warnings": ["constraint 'node.nosuch==x' has a key that no node has: no task will ever be scheduled"],
+        "Warnings": [
+            "constraint 'node.nosuch==x' has a key that no node has: no task will ever be scheduled; keys are "
+            + ", ".join(KEYS)
+        ],
     }
     assert done.err.startswith("Warning: constraint 'node.nosuch==x'")
     assert flota("service", "scale", "--format", "{{.Name}}={{.Replicas}}", "a=2").out == "a=2\n"

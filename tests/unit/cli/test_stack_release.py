@@ -76,7 +76,5 @@ def test_deploying_a_stack_that_follows_a_repository_causes_a_warning(swarm: Dae
 
 def test_on_failure_is_refused_below_feature_level_5(swarm: Daemon, deploy) -> None:
     swarm.set_level(4)
-    assert deploy("api:1", "web:1", "--on-failure", "rollback").err.startswith(
-        "flota: --on-failure needs feature level 5"
-    )
+    assert deploy("api:1", "web:1", "--on-failure", "rollback").err.startswith("flota: --on-failure needs flota 0.3.0")
     assert not list(swarm.cluster.store.services)

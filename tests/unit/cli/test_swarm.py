@@ -236,6 +236,6 @@ def test_newer_settings_are_refused_below_feature_level_4(swarm: Daemon, flota: 
     swarm.set_level(3)
     done = flota("swarm", "update", flag)
     assert done.status == 1
-    assert done.err.startswith(f"flota: {name} needs feature level 4, and the swarm has 3")
+    assert done.err.startswith(f"flota: {name} needs flota 0.2.0 on all managers")
     swarm.set_level(4)
     assert flota("swarm", "update", flag).status == 0

@@ -9,6 +9,7 @@ from flota.dashboard.tones import tone_of
 from flota.specs.rollout.updates import is_paused
 from flota.v1.control_pb2 import PauseUpdateRequest
 from flota.v1.problems_pb2 import Problem
+from flota.v1.types_pb2 import NodeRole
 from tests.unit.dashboard.conftest import Site
 from tests.unit.dashboard.forms import Forms
 from tests.unit.dashboard.logins import log_in
@@ -115,7 +116,8 @@ async def test_the_buttons_of_real_problems_resolve_them(site: Site):
     await site.press("/services/web", "Resume the update")
     assert not is_paused(service())
 
-    assert "w1 becomes a manager" in await site.press("/", "Promote w1")
+    assert "w1 and w2 become managers" in await site.press("/", "Promote w1 and w2")
+    assert {node.spec.desired_role for node in site.daemon.cluster.store.nodes} == {NodeRole.NODE_ROLE_MANAGER}
 
 
 async def test_a_pending_task_links_to_the_filter_that_refuses_it(site: Site):

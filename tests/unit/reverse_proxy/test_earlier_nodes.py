@@ -47,5 +47,5 @@ async def test_clients_send_an_older_leader_only_routes_that_it_supports() -> No
     assert list(spec.routes) == [parse_route("a.test,plain")]
     guarded = read_labels(labels | {"traefik.http.routers.r.middlewares": "sso@file"}).routes
     for routes in (guarded, [parse_route("a.test,rewrite=/public")]):
-        with pytest.raises(Refused, match="needs feature level 4, and the swarm has 3"):
+        with pytest.raises(Refused, match=r"needs flota 0.2.0 on all managers"):
             await fit_to_managers(EarlierLeader(), ServiceSpec(routes=routes))

@@ -264,7 +264,7 @@ async def test_a_macvlan_network_needs_feature_level_3_and_is_not_encrypted(clus
     changed.spec.encryption.encrypt_networks = True
     changed.feature_level = 2
     await cluster.put(changed)
-    with refused(FailedPrecondition, "a network in the nodes' LAN needs feature level 3, and the swarm has 2: …"):
+    with refused(FailedPrecondition, "a network in the nodes' LAN needs flota 0.1.0 on all managers: …"):
         await cluster.control.CreateNetwork(CreateNetworkRequest(spec=spec_with(LAN)), None)
     now = cluster.store.cluster
     assert now is not None

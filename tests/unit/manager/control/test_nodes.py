@@ -43,7 +43,7 @@ async def test_a_reservation_needs_a_valid_name_and_feature_level_5(cluster: Clu
     older = copy(cluster.store.cluster)
     older.feature_level = 4
     await cluster.put(older)
-    with pytest.raises(FailedPrecondition, match="a reserved node needs feature level 5"):
+    with pytest.raises(FailedPrecondition, match=r"a reserved node needs flota 0.3.0"):
         await update(cluster, "m1", reserved_for="cache")
 
 

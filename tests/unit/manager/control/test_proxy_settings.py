@@ -14,5 +14,5 @@ async def test_new_proxy_settings_are_refused_below_feature_level_4(cluster, tex
     older.feature_level = 3
     await cluster.put(older)
     request = UpdateClusterRequest(version=cluster.store.cluster.meta.version, spec=text_format.Merge(text, older.spec))
-    with pytest.raises(FailedPrecondition, match="needs feature level 4, and the swarm has 3"):
+    with pytest.raises(FailedPrecondition, match=r"needs flota 0.2.0 on all managers"):
         await cluster.control.UpdateCluster(request, None)

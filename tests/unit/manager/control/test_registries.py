@@ -56,7 +56,7 @@ async def test_an_allowlist_needs_feature_level_3(cluster: Cluster) -> None:
     older = ClusterObject.FromString(stored.SerializeToString())
     older.feature_level = 2
     await cluster.put(older)
-    with refused(FailedPrecondition, "a list of allowed registries needs feature level 3, and the swarm has 2: …"):
+    with refused(FailedPrecondition, "a list of allowed registries needs flota 0.1.0 on all managers: …"):
         await allow(cluster, "docker.io")
 
 

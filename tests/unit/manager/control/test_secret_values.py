@@ -48,9 +48,9 @@ async def test_generated_secrets_and_secret_variables_need_feature_level_5(clust
     older = copy.deepcopy(cluster.store.cluster)
     older.feature_level = 4
     await cluster.store.update(lambda tx: tx.update(older))
-    with pytest.raises(FailedPrecondition, match="a generated secret needs feature level 5"):
+    with pytest.raises(FailedPrecondition, match=r"a generated secret needs flota 0.3.0"):
         await generate(cluster, "a")
-    with pytest.raises(FailedPrecondition, match="a secret in a variable needs feature level 5"):
+    with pytest.raises(FailedPrecondition, match=r"a secret in a variable needs flota 0.3.0"):
         await create(cluster, "--secret=source=db,env=A")
 
 

@@ -15,6 +15,7 @@ from flota.rpc.errors import (
     OutOfSequence,
     Unsupported,
 )
+from flota.specs.constraints import KEYS
 from flota.specs.syntax.routes import parse_route, route_text
 from flota.specs.syntax.traefik import read_labels
 from flota.v1.control_pb2 import (
@@ -397,7 +398,8 @@ async def test_unsatisfiable_constraints_and_ineffective_binpack_cause_warnings(
     spec = service_spec("web", lambda spec: spec.task.placement.constraints.append("node.zone==a"))
     answer = await cluster.control.CreateService(CreateServiceRequest(spec=spec), None)
     assert list(answer.warnings) == [
-        "constraint 'node.zone==a' has a key that no node has: no task will ever be scheduled"
+        "constraint 'node.zone==a' has a key that no node has: no task will ever be scheduled; keys are "
+        + ", ".join(KEYS)
     ]
     spec = service_spec("packed", lambda spec: setattr(spec.task.placement, "strategy", BINPACK))
     answer = await cluster.control.CreateService(CreateServiceRequest(spec=spec), None)

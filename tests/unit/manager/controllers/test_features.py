@@ -58,7 +58,7 @@ def test_the_leader_raises_the_level_ten_minutes_after_the_last_manager_is_upgra
 
 async def test_a_node_with_a_lower_feature_level_cannot_join_as_a_manager() -> None:
     service, context = MembershipServicer(lambda: 2), SimpleNamespace(peer=lambda: "ipv4:10.0.0.9:1")
-    with pytest.raises(FailedPrecondition, match=r"too old to be a manager here: it has feature level 1.*uses level 2"):
+    with pytest.raises(FailedPrecondition, match=r"too old to be a manager here: upgrade it to 0.1.0"):
         await service.Join(RaftJoinRequest(address="10.0.0.9:2377", feature_level=1), context)
     # Returning members and nodes at the current level pass this check and reach the Raft group.
     for request in (RaftJoinRequest(address="a:1", raft_id=7), RaftJoinRequest(address="a:1", feature_level=2)):

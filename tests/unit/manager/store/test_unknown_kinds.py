@@ -84,7 +84,7 @@ async def test_a_new_kind_is_written_once_all_managers_know_it(monkeypatch: pyte
     store = Store()
     LocalProposer(store)
     await store.update(lambda tx: tx.create(Cluster(id="c", feature_level=1)))
-    with pytest.raises(FailedPrecondition, match="a config needs feature level 2, and the swarm has 1"):
+    with pytest.raises(FailedPrecondition, match=r"a config needs flota 0.1.0 on all managers"):
         await store.update(lambda tx: tx.create(Config(id="x")))
 
     def rise(tx: Transaction) -> None:

@@ -120,7 +120,7 @@ async def test_a_plan_needs_its_target(swarm: Swarm) -> None:
     cluster = copy.deepcopy(swarm.store.cluster)
     cluster.feature_level = 3
     await swarm.put(cluster)
-    with pytest.raises(FailedPrecondition, match="needs feature level 4"):
+    with pytest.raises(FailedPrecondition, match=r"needs flota 0.2.0"):
         await swarm.create(stack="web")
 
 
