@@ -42,7 +42,7 @@ _FORMS: Mapping[str, _Form] = {
     "COMMAND": _Form("command", simple_values.words, list, list),
     "COPIES": _number(1, MAX_COPIES),
     "COUNT": _Form("count"),
-    "CPUS": _Form("amount", simple_values.cpus),
+    "CPUS": _Form("amount", simple_values.unless_empty(simple_values.cpus)),
     "DOMAIN": _Form("text_or_texts", simple_values.search_domains, list, list),
     "DURATION": _DURATION,
     "DURATION|never": _Form("duration"),

@@ -38,7 +38,10 @@ def as_job(spec: ServiceSpec) -> ServiceSpec:
         job.replicated_job.total_completions = job.replicated_job.max_concurrent = max_replicas(spec)
     job.ClearField("update")
     job.ClearField("rollback")
-    if max_replicas(spec) == 1 and job.task.placement.max_replicas:
+    if job.task.placement.max_replicas:
+        if max_replicas(spec) != 1:
+            # A completed task of a job would free its node for the next one.
+            return spec
         job.task.placement.max_replicas = 0
     # Disable the health check. A migration often uses a server's image, and would fail the server's check.
     job.task.container.healthcheck.CopyFrom(_NO_CHECK)

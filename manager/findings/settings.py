@@ -10,11 +10,12 @@ from flota.manager.store import Transaction
 from flota.specs.constraints import node_fits
 from flota.specs.findings import Finding, Severity
 from flota.specs.networks.policy import policy_warnings
-from flota.specs.rules.task import OVER_NODES, unmeetable
+from flota.specs.rules.task import is_spread_label, unmeetable
 from flota.specs.schedules import schedule_warnings
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.task_images import platform_warnings
 from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
+from flota.v1.network_options import STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -25,6 +26,9 @@ def of_service(tx: Transaction, service: Service) -> Iterator[str]:
     yield from (Finding(text, key="deploy.placement") for text in _of_placement(spec))
     if why := unexpanded_reference(spec):
         yield why
+    options = {option for attachment in spec.task.networks for option in attachment.driver_options}
+    for option in sorted(options - {STABLE_ADDRESS_OPTION}):
+        yield Finding(f"network option {option!r} is ignored: only {STABLE_ADDRESS_OPTION} is known", key="networks")
     yield from schedule_warnings(service)
     yield from too_small(tx, service)
     yield from platform_warnings(spec, tx.nodes)
@@ -57,7 +61,7 @@ def _of_placement(spec: ServiceSpec) -> list[str]:
     warnings += [
         f"placement preference {one.spread.descriptor} is ignored: tasks are dealt evenly over nodes anyway"
         for one in spec.task.placement.preferences
-        if one.spread.descriptor in OVER_NODES
+        if not is_spread_label(one.spread.descriptor)
     ]
     if spec.task.placement.strategy == BINPACK and not fills_nodes(spec.task):
         warnings.append("strategy binpack: nothing is reserved, so no node is ever full; the tasks are spread")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Mapping
 from typing import Any
 
 from flota.specs.findings import Finding, Severity
 from flota.specs.rules.templates import escaped, is_foreign_template
 from flota.specs.services.hooks import HOOKS
+from flota.specs.services.secret_variables import SECRETS_DIRECTORY
 from flota.specs.syntax.devices import parse_device
 from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
@@ -92,7 +94,7 @@ class Containers:
             return
         mount.volume_labels.update(entry.get("labels", {}))
         mount.volume_labels[NAMESPACE] = self._stack
-        if entry.get("driver", "local") != "local":
+        if entry.get("driver", "") not in ("", "local"):
             here.of(entry, "driver").fail(f"volumes of driver {entry['driver']!r} are not supported; local is")
         if "driver" in entry or "driver_opts" in entry:
             mount.volume_driver.name = entry.get("driver", "")
@@ -117,6 +119,8 @@ class Containers:
         thing: Map = self._tree[section][source]
         here = Spot(self._tree[section].place_of(source), (section, source))
         target = entry.get("target") or (source if section == "secrets" else f"/{source}")
+        if target.endswith("/") or ".." in target.split("/"):
+            target = posixpath.normpath(posixpath.join(SECRETS_DIRECTORY if section == "secrets" else "/", target))
         file = FileTarget(
             name=target, uid=entry.get("uid", "0"), gid=entry.get("gid", "0"), mode=int(entry.get("mode", "0444"), 8)
         )
@@ -149,7 +153,7 @@ def _host_line(text: str) -> str:
 def _set_ulimits(container: ContainerSpec, ulimits: Mapping[str, Any]) -> None:
     for name, value in ulimits.items():
         limits = value if isinstance(value, Map) else {"soft": value, "hard": value}
-        container.ulimits.append(Ulimit(name=name, soft=limits["soft"], hard=limits["hard"]))
+        container.ulimits.append(Ulimit(name=name.lower(), soft=limits["soft"], hard=limits["hard"]))
 
 
 def set_health_test(container: ContainerSpec, check: Mapping[str, Any]) -> None:

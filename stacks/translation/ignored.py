@@ -57,6 +57,7 @@ SERVICE_KEYS: dict[str, str] = {
 _ATTACHMENT_KEYS: dict[str, str] = {
     "gw_priority": "the node chooses the gateway",
     "interface_name": "interfaces are named by the node",
+    "ipv6_address": "only an IPv4 address can be fixed",
     "link_local_ips": _KERNEL,
     "mac_address": "the swarm allocates addresses",
     "priority": "networks are attached in the order of their names",

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from flota.specs.errors import BadValue
 from flota.specs.ownership import STACK
 from flota.stacks.compose.tree import Spot
+from flota.stacks.compose.value_warnings import note
 
 NAMESPACE = STACK
 IMAGE = "com.docker.stack.image"
@@ -35,10 +36,10 @@ def scoped(stack: str, name: str) -> str:
 
 
 def object_name(stack: str, name: str, entry: Mapping[str, object], spot: Spot) -> str:
-    """The name of a network, volume, secret or config in the cluster. Raises ComposeError."""
+    """The name of a network, volume, secret or config in the cluster."""
     own = entry.get("name")
     if own == "":
-        spot.fail("name: is empty")
+        note(spot, "name: is empty, so the default name is used")
     return str(own or (name if entry.get("external") else scoped(stack, name)))
 
 

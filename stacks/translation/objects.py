@@ -12,6 +12,7 @@ from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.encodings import warning_of_mark
 from flota.stacks.fields import GENERATE
+from flota.stacks.translation.ineffective import clean_overlay
 from flota.stacks.translation.names import labels, object_name
 from flota.stacks.translation.spec_errors import FILE, NETWORK, refusing
 from flota.stacks.versions import GENERATED
@@ -52,6 +53,8 @@ def network_spec(stack: str, name: str, entry: Map, spot: Spot) -> NetworkSpec:
                 reserved=config.get("aux_addresses", {}),
             )
         )
+    if spec.driver.name == "overlay":
+        clean_overlay(spec, entry, spot)
     with refusing(entry, spot, NETWORK):
         check_network(spec)
     return spec

@@ -54,11 +54,7 @@ SERVICE: Table = {
     "endpoint.ports.*.target_port": ("ports.*.target", ""),
     "rebalance": ("x-flota.rebalance", "only services in mode replicated are rebalanced"),
     "replicated": ("deploy.replicas", ""),
-    "rollback": ("deploy.rollback_config", "a job has no updates: a change begins a new run of it"),
-    "rollback.failure_action": (
-        "deploy.rollback_config",
-        "failure_action: a rollback cannot be rolled back; use pause or continue",
-    ),
+    "rollback": ("deploy.rollback_config", ""),
     "routes.*": ("x-flota.routes.*", ""),
     "schedule": ("x-flota", ""),
     "follow_image": ("x-flota", ""),
@@ -102,14 +98,6 @@ SERVICE: Table = {
     ),
     "task.log_driver": ("logging", ""),
     "task.networks.*": ("networks.*", ""),
-    "task.networks.*.addresses.*": (
-        "networks.*",
-        lambda error: (
-            "only ipv4_address is supported, not ipv6_address"
-            if ":" in str(error.value) and "IPv4" in error.allowed
-            else ""
-        ),
-    ),
     "task.networks.*.driver_options": ("networks.*.driver_opts", ""),
     "task.placement": ("deploy.placement", ""),
     "task.placement.constraints.*": ("deploy.placement.constraints.*", "{allowed}"),
@@ -120,14 +108,6 @@ SERVICE: Table = {
     "task.placement.constraints.*.place": (
         "deploy.placement.constraints.*",
         "{value!r} is not a valid placement; use same-node or other-node",
-    ),
-    "task.placement.max_replicas": (
-        "deploy.placement.max_replicas_per_node",
-        "only replicated services have a maximum on a node",
-    ),
-    "task.placement.preferences.*": (
-        "deploy.placement.preferences.*",
-        "{value!r} is not a valid spread key; use node.labels.KEY or engine.labels.KEY",
     ),
     "task.resources": ("deploy.resources", ""),
     "task.resources.memory_swap_bytes": ("memswap_limit", "{allowed}"),

@@ -20,7 +20,7 @@ from flota.specs.syntax.traefik import is_traefik, left_to, routes_of_labels, tr
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.compose.loading import Project, explained
 from flota.stacks.compose.tree import Map, Spot
-from flota.stacks.compose.value_warnings import collecting
+from flota.stacks.compose.value_warnings import collecting, note
 from flota.stacks.errors import ComposeError
 from flota.stacks.extension import LABELS, set_extension
 from flota.stacks.fields import EXTENSION, fill
@@ -29,6 +29,7 @@ from flota.stacks.translation.additions import collect_additions
 from flota.stacks.translation.builds import ambiguous_images, take_builds
 from flota.stacks.translation.containers import Containers, platform_of, set_health_test
 from flota.stacks.translation.ignored import ignored_keys
+from flota.stacks.translation.ineffective import clean_service
 from flota.stacks.translation.locations import located, locations
 from flota.stacks.translation.names import IMAGE, labels, object_name, scoped
 from flota.stacks.translation.objects import config_spec, network_spec, secret_spec
@@ -117,6 +118,7 @@ def _service(name: str, key: str, service: Map, spot: Spot, tree: Map, container
     if shared_mode.is_shared(mode):
         spec.annotations.labels[shared_mode.LABEL] = mode
     _set_dependencies(spec, name, service)
+    clean_service(spec, service, spot)
     return spec
 
 
@@ -146,7 +148,7 @@ def _attachments(name: str, key: str, service: Map, spot: Spot, tree: Map) -> li
         entry: Map = tree["networks"][network]
         target = object_name(name, network, entry, spot.of(service, "networks").of(attachments, network))
         aliases = dict.fromkeys([*attachment.get("aliases", ()), key])
-        addresses = [attachment[family] for family in ("ipv4_address", "ipv6_address") if family in attachment]
+        addresses = [attachment["ipv4_address"]] if "ipv4_address" in attachment else []
         made.append(
             NetworkAttachmentConfig(
                 target=target,
@@ -224,12 +226,18 @@ def _scope_senders(spec: ServiceSpec, name: str, service: Map, services: Map) ->
 
 
 def _in_order(name: str, services: Map, specs: dict[str, ServiceSpec], spot: Spot) -> list[ServiceSpec]:
+    """Sort the services, without each dependency that closes a cycle. Docker Swarm ignores them all."""
     wanted = {full: sorted(each.service for each in spec.depends_on) for full, spec in specs.items()}
-    try:
-        return [specs[full] for full in in_order(specs, wanted)]
-    except Cycle as cycle:
-        last, first = (full.removeprefix(f"{name}_") for full in cycle.names[-2:])
-        raise _dependency_spot(services, last, first, spot).error(str(cycle)) from None
+    while True:
+        try:
+            return [specs[full] for full in in_order(specs, wanted)]
+        except Cycle as cycle:
+            last, first = cycle.names[-2:]
+            wanted[last].remove(first)
+            dependencies = specs[last].depends_on
+            dependencies.remove(next(dependency for dependency in dependencies if dependency.service == first))
+            here = _dependency_spot(services, last.removeprefix(f"{name}_"), first.removeprefix(f"{name}_"), spot)
+            note(here, f"it is ignored, because {cycle}")
 
 
 def _dependency_spot(services: Map, service: str, other: str, spot: Spot) -> Spot:

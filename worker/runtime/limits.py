@@ -119,7 +119,7 @@ def _memory(wanted: ResourceRequirements, swap_accounting: bool) -> dict[str, in
     elif swap > 0:
         raise ValueError(f"invalid memory and swap limit {swap}: a memory limit is needed with it")
     if wanted.reservations.memory_bytes:
-        memory["reservation"] = wanted.reservations.memory_bytes
+        memory["reservation"] = min(filter(None, (wanted.reservations.memory_bytes, wanted.limits.memory_bytes)))
     return memory
 
 

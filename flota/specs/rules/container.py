@@ -24,11 +24,13 @@ from flota.v1.types_pb2 import ConfigChange, Device, DnsConfig, FileTarget, Heal
 
 # Allows '_', which DNS does not, because Docker has always accepted it.
 _HOSTNAME = re.compile(r"\w(?:[\w-]*\w)?(?:\.\w(?:[\w-]*\w)?)*", re.ASCII)
+# The kernel takes any hostname of this many bytes.
+_HOST_NAME_MAX = 64
 _DOMAIN_LABEL = re.compile(r"[a-zA-Z0-9_](?:[a-zA-Z0-9_-]*[a-zA-Z0-9_])?")
 _CAPABILITY = re.compile(r"(?:CAP_)?[A-Z][A-Z_]*[A-Z]", re.IGNORECASE)
 _SYSCTL = re.compile(r"[a-z0-9_]+(?:[./][a-zA-Z0-9_-]+)+")
 _REALTIME = re.compile(r"(?:SIG)?RTM(?:IN(?:\+\d{1,2})?|AX(?:-\d{1,2})?)")
-_SIGNALS = {one.name.removeprefix("SIG") for one in signal.Signals}
+_SIGNALS = {name.removeprefix("SIG") for name in signal.Signals.__members__}
 _SHORTEST_HEALTH_TIME = 0.001
 # The maximum size of a seccomp profile in characters. Docker's default profile has 12,000.
 LARGEST_PROFILE = 256 << 10
@@ -95,6 +97,8 @@ def _check_texts(container: ContainerSpec) -> None:
 
 
 def _check_hostname(hostname: str) -> None:
+    if hostname.isprintable() and len(hostname.encode()) <= _HOST_NAME_MAX:
+        return
     labels = hostname.split(".")
     if not _HOSTNAME.fullmatch(hostname) or len(hostname) > 253 or max(map(len, labels)) > 63:
         allowed = "DNS labels of at most 63 letters, digits, '-' and '_' are needed, joined by dots"
@@ -173,11 +177,10 @@ def _check_dns(dns: DnsConfig) -> None:
         if not is_address(server):
             raise SpecError.of(("nameservers", index), "DNS server", server, "an IP address is needed")
     for index, domain in enumerate(dns.search):
-        # A single dot is the DNS root, and means "no search domains".
-        if domain != "." and not is_domain(domain):
+        if not domain.isprintable():
             raise SpecError.of(("search", index), "DNS search domain", domain, "a domain name is needed")
     for index, option in enumerate(dns.options):
-        if not _is_word(option):
+        if not option.isprintable():
             allowed = "an option of resolv.conf(5) is needed, such as ndots:2"
             raise SpecError.of(("options", index), "DNS option", option, allowed)
 
@@ -185,10 +188,6 @@ def _check_dns(dns: DnsConfig) -> None:
 def is_domain(text: str) -> bool:
     """Whether the text consists of DNS labels, with an optional trailing dot."""
     return all(map(_DOMAIN_LABEL.fullmatch, text.removesuffix(".").split(".")))
-
-
-def _is_word(text: str) -> bool:
-    return bool(text) and not any(character.isspace() for character in text)
 
 
 def check_ulimits(ulimits: Iterable[Ulimit]) -> None:

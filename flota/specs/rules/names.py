@@ -64,13 +64,10 @@ def _check(field: str, value: str, syntax: re.Pattern[str], longest: int, allowe
 
 
 def check_labels(field: str, labels: Mapping[str, str]) -> None:
-    """Check that keys are non-empty and have no surrounding spaces, and that the total size is within the limit."""
+    """Check that keys are non-empty and printable, and that the total size is within the limit."""
     for key in labels:
-        if not key or key != key.strip() or not key.isprintable() or "=" in key:
-            raise SpecError.of(
-                (key,), f"{field} key", key,
-                "it must not be empty, nor contain '=' or control characters, nor begin or end with a space",
-            )  # fmt: skip
+        if not key or not key.isprintable():
+            raise SpecError.of((key,), f"{field} key", key, "it must not be empty, nor contain control characters")
     size = sum(len(key) + len(value) for key, value in labels.items())
     if size > _LABEL_BYTES:
         raise SpecError("", f"{field}s have {size:,} characters together, at most {_LABEL_BYTES:,} are allowed")

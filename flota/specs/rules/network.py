@@ -114,6 +114,9 @@ def _check_option(option: str, value: str, driver: str) -> None:
         if value.lower() not in (*TRUE, *FALSE):
             raise SpecError.of("", f"network option {option}", value, "no value, true or false is needed")
     elif option != MTU_OPTION:
+        if option.startswith("com.docker."):
+            # Docker's drivers also ignore each other's options. Any other name may be a mistyped `encrypted`.
+            return
         known = [MTU_OPTION, *_LAN_OPTIONS.get(driver, (ENCRYPTED_OPTION,))]
         allowed = f"is not supported: only {', '.join(known[:-1])} and {known[-1]} are"
         raise NotSupported("", f"network option {option!r} {allowed}", option, f"it {allowed}")

@@ -135,20 +135,14 @@ def check_mode(spec: ServiceSpec) -> None:
     if mode == UNKNOWN_MODE:
         name = spec.annotations.name
         raise NotSupported("", f"service {name} has a mode that this manager's release does not know: upgrade flota")
-    placement = spec.task.placement
     if mode == "replicated":
         _check_count("replicated.replicas", "replicas", spec.replicated.replicas)
-    elif placement.max_replicas:
-        raise SpecError.of(
-            "task.placement.max_replicas", "replicas per node", placement.max_replicas,
-            "only replicated services have a maximum",
-        )  # fmt: skip
     if mode == "replicated_job":
         _check_count("replicated_job.total_completions", "completions", spec.replicated_job.total_completions)
         _check_count("replicated_job.max_concurrent", "concurrent tasks", spec.replicated_job.max_concurrent)
-    if mode in _JOBS and (spec.HasField("update") or spec.HasField("rollback")):
+    if mode in _JOBS and spec.HasField("update"):
         raise SpecError(
-            "update" if spec.HasField("update") else "rollback",
+            "update",
             "a job has no update or rollback configuration: an update begins a new run of it",
         )
     one_task = mode == "replicated" and max_replicas(spec) <= 1
@@ -192,10 +186,8 @@ def check_update(phase: str, config: UpdateConfig) -> None:
     ratio = config.max_failure_ratio
     if math.isnan(ratio) or not 0 <= ratio <= 1:
         raise SpecError.of(f"{phase}.max_failure_ratio", f"{phase} max failure ratio", ratio, "allowed is 0 to 1")
-    # A rollback cannot itself be rolled back.
-    but = ("rollback",) if phase == "rollback" else ()
     action = config.failure_action
-    check_word(f"{phase}.failure_action", f"{phase} failure action", action, UpdateConfig.FailureAction, but)
+    check_word(f"{phase}.failure_action", f"{phase} failure action", action, UpdateConfig.FailureAction)
     check_word(f"{phase}.order", f"{phase} order", config.order, UpdateConfig.Order)
 
 

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 
 from flota.specs import constraints
 from flota.specs.enum_names import check_word
-from flota.specs.errors import NotSupported, SpecError, check_each, within
+from flota.specs.errors import SpecError, check_each, within
 from flota.specs.limits import ALL_OF_NODE, MIN_MEMORY_BYTES, MIN_NANO_CPUS
 from flota.specs.rules.container import check_container
-from flota.specs.rules.names import check_alias, check_duration
+from flota.specs.rules.names import check_duration
 from flota.v1 import log_drivers
 from flota.v1.network_options import FALSE, STABLE_ADDRESS_OPTION, TRUE
 from flota.v1.specs_pb2 import TaskSpec
@@ -27,6 +27,7 @@ from flota.v1.types_pb2 import (
     RestartPolicy,
 )
 
+_MAX_ALIAS = 253
 _SPREAD = re.compile(r"(?:node|engine)\.labels\..+")
 # Prefixes and names of known constraint keys.
 _KNOWN_KEYS = frozenset(key for key in constraints.KEYS if not key.endswith(".KEY"))
@@ -62,7 +63,7 @@ def check_log_driver(driver: Driver) -> None:
 
 
 def check_resources(resources: ResourceRequirements) -> None:
-    """Validate limits and reservations, individually and against each other."""
+    """Validate limits and reservations. As in Docker, a reservation may exceed its limit."""
     limits, reserved = resources.limits, resources.reservations
     with within("limits"):
         _check_amounts("limit", limits)
@@ -71,12 +72,6 @@ def check_resources(resources: ResourceRequirements) -> None:
     with within("reservations"):
         _check_amounts("reservation", reserved)
         _check_generic(reserved.generic)
-        if limits.nano_cpus and reserved.nano_cpus > limits.nano_cpus:
-            allowed = f"the limit is {_cpus(limits.nano_cpus)}; not more is allowed"
-            raise SpecError.of("nano_cpus", "CPU reservation", _cpus(reserved.nano_cpus), allowed)
-        if limits.memory_bytes and reserved.memory_bytes > limits.memory_bytes:
-            allowed = f"the limit is {limits.memory_bytes}; not more is allowed"
-            raise SpecError.of("memory_bytes", "memory reservation", reserved.memory_bytes, allowed)
     if resources.pids_limit < 0:
         raise SpecError.of("pids_limit", "process limit", resources.pids_limit, "0 (no limit) or more is allowed")
     if resources.cpu_shares or resources.cpuset_cpus or resources.cpuset_mems:
@@ -132,20 +127,15 @@ def check_restart(restart: RestartPolicy) -> None:
     check_duration("window", "restart window", restart.window)
 
 
-# Spread preferences with these keys are accepted for compatibility with Docker stacks. They are ignored, because tasks
-# are spread evenly over nodes anyway (scheduler/placement.py).
-OVER_NODES = ("node.id", "node.hostname")
+def is_spread_label(descriptor: str) -> bool:
+    """Whether a placement preference names a label. As in Docker, any other is ignored."""
+    return bool(_SPREAD.fullmatch(descriptor))
 
 
 def check_placement(placement: Placement) -> None:
-    """Check that constraints are valid and that preferences name a label."""
+    """Check that constraints are valid."""
     check_word("strategy", "placement strategy", placement.strategy, PlacementStrategy)
     check_each("constraints", placement.constraints, constraints.parse)
-    for index, preference in enumerate(placement.preferences):
-        descriptor = preference.spread.descriptor
-        if descriptor not in OVER_NODES and not _SPREAD.fullmatch(descriptor):
-            allowed = "allowed are spread=node.labels.KEY and spread=engine.labels.KEY"
-            raise SpecError.of(("preferences", index), "placement preference", descriptor, allowed)
 
 
 def unknown_keys(placement: Placement) -> list[str]:
@@ -177,23 +167,16 @@ def check_attachment(attachment: NetworkAttachmentConfig) -> None:
     if not attachment.target:
         raise SpecError("target", "a network attachment names no network")
     for index, alias in enumerate(attachment.aliases):
-        with within("aliases", index):
-            check_alias("network alias", alias)
+        # As in Docker, an alias that is no DNS name is accepted, and never matches a query.
+        if not (alias.isprintable() and 0 < len(alias) <= _MAX_ALIAS):
+            allowed = f"1 to {_MAX_ALIAS} printable characters are needed"
+            raise SpecError.of(("aliases", index), "network alias", alias, allowed)
     for index, address in enumerate(attachment.addresses):
         try:
             ipaddress.IPv4Address(address.partition("/")[0])
         except ValueError:
             allowed = "an IPv4 address is needed"
             raise SpecError.of(("addresses", index), "network address", address, allowed) from None
-    for option, value in attachment.driver_options.items():
-        path = ("driver_options", option)
-        if option != STABLE_ADDRESS_OPTION:
-            raise NotSupported(
-                path,
-                f"option {option!r} of the attachment to network {attachment.target} is not supported: "
-                f"only {STABLE_ADDRESS_OPTION} is",
-                option,
-                f"it is not supported: only {STABLE_ADDRESS_OPTION} is",
-            )
-        if value.lower() not in (*TRUE, *FALSE):
-            raise SpecError.of(path, f"option {option}", value, "no value, true or false is needed")
+    option = STABLE_ADDRESS_OPTION
+    if (value := attachment.driver_options.get(option, "")).lower() not in (*TRUE, *FALSE):
+        raise SpecError.of(("driver_options", option), f"option {option}", value, "no value, true or false is needed")

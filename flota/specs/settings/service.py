@@ -151,7 +151,7 @@ _HEALTH = (
 )  # fmt: skip
 
 
-def _rollout(phase: str, words: str, actions: str) -> tuple[Setting, ...]:
+def _rollout(phase: str, words: str) -> tuple[Setting, ...]:
     key, section = f"deploy.{phase}_config", f"{phase.title()}Config"
     return (
         Setting(f"{phase}.parallelism", f"--{phase}-parallelism", "INTEGER",
@@ -159,7 +159,8 @@ def _rollout(phase: str, words: str, actions: str) -> tuple[Setting, ...]:
             syntax="task count", default="1", label=f"{section}/Parallelism"),
         Setting(f"{phase}.delay", f"--{phase}-delay", "DURATION", "Delay between groups of tasks (0s).",
             key=f"{key}.delay", default="0s", label=f"{section}/Delay"),
-        Setting(f"{phase}.failure_action", f"--{phase}-failure-action", actions, f"Action when {words} fails (pause).",
+        Setting(f"{phase}.failure_action", f"--{phase}-failure-action", "pause|continue|rollback",
+            f"Action when {words} fails (pause).",
             key=f"{key}.failure_action", default="pause", label=f"{section}/On failure"),
         Setting(f"{phase}.monitor", f"--{phase}-monitor", "DURATION",
             "How long a new task is watched for failure (5s).", key=f"{key}.monitor", default="5s",
@@ -177,8 +178,8 @@ def _rollout(phase: str, words: str, actions: str) -> tuple[Setting, ...]:
 
 
 _RELEASES = (
-    *_rollout("update", "an update", "pause|continue|rollback"),
-    *_rollout("rollback", "a rollback", "pause|continue"),
+    *_rollout("update", "an update"),
+    *_rollout("rollback", "a rollback"),
     Setting("release.command", "--release-command", "COMMAND",
         "Command to run once per version, before any task is updated; empty = none.", key="x-flota.release_command",
         syntax="command line", clears_parent=True, label="Release Command"),

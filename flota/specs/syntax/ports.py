@@ -66,7 +66,7 @@ def proxy_protocol_of(text: str, whole: object) -> PortConfig.ProxyProtocol.Valu
 
 def _short(text: str) -> list[PortConfig]:
     ports, _, protocol_text = text.partition("/")
-    protocol = protocol_of(protocol_text, text) if "/" in text else PortConfig.PROTOCOL_TCP
+    protocol = protocol_of(protocol_text, text) if protocol_text else PortConfig.PROTOCOL_TCP
     front, _, target = ports.rpartition(":")
     address, _, published = front.rpartition(":")
     return published_ports(PortConfig(protocol=protocol, host_address=_address(address, text)), target, published, text)

@@ -27,6 +27,7 @@ from flota.stacks.compose.canonical.simple_values import (
     unless_empty,
 )
 from flota.stacks.compose.tree import Items, Map, Spot, text_of
+from flota.stacks.compose.value_warnings import note
 from flota.stacks.errors import ComposeError
 from flota.v1.host_lines import HOST_GATEWAY
 
@@ -144,8 +145,11 @@ def extra_hosts(value: Any, spot: Spot) -> Items:
         return made
     for index, each in enumerate(value):
         here = spot.of(value, index)
-        host, separator, address = each.partition("=" if "=" in each else ":")
-        if not separator or not host.strip():
+        host, _, address = each.partition("=" if "=" in each else ":")
+        if not address.strip():
+            note(here, f"{each!r} is ignored, because it has no address")
+            continue
+        if not host.strip():
             here.fail(f"{each!r} is not HOST=ADDRESS, such as db=10.0.0.5")
         made.put(f"{host.strip()}={_host_address(address, here)}", here.place)
     return made

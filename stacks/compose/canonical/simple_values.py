@@ -192,6 +192,30 @@ def unless_empty(reader: Reader) -> Reader:
     return lambda value, spot: None if value == "" else reader(value, spot)
 
 
+def or_ignored(reader: Reader) -> Reader:
+    """Wrap the reader of a key that `docker stack deploy` ignores, so that a bad value or item only gets a warning."""
+
+    def read_valid(value: Any, spot: Spot) -> Any:
+        try:
+            return reader(value, spot)
+        except ComposeError as error:
+            if keeps_variables():
+                raise
+            note(spot, f"it is ignored: {error.message}")
+            return None
+
+    def read(value: Any, spot: Spot) -> Any:
+        if not isinstance(value, Items):
+            return read_valid(value, spot)
+        made = Items(value.place)
+        for index, item in enumerate(value):
+            for valid in read_valid(Items(value.place_of(index), [item]), spot.of(value, index)) or ():
+                made.put(valid, value.place_of(index))
+        return made
+
+    return read
+
+
 def unique_texts(value: Any, spot: Spot) -> Items:
     """Read a list of strings without duplicates."""
     listed = texts(value, spot)
@@ -212,6 +236,8 @@ def pairs(missing: str | None = "") -> Reader:
             return value
         made = Map(value.place)
         for index, each in enumerate(value):
+            if not each:
+                continue
             key, equals, rest = each.partition("=")
             here = spot.of(value, index)
             if not key.strip():

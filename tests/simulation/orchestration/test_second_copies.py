@@ -3,7 +3,7 @@
 import asyncio
 import copy
 
-from flota.manager.dispatcher.images.grants import is_granted
+from flota.manager.dispatcher.images.grants import is_granted, last_node_to_run
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.replicator import ImageReplicator
 from flota.rpc.errors import PermissionDenied
@@ -108,7 +108,7 @@ async def test_a_private_image_gets_a_second_copy_once_its_service_has_run_it() 
             task = f'container {{ image: "{host}.test/app@{DIGEST}" registry_auth: "{login}" }}'
             other = await world.add(f"replicated {{ replicas: 1 }} task {{ {task} }}", name)
             await asyncio.sleep(30)
-            assert any(task.service_id == other.id for task in world.running())
+            assert last_node_to_run(world.store, other.id, DIGEST)
             assert not is_granted(world.store, other.id, DIGEST), name
         replicator.cancel()
 

@@ -324,7 +324,6 @@ BAD = [
     ("--restart-delay 5", "invalid --restart-delay '5': a duration such as 10s, 1m30s or 500ms is needed"),
     ("--restart-delay 9999999d", "invalid --restart-delay '9999999d': a duration cannot exceed 292 years"),
     ("--update-order first", "invalid --update-order 'first': one of stop-first, start-first is needed"),
-    ("--rollback-failure-action rollback", "invalid --rollback-failure-action 'rollback': one of pause, continue is"),
     ("--update-max-failure-ratio 2", "invalid --update-max-failure-ratio 2.0: a share from 0 to 1 is needed"),
     ("--env =x", "invalid --env '=x': KEY=VALUE or KEY is needed"),
     ("--label =x", "invalid --label '=x': KEY=VALUE is needed"),

@@ -33,18 +33,13 @@ SERVICES = [
     ("sysctls: {net.core.somaxconn: 5}", "--sysctl net.core.somaxconn=5", TAKEN),
     ("oom_score_adj: 1001", "--oom-score-adj 1001", "oom_score_adj"),
     # The container.
-    ("hostname: -web", "--hostname=-web", "hostname"),
     ("hostname: my_db", "--hostname my_db", TAKEN),
     ("hostname: 'web-{{.Task.Slot}}'", "--hostname web-{{.Task.Slot}}", TAKEN),
     ("working_dir: srv", "--workdir srv", "working_dir"),
-    ("devices: [fuse]", "--device fuse", "devices[0]"),
     ("devices: ['/dev/../fuse']", "--device /dev/../fuse", "devices[0]"),
-    ("dns: nowhere", "--dns nowhere", "dns[0]"),
-    ("dns_search: ['a b']", "--dns-search 'a b'", "dns_search[0]"),
     ("extra_hosts: ['db:10.0.0.300']", "--host db:10.0.0.300", "extra_hosts[0]"),
     ("extra_hosts: ['db:10.0.0.3']", "--host db:10.0.0.3", TAKEN),
     ("healthcheck: {test: x, interval: 1us}", "--health-cmd x --health-interval 1us", "healthcheck.interval"),
-    ("labels: {'a ': b}", "--container-label 'a =b'", "labels.a "),
     (f"labels: {{a: {LONG}, b: {LONG}}}", f"--container-label a={LONG} --container-label b={LONG}", "labels"),
     (f"deploy: {{labels: {{a: {LONG}, b: {LONG}}}}}", f"--label a={LONG} --label b={LONG}", "deploy.labels"),
     ("logging: {options: {max-sise: 1m}}", "--log-opt max-sise=1m", "logging.options.max-sise"),
@@ -66,18 +61,9 @@ SERVICES = [
         TAKEN,
     ),
     ("volumes: [/x, /y/../x]", "--mount target=/x --mount target=/y/../x", "volumes[1]"),
-    ("tmpfs: [/x, /y/../x]", "--mount type=tmpfs,target=/x --mount type=tmpfs,target=/y/../x", "tmpfs[1]"),
     ("volumes: ['/x:ro']", "--mount target=/x,readonly", "volumes[0]"),
     # Networks.
-    ("networks: {n: {ipv6_address: 'fd00::7'}}", f"{ON_NETWORK}ip6=fd00::7", "networks.n"),
     ("networks: {n: {ipv4_address: 10.0.0.7}}", f"{ON_NETWORK}ip=10.0.0.7", TAKEN),
-    (
-        "networks: {n: {ipv4_address: 10.0.0.7}}, deploy: {replicas: 3}",
-        f"{ON_NETWORK}ip=10.0.0.7 --replicas 3",
-        "networks.n",
-    ),
-    ("networks: {n: {aliases: [a b]}}", f"{ON_NETWORK}'alias=a b'", "networks.n.aliases[0]"),
-    ("networks: {n: {driver_opts: {weight: 5}}}", f"{ON_NETWORK}driver-opt=weight=5", "networks.n.driver_opts.weight"),
     ("networks: {n: {driver_opts: {stable-address: ''}}}", f"{ON_NETWORK}driver-opt=stable-address", TAKEN),
     (
         "networks: {n: {driver_opts: {stable-address: ''}}}, deploy: {update_config: {order: start-first}}",
@@ -111,11 +97,6 @@ SERVICES = [
     # Resources.
     ("deploy: {resources: {limits: {cpus: 0.0001}}}", "--limit-cpu 0.0001", "deploy.resources.limits.cpus"),
     ("deploy: {resources: {limits: {memory: 1m}}}", "--limit-memory 1m", "deploy.resources.limits.memory"),
-    (
-        "deploy: {resources: {limits: {memory: 8m}, reservations: {memory: 9m}}}",
-        "--limit-memory 8m --reserve-memory 9m",
-        "deploy.resources.reservations.memory",
-    ),
     ("memswap_limit: 9m", "--memory-swap 9m", "memswap_limit"),
     ("mem_limit: 9m, memswap_limit: 8m", "--limit-memory 9m --memory-swap 8m", "memswap_limit"),
     ("mem_swappiness: 101", "--memory-swappiness 101", "mem_swappiness"),
@@ -126,16 +107,6 @@ SERVICES = [
         "deploy.placement.constraints[0]",
     ),
     ("deploy: {placement: {constraints: ['node.role == worker']}}", "--constraint 'node.role == worker'", TAKEN),
-    (
-        "deploy: {placement: {preferences: [{spread: zone}]}}",
-        "--placement-pref spread=zone",
-        "deploy.placement.preferences[0]",
-    ),
-    (
-        "deploy: {mode: global, placement: {max_replicas_per_node: 1}}",
-        "--mode global --replicas-max-per-node 1",
-        "deploy.placement.max_replicas_per_node",
-    ),
     ("deploy: {replicas: 1000001}", "--replicas 1000001", "deploy.replicas"),
     ("x-flota: {rebalance: always}, deploy: {mode: global}", "--rebalance always --mode global", "x-flota.rebalance"),
     # Updates.
@@ -143,11 +114,6 @@ SERVICES = [
         "deploy: {update_config: {max_failure_ratio: 2}}",
         "--update-max-failure-ratio 2",
         "deploy.update_config.max_failure_ratio",
-    ),
-    (
-        "deploy: {rollback_config: {failure_action: rollback}}",
-        "--rollback-failure-action rollback",
-        "deploy.rollback_config",
     ),
     (
         "deploy: {mode: global-job, update_config: {}}",

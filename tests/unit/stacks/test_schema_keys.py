@@ -36,9 +36,6 @@ REFUSED = {
     "services.*.volumes_from": "services: {web: {image: x, volumes_from: [other]}}",
     "services.*.volume_driver": "services: {web: {image: x, volume_driver: nfs}}",
     "services.*.provider": "services: {web: {provider: {type: vpn}}}",
-    "services.*.networks.*.ipv6_address": (
-        "services: {web: {image: x, networks: {n: {ipv6_address: 'fd00::7'}}}}\nnetworks: {n: {enable_ipv6: true}}"
-    ),
     "services.*.volumes[].cluster": "services: {web: {image: x, volumes: [{type: cluster, target: /y, cluster: {}}]}}",
     "networks.*.driver": "services: {web: {image: x, networks: [n]}}\nnetworks: {n: {driver: weave}}",
     "networks.*.ipam.driver": "services: {web: {image: x, networks: [n]}}\nnetworks: {n: {ipam: {driver: dhcp}}}",

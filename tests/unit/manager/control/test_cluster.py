@@ -149,8 +149,8 @@ async def test_calls_fail_before_the_swarm_is_initialized() -> None:
         ),
         ("ca { node_cert_expiry { seconds: 60 } }", "invalid certificate expiry '60s': at least 1 hour is needed"),
         (
-            'annotations { labels { key: " a" value: "" } }',
-            "invalid label key ' a': it must not be empty, nor contain …",
+            'annotations { labels { key: "" value: "" } }',
+            "invalid label key '': it must not be empty, nor contain …",
         ),
     ],
 )

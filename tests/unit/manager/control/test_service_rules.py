@@ -54,8 +54,10 @@ MISTAKES: list[tuple[str, str]] = [
     ),
     (in_container('env: "A={{if}}"'), "invalid environment variable A '{{if}}': it is not a valid template: …"),
     (in_container('mounts { type: TYPE_VOLUME source: "{{" target: "/a" }'), "invalid mount source '{{': it is not …"),
-    (in_container('dns { search: "-foo.bar" }'), "invalid DNS search domain '-foo.bar': a domain name is needed"),
-    (in_container('hostname: "-x"'), "invalid hostname '-x': DNS labels of at most 63 letters, digits, '-' and '_' …"),
+    (
+        in_container(r'hostname: "a\n"'),
+        r"invalid hostname 'a\n': DNS labels of at most 63 letters, digits, '-' and '_' …",
+    ),
     (in_container('dir: "relative"'), "invalid working directory 'relative': an absolute path is needed"),
     (in_container('env: "=x"'), "invalid environment variable '=x': KEY=VALUE is needed, with a key, or KEY"),
     (in_container('env: "KEY=a\\000b"'), "invalid environment variable 'KEY': it contains a NUL character"),
@@ -75,14 +77,14 @@ MISTAKES: list[tuple[str, str]] = [
     ),
     (in_container('hosts: "10.0.0.300 db"'), "invalid host '10.0.0.300 db': an address and at least one name are …"),
     (in_container('dns { nameservers: "x" }'), "invalid DNS server 'x': an IP address is needed"),
-    (in_container('dns { search: "a b" }'), "invalid DNS search domain 'a b': a domain name is needed"),
+    (in_container(r'dns { search: "a\nb" }'), r"invalid DNS search domain 'a\nb': a domain name is needed"),
     (
-        in_container('dns { options: "" }'),
-        "invalid DNS option '': an option of resolv.conf(5) is needed, such as ndots:2",
+        in_container(r'dns { options: "\n" }'),
+        r"invalid DNS option '\n': an option of resolv.conf(5) is needed, such as ndots:2",
     ),
     (in_container('sysctls { key: "nope" value: "1" }'), "invalid sysctl 'nope': a name like net.core.somaxconn is …"),
     (in_container('capability_add: "CAP NET"'), "invalid capability 'CAP NET': a name like CAP_NET_ADMIN, or ALL, …"),
-    (in_container('ulimits { name: "files" }'), "invalid ulimit 'files': allowed are core, cpu, data, …"),
+    (in_container('ulimits { name: "files" }'), "invalid ulimit 'files': allowed are as, core, cpu, data, …"),
     (in_container('ulimits { name: "nofile" soft: 2 hard: 1 }'), "invalid ulimit nofile '2:1': the soft limit must …"),
     (in_container('ulimits { name: "nofile" soft: -2 }'), "invalid ulimit nofile -2: -1 means no limit"),
     (in_container('ulimits { name: "core" } ulimits { name: "core" }'), "invalid ulimit 'core': it is given twice"),
@@ -126,14 +128,6 @@ MISTAKES: list[tuple[str, str]] = [
     # Resources.
     (in_task("resources { limits { nano_cpus: 1 } }"), "invalid CPU limit 1e-09: at least 0.001 CPU is needed (0 = …"),
     (in_task("resources { limits { memory_bytes: 1024 } }"), "invalid memory limit 1024: at least 4MiB are needed (…"),
-    (
-        in_task("resources { limits { nano_cpus: 1000000000 } reservations { nano_cpus: 2000000000 } }"),
-        "invalid CPU reservation 2.0: the limit is 1.0; not more is allowed",
-    ),
-    (
-        in_task("resources { limits { memory_bytes: 5000000 } reservations { memory_bytes: 6000000 } }"),
-        "invalid memory reservation 6000000: the limit is 5000000; not more is allowed",
-    ),
     (in_task("resources { pids_limit: -1 }"), "invalid process limit -1: 0 (no limit) or more is allowed"),
     (in_task("resources { memory_swap_bytes: 9000000 }"), "invalid memory and swap limit 9000000: a memory limit is …"),
     (
@@ -161,17 +155,12 @@ MISTAKES: list[tuple[str, str]] = [
     ),
     (in_task('placement { constraints: "a==b" }'), "constraint 'a==b': 'a' is not a key; allowed are letters, …"),
     (in_task('placement { constraints: "node.role=={x}" }'), "constraint 'node.role=={x}': '{x}' is not a value; …"),
-    (in_task('placement { preferences { spread { descriptor: "zone" } } }'), "invalid placement preference 'zone': …"),
     (in_task("networks { }"), "a network attachment names no network"),
-    (in_task('networks { target: "n" aliases: "a b" }'), "invalid network alias 'a b': allowed are DNS labels …"),
+    (in_task('networks { target: "n" aliases: "" }'), "invalid network alias '': 1 to 253 printable …"),
     (in_task('networks { target: "n" addresses: "x" }'), "invalid network address 'x': an IPv4 address is needed"),
     (in_task('log_driver { options { key: "a" value: "b" } }'), "unknown option 'a' of log driver json-file: one …"),
     # Mode, update, endpoint.
     ("replicated { replicas: 1000001 }", "invalid replicas 1000001: at most 1,000,000 are allowed"),
-    (
-        "global { } task { placement { max_replicas: 1 } }",
-        "invalid replicas per node 1: only replicated services have …",
-    ),
     ("global_job { } update { parallelism: 1 }", "a job has no update or rollback configuration: an update begins a …"),
     (
         'replicated { replicas: 2 } task { networks { target: "n" addresses: "10.0.0.5" } }',
@@ -211,7 +200,6 @@ MISTAKES: list[tuple[str, str]] = [
     ('depends_on { service: "a.b" }', "invalid service name 'a.b': …"),
     ('depends_on { service: "a" condition: 9 }', "invalid dependency condition 9: allowed are started, healthy and …"),
     ('depends_on { service: "a" } depends_on { service: "a" }', "invalid dependency 'a': it is given twice"),
-    ('annotations { labels { key: "a=b" value: "" } }', "invalid label key 'a=b': it must not be empty, nor contain …"),
 ]
 
 
@@ -290,13 +278,9 @@ def test_valid_specs_are_accepted(text: str) -> None:
             in_container('mounts { target: "/b" type: TYPE_VOLUME volume_driver { name: "nfs" } }'),
             "volume driver 'nfs' …",
         ),
-        (
-            in_task('networks { target: "n" driver_options { key: "a" value: "b" } }'),
-            "option 'a' of the attachment to network n is not supported: only stable-address is",
-        ),
     ],
 )
-def test_unsupported_volume_drivers_and_network_options_are_refused(text: str, said: str) -> None:
+def test_unsupported_volume_drivers_are_refused(text: str, said: str) -> None:
     with refused(Unsupported, said):
         check_service(spec_with(text))
 

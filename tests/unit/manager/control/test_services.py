@@ -31,7 +31,7 @@ from flota.v1.control_pb2 import (
 )
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import PortConfig, TaskState, UpdateConfig, UpdateStatus, Version
+from flota.v1.types_pb2 import PortConfig, TaskState, UpdateStatus, Version
 from tests.unit.manager.control.cluster import Cluster, HeldProposer
 from tests.unit.manager.control.specs import (
     Change,
@@ -201,7 +201,7 @@ async def test_routers_can_share_a_host_and_must_be_plain_routes_below_feature_l
     await cluster.put(older)
     await create_service(cluster, "plain", labelled("Host(`c.b`) && PathPrefix(`/api`)"))
     assert list(map(route_text, cluster.service("plain").spec.routes)) == ["c.b/api,plain"]
-    with refused(FailedPrecondition, "a router of Traefik's labels with a middleware or a finer rule needs feature…"):
+    with refused(FailedPrecondition, "a router of Traefik's labels with a middleware or a finer rule needs flota…"):
         await create_service(cluster, "x", labelled("Host(`d.b`)", "guard@file"))
 
 
@@ -505,14 +505,6 @@ async def test_a_jobs_earlier_runs_do_not_count(cluster: Cluster) -> None:
     await cluster.add_task("job", 2, "m1", TaskState.TASK_STATE_STARTING, complete)
     (status,) = (await cluster.control.ListServiceStatuses(ListServiceStatusesRequest(), None)).statuses
     assert (status.running_tasks, status.desired_tasks, status.completed_tasks) == (1, 2, 1)
-
-
-async def test_a_rollbacks_failure_action_cannot_be_rollback(cluster: Cluster) -> None:
-    def forever(spec: ServiceSpec) -> None:
-        spec.rollback.failure_action = UpdateConfig.FAILURE_ACTION_ROLLBACK
-
-    with refused(InvalidArgument, "invalid rollback failure action 'rollback': allowed are pause and contin…"):
-        await create_service(cluster, "web", forever)
 
 
 async def test_a_monitor_time_of_five_seconds_is_explicit_only_if_the_user_gave_it(cluster: Cluster) -> None:

@@ -24,6 +24,7 @@ services:
     networks:
       plain:
         link_local_ips: [169.254.8.8]
+        ipv6_address: 'fd00::7'
         mac_address: 02:42:ac:11:65:43
       six:
     volumes:

@@ -100,5 +100,3 @@ x-anything:
 # Warning: FILES/everything-ignored.yml:36: security_opt: label:user:mine (one) is ignored: tasks have no such setting
 # Warning: FILES/everything-ignored.yml:38: storage_opt (one) is ignored: it applies only to standalone containers
 # Warning: FILES/everything-ignored.yml:39: use_api_socket (one) is ignored: tasks get no Docker API socket
-# Warning: FILES/everything-ignored.yml:30: services.one.network_mode: on the node's network, service names do not resolve, and localhost is only the task's own node; use published ports, or remove network_mode
-# Warning: FILES/everything-ignored.yml:28: services.one.links: other does not resolve: one and two share none of the stack's own networks; add it to networks.NAME.aliases of two

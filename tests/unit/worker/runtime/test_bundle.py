@@ -184,7 +184,7 @@ def test_ulimits_are_validated_against_the_nodes_limits() -> None:
     assert given == {"RLIMIT_NOFILE": (5, 9), "RLIMIT_MEMLOCK": (unlimited, unlimited)}
     assert rlimits(Ulimit(name="core", soft=7))["RLIMIT_CORE"] == (7, 7)
     for wrong, message in (
-        (Ulimit(name="files", soft=1), "unknown ulimit 'files': one of core, cpu, "),
+        (Ulimit(name="files", soft=1), "unknown ulimit 'files': one of as, core, cpu, "),
         (Ulimit(name="core", soft=2, hard=1), "invalid ulimit core=2:1: the soft limit is above the hard one"),
         (Ulimit(name="nofile", soft=1, hard=513), "invalid ulimit nofile=1:513: this node's own limit is 512"),
     ):
