@@ -62,7 +62,6 @@ nav:
           - guides/backups.md
           - guides/recovery.md
           - guides/volume-failover.md
-          - guides/restore-a-snapshot.md
           - guides/move-volumes.md
       - Operate:
           - guides/high-availability.md
@@ -112,6 +111,7 @@ nav:
       - Data:
           - reference/volumes.md
           - reference/volume-copies.md
+          - reference/restore-a-snapshot.md
           - reference/backups.md
           - reference/recovery.md
           - reference/reboots.md

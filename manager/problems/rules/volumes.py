@@ -45,7 +45,7 @@ HOME_BEHIND = Code(
     "copies",
     CRITICAL,
     meaning="Another node has a state of a volume that its home lacks, as after the "
-    "[restore of a snapshot](../guides/restore-a-snapshot.md). The service may be running on old data.",
+    "[restore of a snapshot](restore-a-snapshot.md). The service may be running on old data.",
     remedy="Go on from the later state with `flota volume promote --node NODE VOLUME`, or from the home's with "
     "`flota volume create --accept --node HOME VOLUME`. The other state is kept.",
 )

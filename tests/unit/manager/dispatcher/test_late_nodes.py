@@ -178,13 +178,15 @@ def test_a_stop_waits_for_a_slow_restart_while_another_task_serves(another_serve
     run(story())
 
 
-@pytest.mark.parametrize(("answered", "silent", "is_down"), [(True, 15, True), (True, 9, False), (False, 60, False)])
-def test_a_machine_that_stops_answering_during_a_restart_is_down(answered, silent, is_down):
+@pytest.mark.parametrize(
+    ("answered", "unanswered", "is_down"), [(True, 15, True), (True, 9, False), (False, 60, False)]
+)
+def test_a_machine_that_stops_answering_during_a_restart_is_down(answered, unanswered, is_down):
     async def story():
         async with running() as scene:
             await scene.stall("w1", 0)
             await scene.term.announce_restart("w1", scene.sessions["w1"])
-            for scene.machine_answers, seconds in [(answered, 5), (False, silent)] * 2:
+            for scene.machine_answers, seconds in [(answered, 5), (False, unanswered)] * 2:
                 await asyncio.sleep(seconds)
                 assert not runs_without_daemon(scene.w1)
             assert (scene.w1.status.state == DOWN) == is_down
