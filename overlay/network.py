@@ -53,6 +53,7 @@ from flota.overlay.tasks.container_config import Sandbox, is_on_host
 from flota.overlay.tasks.segments import Segments
 from flota.overlay.wan.tunnels import Wan
 from flota.overlay.wireguard.encryption import Encryption
+from flota.v1 import node_ports
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.listening_ports import (
     UDP,
@@ -60,7 +61,7 @@ from flota.v1.listening_ports import (
 )
 from flota.v1.node_reach import is_lookalike
 from flota.v1.objects_pb2 import Network as NetworkObject
-from flota.v1.objects_pb2 import Task
+from flota.v1.objects_pb2 import NodeListener, Task
 from flota.v1.types_pb2 import NetworkAttachment
 
 _log = structlog.get_logger("overlay")
@@ -123,7 +124,7 @@ class Network:
         run = self._run_directory
         kernel = self._kernel = KernelThread()
         underlay = self._underlay = await kernel.call(self._find_underlay)
-        tunnels = await self.encryption.start(run, underlay, kernel)
+        tunnels = self._tunnels = await self.encryption.start(run, underlay, kernel)
         # Outside a cluster, the node gets no nftables rules until it has a container.
         segments = self._segments = Segments(run, underlay, tunnels, self._linger if self._node_id else 0.0)
         segments.networks = self._model.networks
@@ -343,6 +344,16 @@ class Network:
     def listen_address(self) -> str:
         """The listen address of this node's servers for other nodes: its VTEP, or the wildcard behind a 1:1 NAT."""
         return self._underlay.source
+
+    def node_listeners(self) -> list[NodeListener]:
+        """The machine's listeners that a published port could hide. flota's ports between nodes are not among them."""
+        publisher, tcp, udp = self._attached.publisher, node_ports.TCP, node_ports.UDP
+        own = {*node_ports.BETWEEN_NODES, (udp, self._vxlan_port)}
+        own.update((tcp, port) for port in node_ports.METRICS_PORTS if not publisher.is_requested(("tcp", port)))
+        if not self._tunnels.is_up:
+            own.difference_update((udp, port) for port in node_ports.ENCRYPTED_PORTS)
+        found = [listener for listener in publisher.listeners.current if (listener.protocol, listener.port) not in own]
+        return found[: node_ports.MAX_LISTENERS]
 
     def occupied(self) -> list[str]:
         """The addresses and ranges that a new local network must avoid. Blocks for a few milliseconds.

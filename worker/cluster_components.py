@@ -249,6 +249,7 @@ class Enrolment:
             closed_published_ports=self._network.listeners.closed_published,
             removed_volumes=disks.removed_volumes,
         )
+        description.listeners.extend(self._network.node_listeners())
         description.enforces_policy = self._network.enforces_policy
         description.reboot_required, description.installs_packages = disks.reboot_required, disks.installs_packages
         description.system_reserve_bytes = system_reserve(
@@ -263,6 +264,8 @@ class Enrolment:
     def _is_outdated(self) -> bool:
         described = self.description.current
         if conditions.listed() != list(described.conditions):
+            return True
+        if self._network.node_listeners() != list(described.listeners):
             return True
         if self._reach() != described.reach or self._bridges.held() != list(described.bridge_subnets):
             return True

@@ -18,23 +18,13 @@ from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import InvalidArgument
 from flota.specs.dashboard import host_of
 from flota.specs.enum_names import word
+from flota.v1.node_ports import NODE_PORTS
 from flota.v1.node_reach import TUNNEL_PORT, has_tunnels, is_inside
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, PortConfig
 
 _TCP, _UDP = PortConfig.PROTOCOL_TCP, PortConfig.PROTOCOL_UDP
 _Port = tuple[int, int]
-# Node ports that are not stored in the cluster state. See docs/reference/configuration.md.
-NODE_PORTS: dict[_Port, str] = {
-    (_TCP, 22): "the nodes' SSH",
-    (_TCP, 2377): "the managers",
-    **dict.fromkeys(((_TCP, 2375), (_TCP, 2376)), "Docker's API"),
-    **dict.fromkeys(((_TCP, number) for number in range(7946, 7954)), "images between nodes"),
-    **dict.fromkeys(((_TCP, number) for number in range(7954, 7962)), "volumes between nodes"),
-    **dict.fromkeys(((_TCP, 9323), (_TCP, 9324)), "flota's metrics"),
-    **dict.fromkeys(((_UDP, 51820), (_UDP, 51821)), "encrypted networks"),
-    (_UDP, TUNNEL_PORT): "tunnels between nodes",
-}
 _PROXY_PORTS = ((_TCP, 80), (_TCP, 443), (_UDP, 443))
 # The parts that task DNS names add to the service name: tasks.web, web.3, web.3.ID.
 TASK_NAMES = re.compile(r"^tasks\.|\.\d+(\.\w+)?$")

@@ -34,6 +34,7 @@ class DesiredState:
     _states: dict[str, NetworkState] = field(default_factory=dict)
     _current: set[str] = field(default_factory=set)
     _revision: int = -1
+    _ingress_ports: publish.IngressPorts = field(default_factory=publish.IngressPorts)
     _lost: frozenset[str] = frozenset()
 
     def set_lost(self, task_ids: frozenset[str]) -> bool:
@@ -110,13 +111,18 @@ class DesiredState:
             self.underlay.ways,
         )
 
+    def other_nodes(self) -> set[str]:
+        """Return the addresses of the nodes that share a network with this one."""
+        known = {peer.vtep for network_id in self.model.networks for peer in self.model.peers(network_id)}
+        return known - {"", self.underlay.address}
+
     def mesh(self) -> dict[str, Ports]:
         """Return the routing mesh ports, which every node serves, by ingress network."""
         # These ports have no backend tasks: after the first DNAT step, packets stay in the network's namespace.
         inner = {("tcp", port): Target((), 0) for port in self.inner_ports}
         return {
             network_id: inner
-            | publish.ingress_ports(self.model.services(network_id), self.model.peers(network_id), self.node_id)
+            | self._ingress_ports.compute(self.model.services(network_id), self.model.peers(network_id), self.node_id)
             for network_id in self.ingress()
         }
 

@@ -4,18 +4,22 @@ A packet for a published port passes two DNAT steps, which both keep its source 
 1. In the node's namespace, the maps `published` and `published6` send it to the network's end of the uplink.
 2. In the network's namespace, a chain per port sends it round robin to the target port of a ready task.
 
+In both steps, a range of ports is one rule of the chain `ranges` for each IP version.
+
 On the ingress network, that task may run on any node. A host-mode port leads only to the task that holds it.
 
 A port that is published on a single node address (maps `local`, `local6`) gets a separate inner number in the network's
 namespace, because other tasks of that network may use the same port on other node addresses.
 """
 
+import operator
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from random import Random
 
 from flota.overlay.addresses import version_of
+from flota.overlay.desired.port_ranges import PortRange, split_ranges
 from flota.overlay.desired.proxy_protocol import leads_to
 from flota.overlay.desired.sticky import SLOTS, slots
 from flota.overlay.desired.virtual_addresses import MAX_HELD_RATE, chosen
@@ -28,11 +32,15 @@ Port = tuple[str, int]
 # (protocol, port), plus the node address if the port is published on only one address.
 NodePort = tuple[str, int] | tuple[str, int, str]
 
+
 _PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", PortConfig.PROTOCOL_SCTP: "sctp"}
 
 
 # The hash seed is fixed, so that all nodes hash a client to the same bucket.
 _SEED = 1
+_HOLD = f"limit rate {MAX_HELD_RATE}/second burst {MAX_HELD_RATE} packets drop"
+# The chains of single ports come first: after a downgrade, a release without ranges adds one for each port.
+_RANGES_HOOK = "{ type nat hook prerouting priority dstnat + 1; policy accept; }"
 
 
 @dataclass(frozen=True)
@@ -79,22 +87,54 @@ def ingress_ports(services: Iterable[NetworkService], peers: Iterable[NetworkPee
     for peer in chosen(peers, near, node_id):
         for address in peer.addresses:
             ready.setdefault(peer.service_id, {})[address.partition("/")[0]] = peer
-    retargeted = {service.service_id: _retargeted(service, ready.get(service.service_id, {})) for service in services}
-    return {
-        port_of(config): Target(
-            tuple(sorted(ready.get(service.service_id, ()))),
+    ports: Ports = {}
+    for service in services:
+        ports |= _service_ports(service, ready.get(service.service_id, {}))
+    return ports
+
+
+def _service_ports(service: NetworkService, ready: Mapping[str, NetworkPeer]) -> Ports:
+    configs = [port for port in service.ports if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS]
+    addresses, retargeted = tuple(sorted(ready)), _retargeted(service, ready)
+    ports: Ports = {}
+    for config in filter(operator.attrgetter("published_port"), configs):
+        port = port_of(config)
+        # The service lists a port once for each address on which it is published.
+        earlier = ports[port].at if port in ports else ()
+        ports[port] = Target(
+            addresses,
             leads_to(config),
-            _host_addresses(service, config),
+            (*earlier, config.host_address) if config.host_address else (),
             service.balance == Balance.BALANCE_STICKY,
             config.interface,
             tuple(config.allow),
-            _other_ports(config, retargeted[service.service_id]),
+            _other_ports(config, retargeted) if retargeted else {},
             service.holds_connections,
         )
-        for service in services
-        for config in service.ports
-        if config.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and config.published_port
-    }
+    return ports
+
+
+class IngressPorts:
+    """Computes `ingress_ports`, but only for the services that have changed: a range has thousands of ports."""
+
+    def __init__(self) -> None:
+        self._known: dict[str, tuple[object, Ports]] = {}
+
+    def compute(self, services: Iterable[NetworkService], peers: Iterable[NetworkPeer], node_id: str) -> Ports:
+        ready: dict[str, list[NetworkPeer]] = {}
+        for peer in peers:
+            if peer.ready:
+                ready.setdefault(peer.service_id, []).append(peer)
+        known, self._known = self._known, {}
+        result: Ports = {}
+        for service in services:
+            inputs = [service], ready.get(service.service_id, []), node_id
+            former_inputs, ports = known.get(service.service_id, (None, {}))
+            if inputs != former_inputs:
+                ports = ingress_ports(*inputs)
+            self._known[service.service_id] = inputs, ports
+            result |= ports
+        return result
 
 
 def _retargeted(service: NetworkService, peers: Mapping[str, NetworkPeer]) -> dict[str, NetworkPeer]:
@@ -107,15 +147,16 @@ def _other_ports(config: PortConfig, peers: Mapping[str, NetworkPeer]) -> dict[s
     return {address: leads_to(config, port) for address, port in ports.items() if port != config.target_port}
 
 
-def _host_addresses(service: NetworkService, config: PortConfig) -> tuple[str, ...]:
-    """Return the addresses on which a port is published. The service lists the port once per IP version."""
-    same = (one for one in service.ports if one.publish_mode == config.publish_mode and port_of(one) == port_of(config))
-    return tuple(one.host_address for one in same if one.host_address) if config.host_address else ()
-
-
 def network_change(old: Mapping[Port, Target], new: Mapping[Port, Target], random: Random) -> str:
     """Return the commands that change a network's namespace from `old` to `new`, or "" if they are equal."""
+    if old == new:
+        return ""
+    (old, old_ranges), (new, ranges) = split_ranges(old, _continues), split_ranges(new, _continues)
     lines: list[str] = []
+    if ranges != old_ranges:
+        lines += [f"add chain inet flota ranges {_RANGES_HOOK}", "flush chain inet flota ranges"]
+        for ports, target in ranges.items():
+            lines += (f"add rule inet flota ranges {rule}" for rule in _range_rules(ports, target, random))
     for protocol, port in sorted(old.keys() - new.keys()):
         chain = f"pub_{protocol}_{port}"
         lines += [
@@ -135,11 +176,39 @@ def network_change(old: Mapping[Port, Target], new: Mapping[Port, Target], rando
                 to = (_by_client if target.sticky else _spread)(row, target, version, random)
                 lines.append(f"add rule inet flota {chain} meta nfproto ipv{version} {protocol} dport {port} {to}")
         if target.is_held and not target.addresses and protocol == "tcp":
-            limit = f"limit rate {MAX_HELD_RATE}/second burst {MAX_HELD_RATE} packets"
-            lines.append(f"add rule inet flota {chain} {limit} drop")
+            lines.append(f"add rule inet flota {chain} {_HOLD}")
         if not known:
             lines.append(f"add element inet flota published {{ {protocol} . {port} : goto {chain} }}")
     return "".join(f"{line}\n" for line in lines)
+
+
+def _continues(previous: Target, target: Target) -> bool:
+    """Whether the targets of two consecutive ports fit into one rule."""
+    return (
+        target.port == previous.port + 1
+        and (target.addresses, target.sticky, target.is_held) == (previous.addresses, previous.sticky, previous.is_held)
+        and not (target.other_ports or previous.other_ports)
+    )
+
+
+def _range_rules(ports: PortRange, target: Target, random: Random) -> Iterator[str]:
+    """Yield the rules for a range whose first port has this target."""
+    protocol, first, last = ports
+    match, to_port = f'iifname "out0" {protocol} dport {first}-{last}', ""
+    if offset := target.port - first:
+        # nftables cannot add a number to a port.
+        shifted = ", ".join(f"{port} : {port + offset}" for port in range(first, last + 1))
+        to_port = f" : {protocol} dport map {{ {shifted} }}"
+    for version, family in ((4, "ip"), (6, "ip6")):
+        if row := [address for address in target.addresses if version_of(address) == version]:
+            if target.sticky:
+                choice, row = f"jhash {family} saddr mod {SLOTS} seed {_SEED}", list(slots(tuple(row)))
+            else:
+                choice, row = f"numgen inc mod {len(row)}", random.sample(row, len(row))
+            elements = ", ".join(f"{number} : {address}" for number, address in enumerate(row))
+            yield f"meta nfproto ipv{version} {match} dnat {family} to {choice} map {{ {elements} }}{to_port}"
+    if target.is_held and not target.addresses and protocol == "tcp":
+        yield f"{match} {_HOLD}"
 
 
 def without(old: Mapping[Port, Target], wanted: Mapping[Port, Target]) -> Ports | None:
@@ -150,6 +219,9 @@ def without(old: Mapping[Port, Target], wanted: Mapping[Port, Target]) -> Ports 
     """
     rest: Ports = {}
     for port, target in old.items():
+        if wanted.get(port) is target:
+            rest[port] = target
+            continue
         if port not in wanted or wanted[port].port != target.port:
             return None
         stay = tuple(address for address in target.addresses if address in wanted[port].addresses)
@@ -165,9 +237,13 @@ def node_change(old: Mapping[NodePort, tuple[str, ...]], new: Mapping[NodePort, 
     The values are the network's uplink addresses, one per IP version. For a port on a single address, the value also
     holds the inner port number (see `inner`).
     """
-    before, after = _elements(old), _elements(new)
+    if old == new:
+        return ""
+    (before, old_ranges), (after, ranges) = _elements(old), _elements(new)
     lines = [f"delete element inet flota {at} {{ {port} }}" for at, port, _ in sorted(before - after)]
     lines += [f"add element inet flota {at} {{ {port} : {address} }}" for at, port, address in sorted(after - before)]
+    if ranges != old_ranges:
+        lines += ["flush chain inet flota ranges", *(f"add rule inet flota ranges {rule}" for rule in sorted(ranges))]
     return "".join(f"{line}\n" for line in lines)
 
 
@@ -200,13 +276,26 @@ def inner_number(leads_to: str) -> int:
     return int(leads_to.rpartition(" . ")[2])
 
 
-def _elements(node: Mapping[NodePort, tuple[str, ...]]) -> set[tuple[str, str, str]]:
-    """Return the map elements as (map name, key, address)."""
-    return {
+def _elements(node: Mapping[NodePort, tuple[str, ...]]) -> tuple[set[tuple[str, str, str]], set[str]]:
+    """Return the map elements of single ports as (map name, key, address), and the rules of ranges."""
+    singles, ranges = split_ranges({port: ways for port, ways in node.items() if len(port) == 2}, operator.eq)
+    of_ports = {
         (_map_of(port, address), " . ".join(map(str, port)), address)
         for port, addresses in node.items()
+        if len(port) == 3 or port in singles
         for address in addresses
     }
+    return of_ports, {
+        f"{protocol} dport {first}-{last} dnat {'ip' if version_of(address) == 4 else 'ip6'} to {address}"
+        for (protocol, first, last), addresses in ranges.items()
+        for address in addresses
+    }
+
+
+def node_reload(node: Mapping[NodePort, tuple[str, ...]]) -> str:
+    """Like `node_change`, for maps that another release or program may have filled."""
+    flushes = "".join(f"flush map inet flota {name}\n" for name in ("published", "published6", "local", "local6"))
+    return f"{flushes}flush chain inet flota ranges\n{node_change({}, node)}"
 
 
 def _map_of(port: NodePort, address: str) -> str:
@@ -218,7 +307,12 @@ def _map_of(port: NodePort, address: str) -> str:
 def network_loaded(listing: str) -> Ports:
     """Parse the ports from a network's table listing. Each gets a dummy target, so the next update reloads it."""
     found = re.findall(r"chain pub_(tcp|udp|sctp)_(\d+) ", listing)
-    return {(protocol, int(port)): Target(("?",), 0) for protocol, port in found}
+    loaded = {(protocol, int(port)): Target(("?",), 0) for protocol, port in found}
+    for protocol, first, last in re.findall(r"(tcp|udp|sctp) dport (\d+)-(\d+) ", listing):
+        ports = PortRange(protocol, int(first), int(last)).ports()
+        if loaded.keys().isdisjoint(ports):
+            loaded |= {port: Target(("?",), port[1]) for port in ports}
+    return loaded
 
 
 def node_loaded(listing: str) -> dict[NodePort, tuple[str, ...]]:
@@ -228,7 +322,11 @@ def node_loaded(listing: str) -> dict[NodePort, tuple[str, ...]]:
     for protocol, number, at, way in re.findall(pattern, listing):
         port: NodePort = (protocol, int(number), at) if at else (protocol, int(number))
         result[port] = (*result.get(port, ()), way)
-    return result
+    ranged: dict[NodePort, tuple[str, ...]] = {}
+    for protocol, first, last, way in re.findall(r"(tcp|udp|sctp) dport (\d+)-(\d+) dnat ip6? to (\S+)", listing):
+        for port in PortRange(protocol, int(first), int(last)).ports():
+            ranged[port] = (*ranged.get(port, ()), way)
+    return ranged | result
 
 
 def _spread(addresses: list[str], target: Target, version: int, random: Random) -> str:

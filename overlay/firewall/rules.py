@@ -11,25 +11,30 @@ from collections.abc import Iterable
 from flota.overlay.addresses import UPLINK_RANGE, UPLINK_RANGE_IPV6, version_of
 from flota.overlay.desired.marks import zone_of
 from flota.overlay.desired.tunnel_keys import PORTS
+from flota.v1.node_ports import BETWEEN_NODES, IMAGE_PORT, TCP, UDP, VOLUME_PORTS
 from flota.v1.node_reach import PROBE_RANGE, TUNNEL_RANGES
 
 # The name prefix of tunnel devices between nodes. It matches UPLINK_PREFIX, so the same firewall exceptions apply.
 WAN_PREFIX = "fl-wg_"
 # The TCP ports on which nodes transfer images and volumes to each other.
-TRANSFER_PORTS = "7946-7961"
+TRANSFER_PORTS = f"{IMAGE_PORT}-{VOLUME_PORTS[-1]}"
+_OWN_TCP, _OWN_UDP = (", ".join(str(key[1]) for key in BETWEEN_NODES if key[0] == kind) for kind in (TCP, UDP))
+# For packets from nodes. WireGuard's are matched by both ports, so a node can be a client of a published VPN server.
+ACCEPT_OWN_TRAFFIC = f"tcp dport {{ {_OWN_TCP} }} accept; udp sport {{ {_OWN_UDP} }} udp dport {{ {_OWN_UDP} }} accept"
 GATE = "flota-gate"
 # The table of ingress/allow_lists.py.
 ALLOW_LISTS = "flota-allow"
 SEGMENT_SIZES = "table bridge flota-mss"
 MARK_REMOVAL = "chain routed"
-_MAP = re.compile(r"^\tmap (\w+) \{.*?^\t\}", re.MULTILINE | re.DOTALL)
+_MAP = re.compile(r"^\t(map \w+|chain ranges) \{.*?^\t\}", re.MULTILINE | re.DOTALL)
 
 
 def node_rules(port: int = 4789, listening: str = "") -> str:
     """Return the rules for the node's namespace.
 
     `fl-*` matches the uplinks (addresses.uplink_name). The maps `local` and `local6` hold ports that are published on a
-    single node address.
+    single node address. No published port gets flota's own traffic from the addresses in `nodes`. Packets from
+    outside for 127.0.0.0/8 are not translated, so the kernel discards them.
 
     VXLAN (UDP `port`) accepts frames from any sender, so frames for flota's networks are accepted only from `peers`.
     The network is matched by `identifiers`, at byte 12 of the UDP packet, because other software such as Docker Swarm
@@ -63,6 +68,8 @@ table inet flota {{
     map local {{ type inet_proto . inet_service . ipv4_addr : ipv4_addr . inet_service; }}
     map local6 {{ type inet_proto . inet_service . ipv6_addr : ipv6_addr . inet_service; }}
     map published6 {{ type inet_proto . inet_service : ipv6_addr; }}
+    map nodes {{ type ipv4_addr : verdict; }}
+    map nodes6 {{ type ipv6_addr : verdict; }}
     set identifiers {{ typeof @th,96,24; }}
     set peers {{ type ipv4_addr; }}
     set peers6 {{ type ipv6_addr; }}
@@ -71,6 +78,8 @@ table inet flota {{
     chain from_wan {{ }}
     chain from_flota {{ }}
     chain to_flota {{ }}
+    chain from_nodes {{ }}
+    chain ranges {{ }}
     chain to_ports {{ }}
     chain leaks {{ type filter hook output priority filter; policy accept; }}
     chain prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}
@@ -82,6 +91,7 @@ flush chain inet flota input
 flush chain inet flota from_wan
 flush chain inet flota from_flota
 flush chain inet flota to_flota
+flush chain inet flota from_nodes
 flush chain inet flota to_ports
 flush chain inet flota leaks
 flush chain inet flota prerouting
@@ -113,13 +123,21 @@ table inet flota {{
         ip6 saddr @peers6 accept
         udp dport {port} @th,96,24 @identifiers drop
     }}
+    chain from_nodes {{
+        {ACCEPT_OWN_TRAFFIC}
+        udp dport {port} accept
+    }}
     chain to_ports {{
+        ip saddr vmap @nodes
+        ip6 saddr vmap @nodes6
         meta nfproto ipv4 dnat ip to meta l4proto . th dport . ip daddr map @local
         meta nfproto ipv4 dnat ip to meta l4proto . th dport map @published
         meta nfproto ipv6 dnat ip6 to meta l4proto . th dport . ip6 daddr map @local6
         meta nfproto ipv6 dnat ip6 to meta l4proto . th dport map @published6
+        goto ranges
     }}
     chain prerouting {{
+        ip daddr 127.0.0.0/8 accept
         {to_servers}
         iifname != {wan} fib daddr type local goto to_ports
     }}
@@ -193,8 +211,8 @@ def lookalikes(addresses: Iterable[str] | None) -> str:
 
 
 def without_maps(listing: str) -> str:
-    """Strip the contents of all maps from a table listing."""
-    return _MAP.sub(r"\tmap \1", listing)
+    """Strip the contents of all maps, and the published ranges, from a table listing."""
+    return _MAP.sub(r"\t\1", listing)
 
 
 def gate_rules(versions: Iterable[int], outside: Iterable[str]) -> str:

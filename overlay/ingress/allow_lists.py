@@ -9,14 +9,17 @@ from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 
 from flota.overlay.addresses import UPLINK_PREFIX, version_of
 from flota.overlay.desired.published_ports import NodePort
-from flota.overlay.firewall.rules import ALLOW_LISTS, remove_table
+from flota.overlay.firewall.rules import ACCEPT_OWN_TRAFFIC, ALLOW_LISTS, remove_table
 
 TABLE = ALLOW_LISTS
 AllowLists = Mapping[NodePort, tuple[str, ...]]
 
 
-def rules(lists: AllowLists) -> str:
-    """Return commands that replace the table. Every packet is checked, so a new list also cuts open connections."""
+def rules(lists: AllowLists, nodes: Iterable[str] = ()) -> str:
+    """Return commands that replace the table. Every packet is checked, so a new list also cuts open connections.
+
+    flota's own traffic from `nodes` is exempt.
+    """
     if not lists:
         return remove_table(TABLE)
     names = {allowed: f"list{index}" for index, allowed in enumerate(sorted(set(lists.values())))}
@@ -30,11 +33,14 @@ def rules(lists: AllowLists) -> str:
     lines = [
         f"table inet {TABLE} {{",
         *chains,
+        f"chain from_nodes {{ {ACCEPT_OWN_TRAFFIC}; }}",
         "chain prerouting {",
         "type filter hook prerouting priority dstnat - 10; policy accept;",
         "ct direction reply accept",
         'iifname "lo" accept',
-        *(f"{key} vmap {{ {_listed(elements)} }}" for key, elements in sorted(maps.items())),
+        *(f"{family} saddr {{ {listed} }} jump from_nodes" for family, listed in _by_family(nodes)),
+        # As in NAT, a port on one address comes before the same port on all addresses.
+        *(f"{key} vmap {{ {_listed(elements)} }}" for key, elements in sorted(maps.items(), reverse=True)),
         "}",
         "}",
     ]
@@ -48,14 +54,17 @@ def _key(port: NodePort) -> str:
 
 
 def _accepts(allowed: Iterable[str]) -> Iterable[str]:
-    networks = [ip_network(one) for one in allowed]
+    for family, listed in _by_family(allowed):
+        yield f"{family} saddr {{ {listed} }} accept"
+        # Other nodes see this node's tasks under the node's address, so treat local tasks the same way.
+        yield f'iifname "{UPLINK_PREFIX}*" {family} daddr {{ {listed} }} accept'
+
+
+def _by_family(addresses: Iterable[str]) -> list[tuple[str, str]]:
+    networks = list(map(ip_network, addresses))
     ipv4 = _listed(collapse_addresses(one for one in networks if isinstance(one, IPv4Network)))
     ipv6 = _listed(collapse_addresses(one for one in networks if isinstance(one, IPv6Network)))
-    for family, listed in (("ip", ipv4), ("ip6", ipv6)):
-        if listed:
-            yield f"{family} saddr {{ {listed} }} accept"
-            # Other nodes see this node's tasks under the node's address, so treat local tasks the same way.
-            yield f'iifname "{UPLINK_PREFIX}*" {family} daddr {{ {listed} }} accept'
+    return [(family, listed) for family, listed in (("ip", ipv4), ("ip6", ipv6)) if listed]
 
 
 def _listed(items: Iterable[object]) -> str:

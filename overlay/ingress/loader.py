@@ -21,7 +21,8 @@ from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.desired.proxy_protocol import leads_to
 from flota.overlay.desired.published_ports import NodePort, Port, Ports, Target, port_of
 from flota.overlay.errors import KernelRefused, PortTaken
-from flota.overlay.ingress import allow_lists
+from flota.overlay.ingress import allow_lists, vital_ports
+from flota.overlay.ingress.node_listeners import NodeListeners
 from flota.overlay.ingress.stale_flows import PortFlows
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.netlink import RouteSocket
@@ -85,6 +86,15 @@ class Publisher:
         self._lock = asyncio.Lock()
         self._node: dict[NodePort, tuple[str, ...]] = {}
         self._node_made = 0
+        # Whether the node's maps were filled by another process, which may have grouped the ports differently.
+        self._needs_reload = False
+        self.listeners = NodeListeners()
+        # The ports of the last update before any exemption, those that listeners keep, and the exempted nodes.
+        self._requested: Set[NodePort] = frozenset()
+        self._kept: Set[NodePort] = frozenset()
+        self._exempt_nodes: Set[str] = frozenset()
+        # The addresses to which host-mode ports have been bound.
+        self._held_addresses: set[str] = set()
         # The loaded allow lists; None if they are unknown.
         self._allowed: allow_lists.AllowLists | None = {}
         self._networks: dict[str, _Loaded] = {}
@@ -115,7 +125,7 @@ class Publisher:
 
         `reached` holds the IP versions over which the task is reachable from outside through its networks.
         """
-        held: list[PortConfig] = []
+        held: dict[bytes, PortConfig] = {}
         try:
             for config in _at_addresses(task.endpoint.ports, reached):
                 if (version_of(config.host_address) if config.host_address else 4) not in reached:
@@ -125,7 +135,7 @@ class Publisher:
                 chosen = copy.deepcopy(config)
                 chosen.published_port = self._chosen_port(config)
                 chosen.ClearField("last_published_port")
-                if chosen in held:
+                if chosen.SerializeToString() in held:
                     # The port is listed twice: for all IPv4 addresses, and for all IPv6 addresses.
                     continue
                 port, overlapping = port_of(chosen), self._overlapping(_key(chosen))
@@ -136,17 +146,17 @@ class Publisher:
                 if not overlapping and self._is_taken(port, chosen.host_address):
                     raise PortTaken(chosen.published_port, "a program of this node listens there")
                 self._hold(task, chosen)
-                held.append(chosen)
+                held[chosen.SerializeToString()] = chosen
         except BaseException:
             self.release_ports(task.id)
             raise
-        return held
+        return list(held.values())
 
     def _overlapping(self, key: NodePort) -> bool:
         """Whether a task holds the same port on an address that overlaps with `key`."""
-        if key in self._held:
+        if key in self._held or key[:2] in self._held:
             return True
-        return any(one[:2] == key[:2] and 2 in (len(one), len(key)) for one in self._held)
+        return len(key) == 2 and any((*key, address) in self._held for address in self._held_addresses)
 
     def hold_again(self, task: Task) -> None:
         """Reserve a task's existing ports again after a worker restart."""
@@ -156,6 +166,7 @@ class Publisher:
     def _hold(self, task: Task, config: PortConfig) -> None:
         held = _Held(task.id, _addresses(task), leads_to(config), tuple(config.allow))
         self._held.setdefault(_key(config), []).append(held)
+        self._held_addresses.add(config.host_address)
 
     def follow(self, task: Task) -> None:
         """Point the task's ports at its current networks."""
@@ -181,6 +192,7 @@ class Publisher:
                 return
             listing = await self._threads.inside(None, lambda: libnftables.load("list table inet flota"))
             self._node, self._node_made = publish.node_loaded(listing), ways.made
+            self._needs_reload = True
             self._allowed = None if await self._has_allow_lists() else {}
             self._inner = {port: publish.inner_number(at[0]) for port, at in self._node.items() if len(port) == 3}
             for network_id, (_, made) in ways.networks.items():
@@ -201,10 +213,13 @@ class Publisher:
                 listing = ""
             loaded, known = publish.node_loaded(listing), self._node
             self._node = loaded
+            lost_nodes = bool(self._exempt_nodes) and vital_ports.FROM_NODES not in listing
+            differs = lost_nodes or bool(publish.node_change(loaded, known))
+            self._needs_reload |= differs
             if self._allowed and not await self._has_allow_lists():
                 self._allowed = {}
                 return True
-            return bool(publish.node_change(loaded, known))
+            return differs
 
     async def _has_allow_lists(self) -> bool:
         tables = await self._threads.inside(None, lambda: libnftables.load("list tables inet"))
@@ -214,6 +229,16 @@ class Publisher:
         """Whether an interface with published ports has changed its addresses since the last update."""
         known = self._interfaces
         return bool(known) and await self._threads.inside(None, lambda: _addresses_of(known)) != known
+
+    async def listeners_changed(self) -> bool:
+        """Read the node's listeners. Returns whether the published ports must be updated for them."""
+        async with self._lock:
+            before = self.listeners.current
+            await self._threads.inside(None, self.listeners.read)
+            return bool(self._requested) and self.listeners.current != before
+
+    def is_requested(self, port: Port) -> bool:
+        return port in self._requested
 
     async def update(self, mesh: Mapping[str, Ports], ways: Uplinks, desired: DesiredState) -> None:
         """Publish `mesh` (ingress network → its ports) and the host-mode ports, through the uplinks in `ways`.
@@ -238,13 +263,16 @@ class Publisher:
                     by = (_way(ways, network_id, version_of(address)) for address in target.addresses)
                     node[port] = (*node.get(port, ()), *filter(None, by))
             self._add_local(wanted, node, mesh, ways)
+            await self._find_exemptions(node.keys(), desired)
+            node = vital_ports.exempt(node, self._kept, vital_ports.to_itself)
             for network_id in self._networks.keys() - wanted.keys():
                 del self._networks[network_id]
             if self._node_made != ways.made:
                 self._node, self._node_made = {}, ways.made
+                self._needs_reload |= bool(self._exempt_nodes)
                 self._allowed = None if self._allowed else self._allowed
             # Load a port's allow list before the port opens, and keep it until the port has closed.
-            allowed = self._wanted_allow_lists(mesh, ways)
+            allowed = vital_ports.exempt(self._wanted_allow_lists(mesh, ways), self._kept, vital_ports.for_all_clients)
             if self._allowed is not None or allowed:
                 await self._load_allow_lists({**(self._allowed or {}), **allowed})
             loads = (
@@ -261,6 +289,15 @@ class Publisher:
             if errors:
                 raise errors[0]
 
+    async def _find_exemptions(self, requested: Set[NodePort], desired: DesiredState) -> None:
+        if not requested <= self._requested:
+            await self._threads.inside(None, self.listeners.read)
+        self._requested = requested
+        self._kept = vital_ports.kept_ports(self.listeners.current, desired.underlay.address)
+        nodes = desired.other_nodes() if vital_ports.has_own_port(requested, desired.underlay.port) else set()
+        self._needs_reload |= nodes != self._exempt_nodes
+        self._exempt_nodes = nodes
+
     def _wanted_allow_lists(self, mesh: Mapping[str, Ports], ways: Uplinks) -> allow_lists.AllowLists:
         lists: dict[NodePort, tuple[str, ...]] = {}
         for network_id in mesh.keys() & ways.networks.keys():
@@ -270,8 +307,8 @@ class Publisher:
         return lists | {port: holders[0].allow for port, holders in self._held.items() if holders[0].allow}
 
     async def _load_allow_lists(self, lists: allow_lists.AllowLists) -> None:
-        if lists != self._allowed:
-            await self._load(None, allow_lists.rules(lists))
+        if lists != self._allowed or (lists and self._needs_reload):
+            await self._load(None, allow_lists.rules(lists, self._exempt_nodes))
             self._allowed = lists
 
     async def withdraw(self, mesh: Mapping[str, Ports]) -> bool:
@@ -332,11 +369,14 @@ class Publisher:
         loaded.ports = dict(ports)
 
     async def _load_node(self, node: dict[NodePort, tuple[str, ...]]) -> None:
-        rules = publish.node_change(self._node, node)
+        if self._needs_reload:
+            rules = publish.node_reload(node) + vital_ports.node_elements(self._exempt_nodes)
+        else:
+            rules = publish.node_change(self._node, node)
         if rules:
             await self._load(None, rules)
             self.flows.note_node_change(self._node, node)
-        self._node = node
+        self._node, self._needs_reload = node, False
 
     async def _load(self, namespace: Path | None, rules: str) -> None:
         await self._threads.inside(namespace, lambda: libnftables.load(rules))

@@ -8,14 +8,14 @@ import socket
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from ipaddress import IPv6Address
+from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import NamedTuple
 
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
 _DUMP_REQUEST = 0x301  # NLM_F_REQUEST | NLM_F_DUMP
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
-_TCP_LISTEN, _INET_DIAG_SKV6ONLY = 10, 11
+_TCP_CLOSE, _TCP_LISTEN, _INET_DIAG_SKV6ONLY = 7, 10, 11
 # struct nlmsghdr, struct inet_diag_req_v2 and struct nlattr. _SOCKET reads the local port and address from struct
 # inet_diag_msg.
 _HEADER, _REQUEST, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=BB2xI48x"), struct.Struct("=HH")
@@ -71,17 +71,48 @@ def listening_sockets(on_loopback: bool = False) -> dict[int, int]:
 
 def udp_sockets(on_loopback: bool) -> dict[int, int]:
     """Like `listening_sockets`, for bound UDP sockets. They are read from /proc, as some kernels lack udp_diag."""
-    found = {}
-    for family, name in ((socket.AF_INET, "udp"), (socket.AF_INET6, "udp6")):
+    return {
+        inode: port for inode, family, address, port, _ in _table("udp") if _is_loopback(family, address) == on_loopback
+    }
+
+
+def servers() -> tuple[dict[int, tuple[str, int]], dict[int, tuple[str, int]]]:
+    """Return inode → (address, port) for TCP listeners and unconnected UDP sockets. "" is the wildcard address."""
+    tcp = {}
+    try:
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink:
+            netlink.settimeout(_TIMEOUT)
+            for family in (socket.AF_INET, socket.AF_INET6):
+                for message in _dump(netlink, family):
+                    port, address = _SOCKET.unpack_from(message)
+                    tcp[_INODE.unpack_from(message)[0]] = _address_text(family, address), port
+    except OSError:
+        # The kernel lacks tcp_diag.
+        tcp = _in_state("tcp", _TCP_LISTEN)
+    return tcp, _in_state("udp", _TCP_CLOSE)
+
+
+def _in_state(protocol: str, wanted: int) -> dict[int, tuple[str, int]]:
+    rows = _table(protocol)
+    return {inode: (_address_text(family, at), port) for inode, family, at, port, state in rows if state == wanted}
+
+
+def _table(protocol: str) -> Iterator[tuple[int, int, bytes, int, int]]:
+    """Yield the inode, family, local address, port and state of each socket in /proc/net."""
+    for family, name in ((socket.AF_INET, protocol), (socket.AF_INET6, f"{protocol}6")):
         # A kernel without IPv6 has no second file.
         with suppress(FileNotFoundError):
             for fields in map(str.split, Path("/proc/thread-self/net", name).read_text().splitlines()[1:]):
                 digits, port = fields[1].split(":")
                 # The address is printed as 32-bit words in the machine's byte order.
                 address = b"".join(struct.pack("=I", *word) for word in struct.iter_unpack("!I", bytes.fromhex(digits)))
-                if _is_loopback(family, address) == on_loopback:
-                    found[int(fields[9])] = int(port, 16)
-    return found
+                yield int(fields[9]), family, address, int(port, 16), int(fields[3], 16)
+
+
+def _address_text(family: int, address: bytes) -> str:
+    parsed = IPv4Address(address[:4]) if family == socket.AF_INET else IPv6Address(address).ipv4_mapped
+    ip = parsed or IPv6Address(address)
+    return "" if ip.is_unspecified else str(ip)
 
 
 def socket_inodes(pids: Iterable[int]) -> set[int]:

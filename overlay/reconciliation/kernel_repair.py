@@ -115,6 +115,7 @@ class KernelRepair:
             lost = await self._kernel.call(partial(self._segments.repair, rules=rules))
             lost |= rules and await self._publisher.reread_rules()
             lost |= await self._publisher.addresses_changed()
+            lost |= await self._publisher.listeners_changed()
             await self._follow_mtu()
         self._rules |= firewalls.failed or node.failed
         if await self._check_networks() or lost:

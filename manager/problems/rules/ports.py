@@ -1,10 +1,12 @@
-"""Published ports that refuse connections although their service has all the tasks it should have."""
+"""Published ports that refuse connections although their service has all its tasks, or that a node's program has."""
 
 from collections.abc import Iterable
 
 from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_service
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.store import tasks_of
+from flota.specs.enum_names import word
+from flota.specs.networks.port_conflicts import port_conflicts
 from flota.specs.rollout.lifecycle import is_up
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job
@@ -26,6 +28,24 @@ NO_BACKEND = Code(
     grace=20,
     delay=30,
 )
+CONFLICT = Code(
+    "port-conflict",
+    "network",
+    WARNING,
+    meaning="A program of a node listens on a port that a service publishes in ingress mode. The port hides that "
+    "program from its clients. [SSH keeps its port](networks.md#ports-that-a-node-needs), so that the service is "
+    "unreachable there.",
+    remedy="Publish another port, or only on another address, or stop the program.",
+)
+
+
+@each_service
+def conflicts(view: View, service: Service) -> Findings:
+    name = service.spec.annotations.name
+    for port, text in port_conflicts(service.endpoint.ports, view.store.nodes):
+        protocol = word(PortConfig.Protocol, port.protocol)
+        fix = f"flota service update --publish-rm {port.target_port}/{protocol} {name}"
+        yield CONFLICT.problem(service, f"service {name}: {text}", fix, part=f"{port.published_port}/{protocol}")
 
 
 @each_service

@@ -11,8 +11,6 @@ from flota.v1.types_pb2 import ContainerStatus, PortConfig
 UDP = 1 << 16
 # Linux's default `ip_local_port_range`, from which a program gets a port when it binds to port 0.
 EPHEMERAL_PORTS = range(32768, 61000)
-# This many consecutive ports form a range. Programs such as passive FTP servers open those ports only on demand.
-_MIN_RANGE = 3
 
 
 def exposed_ports(task: Task) -> set[int]:
@@ -58,6 +56,7 @@ def port_name(port: int) -> str:
 
 
 def without_ranges(ports: Collection[int]) -> set[int]:
-    """Return the ports that are not part of a range."""
-    starts = (port for port in ports if all(port + step in ports for step in range(_MIN_RANGE)))
-    return set(ports) - {start + step for start in starts for step in range(_MIN_RANGE)}
+    """Return the ports that are not among three consecutive ones, which FTP servers and others open on demand."""
+    numbers = set(ports)
+    inner = [port for port in numbers if port - 1 in numbers and port + 1 in numbers]
+    return numbers.difference(inner, [port - 1 for port in inner], [port + 1 for port in inner])

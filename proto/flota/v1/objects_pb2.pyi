@@ -202,6 +202,7 @@ class NodeDescription(_message.Message):
     REBOOT_REQUIRED_FIELD_NUMBER: _builtins.int
     CAN_REBOOT_FIELD_NUMBER: _builtins.int
     INSTALLS_PACKAGES_FIELD_NUMBER: _builtins.int
+    LISTENERS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -300,6 +301,10 @@ class NodeDescription(_message.Message):
     def closed_published_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Like silent_ports, for the target ports of published TCP ports."""
 
+    @_builtins.property
+    def listeners(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeListener]:
+        """The machine's own listeners that a published port could hide, sorted by port. Workers before 0.6.0 report none."""
+
     def __init__(
         self,
         *,
@@ -337,14 +342,47 @@ class NodeDescription(_message.Message):
         reboot_required: _builtins.bool = ...,
         can_reboot: _builtins.bool = ...,
         installs_packages: _builtins.bool = ...,
+        listeners: _abc.Iterable[Global___NodeListener] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "installs_packages", b"installs_packages", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "installs_packages", b"installs_packages", "listeners", b"listeners", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeDescription: _TypeAlias = NodeDescription  # noqa: Y015
+
+@_typing.final
+class NodeListener(_message.Message):
+    """NodeListener is a socket on which a program listens in the node's own network namespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PROGRAM_FIELD_NUMBER: _builtins.int
+    protocol: _types_pb2.PortConfig.Protocol.ValueType
+    port: _builtins.int
+    address: _builtins.str
+    """Empty for all addresses."""
+    program: _builtins.str
+    """The name of its process; empty for a socket of the kernel."""
+    def __init__(
+        self,
+        *,
+        protocol: _types_pb2.PortConfig.Protocol.ValueType = ...,
+        port: _builtins.int = ...,
+        address: _builtins.str = ...,
+        program: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "port", b"port", "program", b"program", "protocol", b"protocol"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeListener: _TypeAlias = NodeListener  # noqa: Y015
 
 @_typing.final
 class NodeCondition(_message.Message):

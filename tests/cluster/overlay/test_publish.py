@@ -116,6 +116,38 @@ def test_every_node_answers_and_tasks_see_the_clients_own_address(cluster: Clust
         assert answer in {f"web.1 {CLIENT}", f"web.2 {CLIENT}"}
 
 
+def test_a_range_takes_one_rule_and_leaves_vital_ports_to_the_node(cluster: Cluster) -> None:
+    a, b, to_task = cluster.a, cluster.b, {f"web.1 {CLIENT}": 1}
+    cluster.start(WEBS[0], b)
+    ports = [PortConfig(protocol=UDP, published_port=port, target_port=port) for port in range(1, 1000)]
+    ports += (PortConfig(published_port=port + 7866, target_port=port) for port in range(60, 100))
+    ports.append(PortConfig(published_port=22, target_port=80, allow=["198.51.100.0/24"]))
+    ports.append(PortConfig(published_port=81, target_port=80, host_address="127.0.0.1"))
+    service = NetworkService(network_id=INGRESS.id, service_id=WEB.service_id, ports=ports)
+    program = ["nsenter", f"--net=/run/netns/{a.name}", sys.executable, "-uc", SERVER.format(name="node", port=22)]
+    cluster.servers["node"] = subprocess.Popen(program, stdout=subprocess.PIPE, text=True)
+    wait_until(lambda: {"*:22", "*:53"} <= set(a.sh("ss -Hlntu").split()), "the node's program listens")
+    cluster.machines.apply(update(service))
+    assert cluster.answers(a, 1, 22) == {f"node {CLIENT}": 1}
+    assert cluster.outside(ASK_UDP.format(address=a.address, port=53)) == list(to_task)
+    assert a.sh(f"{sys.executable} -c '{ASK_UDP.format(address='127.0.0.1', port=53)}'") == "node 127.0.0.1\n"
+    assert (cluster.answers(a, 1, 7946), ask_from(b, a.address, 7946)) == (to_task, "ConnectionRefusedError")
+    assert ask_from(a, "127.0.0.1", 81).startswith("web.1")
+    b.sh("ip address flush dev lo; echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet")
+    b.sh(f"ip route add 127.0.0.1 via {a.address}; busybox nc -w 1 127.0.0.1 81 </dev/null || true")
+    assert f"src={b.address} dst=127.0.0.1" not in a.sh("cat /proc/net/nf_conntrack")
+
+    def rules() -> str:
+        return a.sh(f"nft list ruleset; nsenter --net={a.run_directory}/netns/net-{INGRESS.id} nft list ruleset")
+
+    assert (rules().count(" 1-999 "), "udp . 998" in rules()) == (2, False)
+    a.crash()
+    a.start()
+    a.call("adopt", tasks=[])
+    a.apply(update(INGRESS), update(WEB), complete=True)
+    assert " 1-999 " not in rules()
+
+
 def test_an_sctp_handshake_is_forwarded(cluster: Cluster) -> None:
     """The INIT goes through a node without the task, and the reply must come from that node's address."""
     cluster.b.attach(WEBS[0])

@@ -35,6 +35,13 @@ def port_of_a_service_without_replicas(scene):
     yield
 
 
+@row("port-conflict", "services", "twin", "service twin: published port 8097/tcp hides busybox on w1")
+def port_of_a_program_of_the_node(scene):
+    scene.start("w1", "busybox", "httpd", "-f", "-p", "8097", "-h", scene.folder)
+    scene.service("twin", "-p", "8097:80", "--constraint", "node.hostname==w1", script=SERVER.format(80))
+    yield
+
+
 def only_w2_runs_the_proxy(scene):
     wait_until(
         lambda: scene.flota("swarm", "update", "--front-door-constraint", "node.hostname==w2", check=False), "an update"

@@ -259,6 +259,28 @@ async def test_a_published_port_without_a_listener_is_reported(swarm, targets, c
     assert await swarm.said("port-no-backend") == [f"{severity}: {text} of service web → flota service ps web"]
 
 
+@pytest.mark.parametrize(
+    ("number", "listener", "published", "effect"),
+    [
+        (80, 'program: "nginx"', "", "hides nginx"),
+        (80, "protocol: PROTOCOL_UDP", "", ""),
+        (80, "", "publish_mode: PUBLISH_MODE_HOST", ""),
+        (80, 'address: "127.0.0.1"', 'host_address: "192.0.2.1"', ""),
+        (22, "", "", "is left to a listener"),
+        (22, "", 'host_address: "192.0.2.9"', "hides a listener"),
+        (2222, 'program: "sshd"', "", "is left to sshd"),
+        (53, 'address: "127.0.0.53"', "", ""),
+        (53, 'program: "dnsmasq"', "", "hides dnsmasq"),
+    ],
+)
+async def test_a_published_port_on_which_a_node_listens_is_reported(swarm, number, listener, published, effect):
+    await swarm.add()
+    await swarm.change(swarm.node("m1"), f"description {{ listeners {{ port: {number} {listener} }} }}")
+    await swarm.change(swarm.service("web"), f"endpoint {{ ports {{ published_port: {number} {published} }} }}")
+    texts = [line.partition(" → ")[0] for line in await swarm.said("port-conflict")]
+    assert texts == [f"warning: service web: published port {number}/tcp {effect} on m1"] * bool(effect)
+
+
 @pytest.mark.parametrize(("spec", "count"), [("", 1), ("stopped: true", 0)])
 async def test_a_published_port_of_a_service_that_is_scaled_to_zero_is_no_alarm(swarm, spec, count):
     await swarm.add(spec, replicas=0)

@@ -199,6 +199,15 @@ def test_rules_loaded_by_an_earlier_process_are_parsed_and_reconciled() -> None:
     }
 
 
+def test_a_range_of_ports_takes_one_rule_for_each_ip_version() -> None:
+    ports = {("udp", number): Target(("10.0.0.5", "fd00::5"), number) for number in range(10000, 20001)}
+    in_node = mesh_in_node(ports, ("169.254.192.1", "fd7a::1"))
+    of_network, of_node = network_change({}, ports, Random(1)), node_change({}, in_node)
+    assert (of_network.count("add rule"), of_node.count("add rule")) == (2, 2)
+    assert len(of_network + of_node) < 1000
+    assert (network_loaded(of_network).keys(), node_loaded(of_node)) == (ports.keys(), in_node)
+
+
 def test_a_port_with_an_address_or_interface_is_published_only_there() -> None:
     port = PortConfig(target_port=80, published_port=8080)
     local, local6 = PortConfig(), PortConfig()

@@ -1,0 +1,47 @@
+"""Finds the ingress ports on which a node's own program listens too. Pure."""
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+from flota.specs.enum_names import word
+from flota.specs.node_names import node_name
+from flota.v1.node_ports import DNS_PORT, is_loopback, kept_addresses
+from flota.v1.objects_pb2 import Node, NodeListener
+from flota.v1.types_pb2 import NodeState, PortConfig
+
+_MAX_NAMED = 3
+
+
+def port_conflicts(ports: Iterable[PortConfig], nodes: Iterable[Node]) -> Iterator[tuple[PortConfig, str]]:
+    """Yield each such port, with a sentence that says which programs it hides, and which keep it."""
+    published: dict[tuple[int, int], list[PortConfig]] = {}
+    for port in ports:
+        if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS:
+            published.setdefault((port.protocol, port.published_port), []).append(port)
+    found: dict[tuple[int, int], dict[str, set[str]]] = {}
+    for node in nodes if published else ():
+        for listener in node.description.listeners if node.status.state != NodeState.NODE_STATE_DOWN else ():
+            key: tuple[int, int] = listener.protocol, listener.port
+            for effect in filter(None, (_effect(port, listener, node) for port in published.get(key, ()))):
+                program = f"{listener.program or 'a listener'} on {node_name(node)}"
+                found.setdefault(key, {}).setdefault(effect, set()).add(program)
+    for key, effects in sorted(found.items()):
+        port = published[key][0]
+        text = ", and ".join(f"{effect} {_listed(programs)}" for effect, programs in sorted(effects.items()))
+        yield port, f"published port {port.published_port}/{word(PortConfig.Protocol, port.protocol)} {text}"
+
+
+def _effect(port: PortConfig, listener: NodeListener, node: Node) -> str:
+    if port.host_address and listener.address not in ("", port.host_address):
+        return ""
+    if port.interface not in ("", "lo") and is_loopback(listener.address):
+        return ""
+    if (port.host_address or listener.address) not in kept_addresses(listener, node.description.data_path_address):
+        return "hides"
+    # A published name server beside a resolver on loopback is the usual set-up, and both work.
+    return "" if listener.port == DNS_PORT and not port.host_address else "is left to"
+
+
+def _listed(programs: set[str]) -> str:
+    more = f" and {len(programs) - _MAX_NAMED} more" if len(programs) > _MAX_NAMED else ""
+    return ", ".join(islice(sorted(programs), _MAX_NAMED)) + more

@@ -1,0 +1,48 @@
+"""Finds the listeners in the node's own namespace, which published ports could hide."""
+
+import os
+from collections.abc import Set
+from contextlib import suppress
+from pathlib import Path
+
+from flota.overlay.kernel import sock_diag
+from flota.v1.listening_ports import EPHEMERAL_PORTS
+from flota.v1.node_ports import TCP, UDP
+from flota.v1.objects_pb2 import NodeListener
+
+
+class NodeListeners:
+    """`current` holds the result of the last `read`, sorted by port."""
+
+    def __init__(self) -> None:
+        self.current: list[NodeListener] = []
+        # By the socket's inode. Finding a program is slow, so it is done once for each socket.
+        self._programs: dict[int, str] = {}
+        self._udp_inodes: Set[int] = frozenset()
+
+    def read(self) -> None:
+        """Blocking: call it on a thread in the node's namespace. Raises OSError."""
+        tcp, udp = sock_diag.servers()
+        found = {inode: (port, TCP, address) for inode, (address, port) in tcp.items()}
+        for inode, (address, port) in udp.items():
+            # A new UDP socket on an ephemeral port is usually a client's.
+            if port not in EPHEMERAL_PORTS or inode in self._udp_inodes:
+                found[inode] = port, UDP, address
+        programs = self._programs | _programs(found.keys() - self._programs.keys())
+        self._programs, self._udp_inodes = {inode: programs.get(inode, "") for inode in found}, udp.keys()
+        named = {endpoint: self._programs[inode] for inode, endpoint in found.items()}
+        self.current = [
+            NodeListener(protocol=protocol, port=port, address=address, program=program)
+            for (port, protocol, address), program in sorted(named.items())
+        ]
+
+
+def _programs(inodes: Set[int]) -> dict[int, str]:
+    """Name the programs that have these sockets. The later process wins, so a service wins over systemd."""
+    found: dict[int, str] = {}
+    namespace = os.readlink("/proc/thread-self/ns/net")
+    for pid in sorted(map(int, filter(str.isdecimal, os.listdir("/proc")))) if inodes else ():
+        with suppress(OSError):
+            if os.readlink(f"/proc/{pid}/ns/net") == namespace and (owned := inodes & sock_diag.socket_inodes([pid])):
+                found |= dict.fromkeys(owned, Path(f"/proc/{pid}/comm").read_text(errors="replace").strip())
+    return found
