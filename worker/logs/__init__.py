@@ -5,6 +5,7 @@ chain       one log as several files, with numbers for the rotated ones
 rotation    tracks the logs that keep several files, and detects conmon's rotations
 files       reads one log from a position (tail, since), in chunks, across its files
 changes     wakes readers when files grow (inotify)
+whole_lines joins the entries of a line that conmon has split
 search      the lines that contain a text
 archive     the logs of removed tasks; retention: the eviction order; archive_reader: many logs as one stream
 merging     logs of many tasks ──► one stream ordered by time

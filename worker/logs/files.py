@@ -7,14 +7,14 @@ are lost. All methods block, so call them in threads.
 import contextlib
 import os
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import groupby
+from itertools import groupby, islice
 from pathlib import Path
 from typing import BinaryIO
 
 from flota.v1.logs_pb2 import LogStream
 from flota.worker.logs import chain
 from flota.worker.logs.entries import LogEntry, Parser
-from flota.worker.logs.search import WholeLines
+from flota.worker.logs.whole_lines import WholeLines
 
 # Size of a chunk: limits the memory for a reader that does not keep up.
 CHUNK = 64 << 10
@@ -22,6 +22,8 @@ CHUNK = 64 << 10
 _LONGEST = 1 << 20
 # Enough bytes for a timestamp and the space after it.
 _STAMP = 64
+# How far a reader looks back for the beginning of a line: in bytes, and in entries of the other stream.
+_LOOK_BACK_BYTES, _LOOK_BACK_ENTRIES = 4 << 20, 200
 
 
 class LogFile:
@@ -40,6 +42,7 @@ class LogFile:
         parser: Parser | None = None,
         line_filter: WholeLines | None = None,
         moves_to: Path | None = None,
+        ended: bool = False,
     ) -> None:
         """Set up the reader.
 
@@ -50,18 +53,17 @@ class LogFile:
         - `earlier_lines`: the number of lines before `first` to put into `earlier`.
         - `streams`: the streams to return (empty = all).
         - `parser`: for logs that are not in conmon's format.
-        - `line_filter`: return only the lines that it finds.
+        - `line_filter`: joins and selects the lines. Without it, their parts are returned as they are.
         - `moves_to`: the log's new path if it is archived while being read.
+        - `ended`: nothing more will be written, so a last line without a newline counts for `tail`.
         """
+        self._ended = ended
         self.path = path
         self._tail, self._until = tail, until
         self._earlier_lines = earlier_lines
         self.earlier: list[LogEntry] = []
         self.since = since if first is None else first + 1
         self._first = first
-        # The timestamps of the first line's parts that precede `first`. The filter needs these parts to join the line,
-        # but they are not returned.
-        self._skipped: set[int] = set()
         # The last entry before the tail, as (timestamp, count of entries with that timestamp up to the tail).
         self.before_tail = (0, 0)
         self._streams = frozenset(streams)
@@ -134,6 +136,8 @@ class LogFile:
         if self._tail is not None:
             begin = max(begin, self._place_of_tail([path for _, path in there], self._tail))
             self.before_tail = self._count_before([path for _, path in there], begin)
+        if self._filter is not None and begin != (0, 0):
+            self._filter.start_after(self._parts_before([path for _, path in there], begin))
         # Files that appear later are read from their beginning.
         self._tail = self._first = None
         index, position = begin
@@ -214,11 +218,7 @@ class LogFile:
         return self._wanted(map(self._parser.entry, block.split(b"\n")[:-1]))
 
     def _wanted(self, found: Iterable[LogEntry | None]) -> list[LogEntry]:
-        return [
-            one
-            for one in found
-            if one is not None and one.time >= self.since and one.time not in self._skipped and self._wants(one.stream)
-        ]
+        return [one for one in found if one is not None and one.time >= self.since and self._wants(one.stream)]
 
     def _wants(self, stream: "LogStream.ValueType") -> bool:
         return not self._streams or stream in self._streams
@@ -226,16 +226,29 @@ class LogFile:
     # Finding the start position: a file index and an offset.
 
     def _place_of_first(self, paths: Sequence[Path]) -> tuple[int, int] | None:
-        """The beginning of the first line that has a part with the timestamp `first`."""
+        """The position of the first entry with the timestamp `first`."""
         found = False
         for entry, place in self._entries_before(paths):
             if entry.time == self._first:
                 found = True
             elif found:
-                if entry.ends or self._filter is None:
-                    return place
-                self._skipped.add(entry.time)
+                return place
         return (0, 0) if found else None
+
+    def _parts_before(self, paths: Sequence[Path], place: tuple[int, int]) -> list[LogEntry]:
+        """The entries of the lines that are unfinished at `place`."""
+        parts: list[LogEntry] = []
+        complete: set[LogStream.ValueType] = set()
+        size = 0
+        for count, (entry, _) in enumerate(self._entries_before(paths[: place[0] + 1], place[1])):
+            if entry.ends:
+                complete.add(entry.stream)
+            elif entry.stream not in complete:
+                parts.append(entry)
+            size += _STAMP + len(entry.data)
+            if size > _LOOK_BACK_BYTES or count - len(parts) > _LOOK_BACK_ENTRIES:
+                break
+        return parts[::-1]
 
     def _lines_before(self, paths: Sequence[Path], place: tuple[int, int]) -> list[LogEntry]:
         entries, lines, size = [], 0, 0
@@ -280,6 +293,9 @@ class LogFile:
             last, end = self._place_since(paths, self._until + 1)
             # The first line after `until` is at most one chunk plus one line past `end`.
             end += 2 * CHUNK
+        elif self._ended and count and (final := next(self._entries_before(paths), None)) and not final[0].ends:
+            line_ends = (place for entry, place in self._entries_before(paths) if entry.ends)
+            return next(islice(line_ends, count - 1, None), (0, 0))
         for index in range(last, -1, -1):
             try:
                 with chain.opened(paths[index]) as file:
@@ -290,7 +306,6 @@ class LogFile:
                 return index, position
             count -= seen
             if count == 0:
-                # Earlier parts of the first line, if any, are in the previous file and are not included.
                 return index, position
         return 0, 0
 

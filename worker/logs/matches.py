@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterable
 from flota.base.patterns import Pattern
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs.entries import LogEntry, Parser
-from flota.worker.logs.search import LineFilter, WholeLines
+from flota.worker.logs.search import LineFilter
+from flota.worker.logs.whole_lines import WholeLines
 
 # (sequence number from `add`, line, LogMessage.ordinal)
 _Line = tuple[int, LogEntry, int]

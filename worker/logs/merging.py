@@ -20,6 +20,7 @@ from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.files import LogFile
 from flota.worker.logs.matches import Matches
 from flota.worker.logs.retention import Origin
+from flota.worker.logs.whole_lines import WholeLines
 
 TO_THE_END = 1 << 63
 # A search that skips non-matching lines reads this many chunks per call, unless it finds BATCH lines first.
@@ -27,6 +28,8 @@ _SEARCH_CHUNKS = 128
 BATCH = 500
 # The approximate overhead of a message in bytes.
 _FRAME = 100
+# Nanoseconds without output after which the unfinished line of a running task is shown.
+_STALLED_AFTER = 2 * 10**9
 
 
 @dataclass(frozen=True)
@@ -90,9 +93,11 @@ class Reader:
             earlier_lines=options.search.after,
             streams=options.streams,
             parser=parser,
-            line_filter=matches.source if matches else None,
+            line_filter=matches.source if matches else WholeLines(parser, is_search=False),
             moves_to=log.archive_path,
+            ended=log.ended,
         )
+        self._is_live_snapshot = bool(log.service_id) and not log.ended and not options.follow
         self._context = LogContext(service_id=log.service_id, task_id=log.task_id, resumed=after is not None)
         if options.archived and log.origin is not None:
             self._context.service_name, self._context.slot = log.origin.service_name, log.origin.slot
@@ -142,11 +147,11 @@ class Reader:
             ended = self.ended
             self.news.clear()
             entries = self._file.read()
+            is_over = not self._accept(entries if entries is not None else self._unfinished() if ended else [])
             if entries is not None:
                 self.news.set()
             elif self._resumes:
                 self._file.since = 0
-            is_over = not self._accept(entries if entries is not None else self._file.unfinished() if ended else [])
             if entries is None or is_over:
                 if self._matches is not None:
                     self._matches.release_tail()
@@ -154,6 +159,18 @@ class Reader:
                 return
             if len(self.waiting) >= BATCH:
                 return
+
+    def _unfinished(self) -> list[LogEntry]:
+        """Return the text after the last newline.
+
+        A running task's is left out while it is being written. Later it gets a newline, because a line of another
+        replica may follow.
+        """
+        lines = self._file.unfinished()
+        if not self._is_live_snapshot:
+            return lines
+        stalled = (line for line in lines if abs(self._asked_at - line.time) > _STALLED_AFTER)
+        return [line._replace(data=line.data + b"\n") for line in stalled]
 
     def _accept(self, entries: list[LogEntry]) -> bool:
         """Buffer the wanted entries. Returns False at the first entry past the requested time range."""

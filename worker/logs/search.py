@@ -10,47 +10,12 @@ from collections.abc import Iterable, Iterator
 
 from flota.v1.logs_pb2 import LogStream
 from flota.worker.logs.entries import LogEntry, Parser
+from flota.worker.logs.whole_lines import WholeLines
 
 _PARTIAL = b" P "
 _FINAL = {LogStream.LOG_STREAM_STDOUT: b" stdout F ", LogStream.LOG_STREAM_STDERR: b" stderr F "}
 # Most split lines are two entries in a row. Such a line is parsed only if it has the text.
 _TWO_PARTS = re.compile(rb"[^ \n]+ (?P<stream>stdout|stderr) P (?P<first>.*)\n[^ \n]+ (?P=stream) F (?P<last>.*)\n")
-# A longer line is searched in pieces of this size.
-MAX_LINE = 1 << 20
-
-
-class WholeLines:
-    """Reads one log block by block, and joins the parts of its lines."""
-
-    def __init__(self, parser: Parser) -> None:
-        self._parser = parser
-        # By stream: the time of the line that has not ended yet, and its content so far.
-        self._split: dict[LogStream.ValueType, tuple[int, bytearray]] = {}
-
-    def lines(self, block: bytes) -> list[LogEntry]:
-        """Return the lines, each as one entry. Data after the block's last newline is ignored."""
-        return self.join(filter(None, map(self._parser.entry, block.split(b"\n")[:-1])))
-
-    def join(self, entries: Iterable[LogEntry]) -> list[LogEntry]:
-        """Return the lines that the entries complete."""
-        return list(filter(None, map(self._joined, entries)))
-
-    def unfinished(self) -> list[LogEntry]:
-        """Return the lines that have no newline. Call it at the end of the log."""
-        lines = sorted(LogEntry(time, stream, bytes(data)) for stream, (time, data) in self._split.items())
-        self._split.clear()
-        return lines
-
-    def _joined(self, entry: LogEntry) -> LogEntry | None:
-        """The line that the entry completes, if any."""
-        if entry.ends and entry.stream not in self._split:
-            return entry
-        time, data = self._split.setdefault(entry.stream, (entry.time, bytearray()))
-        data += entry.data
-        if not entry.ends and len(data) < MAX_LINE:
-            return None
-        del self._split[entry.stream]
-        return LogEntry(time, entry.stream, bytes(data if entry.ends else data + b"\n"))
 
 
 class LineFilter(WholeLines):

@@ -49,6 +49,7 @@ class Writer(LineSink):
     _hostnames: dict[str, str] = field(default_factory=dict)
     _warned: set[str] = field(default_factory=set)
     _colours: itertools.cycle[int] = field(default_factory=lambda: itertools.cycle(_COLOURS))
+    _last_stream: int = LogStream.LOG_STREAM_STDOUT
 
     def __post_init__(self) -> None:
         super().__init__()
@@ -90,6 +91,10 @@ class Writer(LineSink):
 
     def _out(self, message: LogMessage, data: bytes) -> None:
         to = sys.stderr if message.stream == LogStream.LOG_STREAM_STDERR else sys.stdout
+        if message.stream != self._last_stream:
+            # Both streams may lead to one terminal or file, where the lines have to stay in order.
+            self.flush()
+            self._last_stream = message.stream
         to.buffer.write(data)
 
     async def _origin(self, context: LogContext) -> dict[str, object]:
