@@ -69,7 +69,8 @@ def task_sandbox(
     hostname = task.spec.container.hostname
     if hostname and "{{" not in hostname and task.networks and task.networks[0].addresses:
         domain = task.spec.container.sysctls.get(DOMAIN)
-        names = f"{hostname}.{domain} {hostname}" if domain else hostname
+        full_name = f"{hostname}.{domain}" if domain else hostname
+        names = " ".join(dict.fromkeys((full_name, hostname, hostname.partition(".")[0])))
         hosts += [f"{address.partition('/')[0]} {names}" for address in task.networks[0].addresses]
     return Sandbox(
         netns=netns,

@@ -69,16 +69,7 @@ SERVICE: Table = {
     "task.container.devices.*": ("devices.*", ""),
     "task.container.env.*": ("environment.*", ""),
     "task.container.healthcheck": ("healthcheck", ""),
-    "task.container.healthcheck.test": (
-        "healthcheck.test",
-        lambda error: (
-            "the command is missing after {value[0]}"
-            if isinstance(error.value, list) and len(error.value) == 1
-            else "CMD-SHELL takes exactly one command line"
-            if "CMD-SHELL" in error.allowed
-            else "NONE takes no arguments"
-        ),
-    ),
+    "task.container.healthcheck.test": ("healthcheck.test", "the command is missing after {value[0]}"),
     "task.container.healthcheck.test.*": (
         "healthcheck.test",
         "the list begins with {value!r}; NONE, CMD or CMD-SHELL must come first (or write one text)",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping
 
+from flota.specs.container_settings import health_test_warning
 from flota.specs.errors import within
 from flota.specs.findings import Finding, Severity
 from flota.specs.networks import shared_mode
@@ -85,6 +86,8 @@ def _translate(project: Project, name: str) -> Stack:
         if shared_mode.is_shared(mode := service.get("network_mode", "")):
             text = f"{shared_mode.consequence(mode)}; a new service with it is refused"
             stack.warnings.append(Finding(text, service=key, key="network_mode"))
+        if why := health_test_warning(specs[scoped(name, key)].task.container.healthcheck.test):
+            stack.warnings.append(Finding(why, service=key, key="healthcheck.test"))
         if why := unexpanded_reference(specs[scoped(name, key)]):
             # In a deploy, the leader warns of this.
             stack.warnings.append(Finding(why, Severity.HINT, service=key))

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from flota.specs.container_settings import command_words, entrypoint_words, volume_paths
 from flota.v1.types_pb2 import HealthConfig
 from flota.worker.images.json_documents import from_json
 
@@ -39,12 +40,12 @@ class ImageConfig:
             os=_text(document, "os"),
             created=_text(document, "created"),
             env=_texts(runs, "Env"),
-            entrypoint=_texts(runs, "Entrypoint"),
-            cmd=_texts(runs, "Cmd"),
+            entrypoint=tuple(entrypoint_words(_command(runs, "Entrypoint"))),
+            cmd=tuple(command_words(_command(runs, "Cmd"))),
             working_dir=_text(runs, "WorkingDir"),
             user=_text(runs, "User"),
             labels={key: str(value) for key, value in _object(runs.get("Labels"), "Labels").items()},
-            volumes=tuple(sorted(_object(runs.get("Volumes"), "Volumes"))),
+            volumes=volume_paths(sorted(_object(runs.get("Volumes"), "Volumes"))),
             stop_signal=_text(runs, "StopSignal"),
             healthcheck=_health(_object(runs.get("Healthcheck"), "Healthcheck")),
             diff_ids=_texts(_object(document.get("rootfs"), "rootfs"), "diff_ids"),
@@ -86,6 +87,10 @@ def _texts(document: dict[str, Any], key: str) -> tuple[str, ...]:
     if not isinstance(value, list) or not all(isinstance(one, str) for one in value):
         raise ValueError(f"{key} is no list of texts")
     return tuple(value)
+
+
+def _command(document: dict[str, Any], key: str) -> str | tuple[str, ...]:
+    return value if (value := document.get(key)) and isinstance(value, str) else _texts(document, key)
 
 
 def _number(document: dict[str, Any], key: str, largest: int) -> int:

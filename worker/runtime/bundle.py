@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from flota.specs.container_settings import command_line
 from flota.specs.limits import ALL_OF_NODE
 from flota.v1.masked_paths import MASKED, READ_ONLY
 from flota.v1.specs_pb2 import ContainerSpec
@@ -18,9 +19,14 @@ from flota.worker.runtime import apparmor, devices, limits, oom_order, seccomp, 
 from flota.worker.runtime.capabilities import effective
 from flota.worker.runtime.container import BadContainer, Container
 from flota.worker.runtime.machine import Machine
+from flota.worker.runtime.rootfs_paths import is_within
 from flota.worker.runtime.users import Account
 
 INIT = "/dev/init"
+_INIT_OUTSIDE_DEV = "/.flota-init"
+# Annotations for an exec as another user: the spec's groups, joined by ":", and HOME if the image or the spec sets it.
+GROUPS, HOME = "flota.groups", "flota.home"
+TERMINAL_GROUP = 5
 _SHM_BYTES = 64 << 20
 _ALL_DEVICES = {"allow": True, "access": "rwm"}
 _PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -34,13 +40,23 @@ class HostMount:
     kind: str
     source: str
     options: tuple[str, ...]
+    # The target after the image's symlinks have been followed (mount_points.py).
+    resolved_target: str = ""
+
+    @property
+    def destination(self) -> str:
+        """The path at which the runtime mounts it."""
+        return self.resolved_target or self.target
 
 
 _KERNEL_MOUNTS = (
     HostMount("/proc", "proc", "proc", ("nosuid", "noexec", "nodev")),
     HostMount("/dev", "tmpfs", "tmpfs", ("nosuid", "strictatime", "mode=755", "size=65536k")),
     HostMount(
-        "/dev/pts", "devpts", "devpts", ("nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5")
+        "/dev/pts",
+        "devpts",
+        "devpts",
+        ("nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", f"gid={TERMINAL_GROUP}"),
     ),
     HostMount("/dev/mqueue", "mqueue", "mqueue", ("nosuid", "noexec", "nodev")),
     HostMount("/sys", "sysfs", "sysfs", ("nosuid", "noexec", "nodev", "ro")),
@@ -69,9 +85,7 @@ def _thermal(machine: Machine) -> list[str]:
 
 def arguments(container: Container) -> list[str]:
     """The container's command line: the spec's command and args, else the image's. Raises BadContainer."""
-    spec, image = container.task.spec.container, container.image
-    # With a command in the spec, the image's arguments are ignored.
-    result = [*spec.command, *spec.args] if spec.command else [*image.entrypoint, *(spec.args or image.cmd)]
+    result = command_line(container.task.spec.container, container.image.entrypoint, container.image.cmd)
     if not result:
         raise BadContainer("no command: neither the service nor the image says what to run")
     return result
@@ -95,6 +109,15 @@ def environment(container: Container) -> list[str]:
     return [f"{name}={value}" for name, value in values.items()]
 
 
+def search_path(container: Container) -> tuple[str, ...]:
+    """The directories in the container's PATH."""
+    return tuple(_variable(container, "PATH").split(":"))
+
+
+def _variable(container: Container, name: str) -> str:
+    return dict(entry.split("=", 1) for entry in environment(container)).get(name, "")
+
+
 def _generic_resources(assigned: Iterable[GenericResource]) -> dict[str, str]:
     """The variables in Docker's format: DOCKER_RESOURCE_GPU=UUID1,UUID2 or =2."""
     given: dict[str, list[str]] = {}
@@ -114,8 +137,8 @@ def directory(container: Container) -> str:
 def process(container: Container, account: Account, command: list[str], machine: Machine) -> dict[str, Any]:
     """Return the `process` section of config.json, which later execs also use. Raises BadContainer."""
     spec = container.task.spec.container
-    env = environment(container)
-    if not any(entry.startswith("HOME=") for entry in env):
+    env = [entry for entry in environment(container) if entry != "HOME="]
+    if account.home and not any(entry.startswith("HOME=") for entry in env):
         env.append(f"HOME={account.home}")
     try:
         capabilities = (
@@ -160,6 +183,11 @@ def _seccomp(profile: str, capabilities: list[str]) -> dict[str, Any]:
         raise BadContainer(f"invalid seccomp profile: {error}") from None
 
 
+def target_annotation(target: str) -> str:
+    """The annotation that says where a mount target leads, if it contains a symlink."""
+    return f"flota.target.{target}"
+
+
 def configuration(
     container: Container,
     account: Account,
@@ -172,19 +200,23 @@ def configuration(
     """Return the complete config.json for these devices (`found`) and user namespace (`users`). Raises BadContainer."""
     spec = container.task.spec.container
     command = arguments(container)
-    everything = _kernel_mounts(spec)
+    replaced = {mount.destination for mount in mounts}
+    everything = [mount for mount in _kernel_mounts(spec) if not is_within(mount.target, replaced)]
     if spec.init:
         if not machine.init:
             raise BadContainer("init is asked for, and this node has no catatonit")
-        command = [INIT, "--", *command]
-        everything.append(HostMount(INIT, "bind", machine.init, ("bind", "ro", "nosuid", "nodev")))
+        init = _INIT_OUTSIDE_DEV if "/dev" in replaced else INIT
+        command = [init, "--", *command]
+        everything.append(HostMount(init, "bind", machine.init, ("bind", "ro", "nosuid", "nodev")))
     everything += mounts
     try:
         resources = limits.resources(container.task.spec.resources, machine.ability)
     except ValueError as error:
         raise BadContainer(str(error)) from None
     # A privileged container may also use devices that are plugged in later.
-    resources["devices"] += [_ALL_DEVICES] if spec.privileged else [one.rule for one in found]
+    resources["devices"] += (
+        [_ALL_DEVICES] if spec.privileged else [*devices.DEFAULT_RULES, *(device.rule for device in found)]
+    )
     # `linux` gets only the spec's sysctls. The sysctls that networking needs are set in the sandbox's namespace.
     linux: dict[str, Any] = {
         "cgroupsPath": os.path.join(machine.cgroup_parent, stack_shares.group_name(container.task), container.id),
@@ -222,8 +254,10 @@ def configuration(
         "root": {"path": str(rootfs), "readonly": spec.read_only},
         **({"hostname": container.hostname} if spec.uts != "host" else {}),
         "mounts": [
-            {"destination": one.target, "type": one.kind, "source": one.source, "options": list(one.options)}
-            for one in everything
+            {"destination": mount.destination, "type": mount.kind, "source": mount.source, "options": [*mount.options]}
+            for mount in everything
         ],
+        "annotations": {GROUPS: ":".join(spec.groups), HOME: _variable(container, "HOME")}
+        | {target_annotation(mount.target): mount.destination for mount in mounts if mount.destination != mount.target},
         "linux": linux,
     }

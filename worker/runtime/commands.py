@@ -47,7 +47,7 @@ class Commands:
         known, paths = self._containers.require(container_id), self._directories.paths(container_id)
         try:
             if not known.has_ended:
-                process = _own_process(paths.config, known.record.pid)
+                process = _current_config(paths.config, known.record.pid)["process"]
                 process |= {"args": list(argv), "terminal": False}
                 return await self._program.execute(container_id, process, paths.bundle, limit)
         except FileNotFoundError:
@@ -62,7 +62,7 @@ class Commands:
         known, paths = self._containers.require(container_id), self._directories.paths(container_id)
         with suppress(FileNotFoundError):
             if not known.has_ended:
-                base = _own_process(paths.config, known.record.pid)
+                base = _current_config(paths.config, known.record.pid)
                 describe = partial(process_of, base, wanted, paths.rootfs, self._machine.capabilities)
                 process = await self._threads.call(describe)
                 return await self._program.execute(container_id, process, paths.bundle, limit)
@@ -82,7 +82,7 @@ class Commands:
         if self._freezer.is_frozen(container_id):
             raise ContainerError(f"container {container_id} is paused: unpause it first")
         try:
-            base = _own_process(paths.config, known.record.pid)
+            base = _current_config(paths.config, known.record.pid)
         except FileNotFoundError:
             raise ContainerError(f"container {container_id} does not run") from None
         process = await self._threads.call(partial(process_of, base, wanted, paths.rootfs, self._machine.capabilities))
@@ -98,9 +98,9 @@ class Commands:
             yield command
 
 
-def _own_process(config: Path, pid: int) -> dict[str, Any]:
-    """Return the `process` section of config.json, with the container's current OOM score. Raises FileNotFoundError."""
-    process: dict[str, Any] = json.loads(config.read_text())["process"]
+def _current_config(file: Path, pid: int) -> dict[str, Any]:
+    """Return config.json, with the container's current OOM score. Raises FileNotFoundError."""
+    config: dict[str, Any] = json.loads(file.read_text())
     with suppress(OSError):
-        process["oomScoreAdj"] = int(Path(f"/proc/{pid}/oom_score_adj").read_text())
-    return process
+        config["process"]["oomScoreAdj"] = int(Path(f"/proc/{pid}/oom_score_adj").read_text())
+    return config

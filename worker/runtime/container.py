@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -35,6 +36,11 @@ class BadProgram(BadContainer):
         self.problem = problem
         # The exit status that a shell would give.
         self.code = 127 if is_missing else 126
+
+    @property
+    def without_name(self) -> str:
+        """The error of a one-off task. Viewers can read it, and the name may be a whole quoted command line."""
+        return f"the program {self.problem}"
 
 
 class WrongStorage(BadContainer):
@@ -113,6 +119,8 @@ class Exit:
     by_reboot: bool = False
     # The exit time (Unix seconds; 0 = unknown). A stalled or stopped worker may notice the exit much later.
     at: float = field(default=0.0, compare=False)
+    # Why the program could not be executed; empty if it ran, or if the cause is unknown.
+    start_failure: str = ""
 
     def describe(self) -> str:
         """Describe the exit for users; empty for exit code 0."""
@@ -126,6 +134,8 @@ class Exit:
             return f"task: non-zero exit ({self.code}): out of memory: {cause}{user}"
         if self.code == 0:
             return ""
+        if self.start_failure:
+            return f"task: non-zero exit ({self.code}): {self.start_failure}"
         if self.code > 128:
             try:
                 return f"task: non-zero exit ({self.code}): {signal.Signals(self.code - 128).name}"
@@ -169,8 +179,10 @@ def signal_number(name: str, default: int = signal.SIGTERM) -> int:
     else:
         upper = name.upper()
         upper = upper if upper.startswith("SIG") else f"SIG{upper}"
-        if upper.startswith("SIGRTMIN+") and upper[9:].isdigit():
-            return int(signal.SIGRTMIN) + int(upper[9:])
+        if realtime := re.fullmatch(r"(SIGRTMIN|SIGRTMAX)([+-][0-9]{1,2})", upper):
+            number = signal.Signals[realtime[1]] + int(realtime[2])
+            if signal.SIGRTMIN <= number <= signal.SIGRTMAX:
+                return number
         if upper in signal.Signals.__members__:
             return int(signal.Signals[upper])
     raise ValueError(f"unknown signal {name!r}")

@@ -8,7 +8,8 @@ monitor it.
 """
 
 import asyncio
-from dataclasses import dataclass, field
+from contextlib import nullcontext
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from flota.base import small_files
 from flota.base.background import in_thread, to_the_end
 from flota.base.fairness import FairLimiter
 from flota.base.threads import Threads
+from flota.specs.rules.mounts import fault_of_options
 from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_labels import DATA_FOLDER
@@ -27,19 +29,22 @@ from flota.worker.runtime import (
     cdi,
     devices,
     engine_socket,
+    entrypoint,
     host_options,
     monitor,
     mount_config,
+    mount_points,
     mounts,
     network_shares,
     new_volumes,
     project_mounts,
     rootfs,
     rootfs_paths,
+    start_failures,
 )
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.cgroups import Cgroups
-from flota.worker.runtime.container import BadContainer, Container, Log
+from flota.worker.runtime.container import BadContainer, BadProgram, Container, Log
 from flota.worker.runtime.image_lookups import ImageLookups
 from flota.worker.runtime.machine import Machine
 from flota.worker.runtime.monitor import Record
@@ -48,6 +53,7 @@ from flota.worker.runtime.rootfs import ContainerPaths
 from flota.worker.runtime.seccomp_cache import Filters
 from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.users import Account
+from flota.worker.volumes import driver_mounts
 from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.store import Volumes
 
@@ -85,16 +91,16 @@ class Maker:
         write_bundle = partial(self._write_bundle, container, paths)
         async with self._limiter.slot():
             if not container.task.spec.container.mounts and not container.image.volumes:
-                config = await self.mounter.call(lambda: write_bundle(*assemble(), []))
-                return await self._finish(container, paths, config), False
+                config, fault = await self.mounter.call(lambda: write_bundle(*assemble(), []))
+                return await self._finish(container, paths, config, fault), False
             account, own = await self.mounter.call(assemble)
         has_new_volume = await asyncio.to_thread(new_volumes.needs_one, container, self.volumes)
         # Volumes may be slow: they copy the image's files, or are mounted from a server.
         wanted = await self._wanted_mounts(container, paths, account)
         has_new_volume = has_new_volume or await new_volumes.is_any_empty(container, self.volumes)
         async with self._limiter.slot():
-            config = await self.mounter.call(write_bundle, account, own, wanted)
-            return await self._finish(container, paths, config), has_new_volume
+            config, fault = await self.mounter.call(write_bundle, account, own, wanted)
+            return await self._finish(container, paths, config, fault), has_new_volume
 
     def _users_of(self, container: Container) -> UserNamespace | None:
         """Raises BadContainer."""
@@ -106,7 +112,9 @@ class Maker:
             raise BadContainer("this node remaps users, so a container in host namespaces needs --userns host")
         return None if spec.userns else self.users
 
-    async def _finish(self, container: Container, paths: ContainerPaths, config: dict[str, Any]) -> Record:
+    async def _finish(
+        self, container: Container, paths: ContainerPaths, config: dict[str, Any], fault: BadProgram | None
+    ) -> Record:
         spec = container.task.spec.container
         order = monitor.Order(
             container.id,
@@ -119,7 +127,10 @@ class Maker:
             container.keeps_input,
         )
         place = partial(self._place, container)
-        record = await monitor.launch(order, self.conmon, self.program, place, limit=_CREATE_LIMIT)
+        try:
+            record = await monitor.launch(order, self.conmon, self.program, place, limit=_CREATE_LIMIT)
+        except BadProgram as error:
+            raise (fault or error).with_traceback(None) from None
         record.write(paths.bundle)
         self.filters.learn(config, container.id)
         return record
@@ -131,14 +142,23 @@ class Maker:
         account: Account,
         files: list[HostMount],
         wanted: list[HostMount],
-    ) -> dict[str, Any]:
-        placed = mount_config.arrange(wanted, files)
-        self._lookups.check_program(container, paths.rootfs, placed)
-        spec = container.task.spec.container
+    ) -> tuple[dict[str, Any], BadProgram | None]:
+        """Write config.json. Return its content, and the explanation to give if the program does not start."""
+        spec, users = container.task.spec.container, self._users_of(container)
+        placed = mount_points.resolve(paths.rootfs, mount_config.arrange(wanted, files))
+        targets = mount_points.targets_of(placed)
+        with users.acting() if users is not None else nullcontext():
+            mount_points.make_parents(paths.rootfs, targets)
+            if not mount_points.is_mounted(paths.rootfs, targets, "/etc/mtab"):
+                rootfs.replace_stale_mount_table(paths)
+        if mount_points.is_mounted(paths.rootfs, targets, "/etc/passwd"):
+            account = replace(account, home="")
         found = devices.find(spec.devices) if not spec.privileged else devices.everything()
-        users = self._users_of(container)
         own = users.path if users is not None else None
         config = bundle.configuration(container, account, placed, paths.rootfs, self.machine, found, own)
+        _locate_dotted_program(config["process"], container, paths)
+        if fault := self._lookups.program_fault(container, paths.rootfs, targets):
+            config["annotations"] |= start_failures.annotations(container, fault)
         if container.options is not None:
             host_options.add(config, container.options)
             if "io" in self.machine.missing_controllers:
@@ -150,7 +170,7 @@ class Maker:
         small_files.write(paths.config, self.filters.text(config).encode())
         if container.log.kept:
             _prepare_log(container, paths)
-        return config
+        return config, fault
 
     async def _place(self, container: Container, monitor_pid: int) -> None:
         await self.cgroup_thread.finish(partial(self.cgroups.add, container.task, monitor_pid))
@@ -171,7 +191,7 @@ class Maker:
                 result.append(await self._volume(container, mount, paths, number, account))
         taken = {one.target for one in result}
         for number, path in enumerate(container.image.volumes, len(result)):
-            if mount_config.target(path) not in taken:
+            if path not in taken:
                 mount = Mount(type=Mount.TYPE_VOLUME, target=path)
                 result.append(await self._volume(container, mount, paths, number, account))
         return result
@@ -220,10 +240,16 @@ class Maker:
             data = await self.volumes.use(
                 container.id, mount, content, users, new_options=bool(container.task.service_id)
             )
-        elif mount.HasField("volume_driver"):
-            raise BadContainer(f"invalid mount at {mount.target}: driver options need a volume with a name")
         elif number in container.volume_data:
             data = container.volume_data[number]
+        elif options := mount.volume_driver.options:
+            if fault := fault_of_options(mount.target, options):
+                raise BadContainer(fault)
+            data = paths.bundle / "volumes" / str(number) / "_data"
+            await in_thread(data.mkdir, parents=True)
+            await to_the_end(driver_mounts.mount(mount.target, options, data))
+            if not mount.volume_nocopy:
+                await copy_up(content, data, users)
         else:
             data = paths.state.with_name(container.volumes_from or container.id) / "volumes" / str(number) / "_data"
             there = await in_thread(data.exists)
@@ -246,6 +272,13 @@ class Maker:
                 f"invalid volume-subpath {mount.volume_subpath!r} of volume {mount.source}: {error.strerror}"
             ) from None
         return mount_config.directory(mount, str(part))
+
+
+def _locate_dotted_program(process: dict[str, Any], container: Container, paths: ContainerPaths) -> None:
+    """crun takes every name that begins with a dot for a relative path, and does not search PATH for it."""
+    name = process["args"][0]
+    if name.startswith(".") and "/" not in name:
+        process["args"][0] = entrypoint.find(paths.rootfs, name, process["cwd"], bundle.search_path(container)) or name
 
 
 def _prepare_log(container: Container, paths: ContainerPaths) -> None:

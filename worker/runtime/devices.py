@@ -16,6 +16,15 @@ _KINDS = {stat.S_IFCHR: "c", stat.S_IFBLK: "b"}
 _OWN = {"pts", "ptmx", "shm", "mqueue", "fd", "console"}
 # The maximum number of devices in one directory. A mistake such as /proc would match very many.
 _MAX_DEVICES = 1000
+# null, zero, full, random, urandom, tty, ptmx and net/tun. Creating a tunnel also takes CAP_NET_ADMIN.
+_STANDARD = ((1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2), (10, 200))
+_PSEUDO_TERMINALS = 136
+# What every container may use under Docker. The runtimes' own defaults differ from version to version.
+DEFAULT_RULES: tuple[dict[str, Any], ...] = (
+    *({"allow": True, "type": kind, "access": "m"} for kind in _KINDS.values()),
+    *({"allow": True, "type": "c", "major": major, "minor": minor, "access": _ALL} for major, minor in _STANDARD),
+    {"allow": True, "type": "c", "major": _PSEUDO_TERMINALS, "access": _ALL},
+)
 
 
 class Found(NamedTuple):

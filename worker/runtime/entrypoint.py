@@ -1,12 +1,13 @@
-"""Checks before the start whether a container's program can be executed, to give a clear reason if not.
+"""Finds out why a container's program cannot be executed. The result only explains a start that has failed.
 
-The kernel returns the same error for a missing interpreter, a missing loader and a wrong architecture, and reports it
-only inside the container. Only programs in the image are checked, not those on mounts.
+The kernel returns the same error for a missing interpreter, a missing loader and a missing program, and reports it only
+inside the container. Only programs in the image are checked, not those on mounts.
 """
 
 import os
 import platform
 import posixpath
+import re
 import stat
 import struct
 from collections.abc import Callable, Iterator, Sequence
@@ -29,10 +30,9 @@ def check(root: Path, program: str, directory: str, search: Sequence[str], cover
 
     `covered` returns whether a container path is on a mount, and thus not in the image.
     """
-    places = [posixpath.join(directory, program)] if "/" in program else [f"{one}/{program}" for one in search]
-    if any(map(covered, places)):
+    if any(map(covered, _places(program, directory, search))):
         return
-    found = next((place for place in places if rootfs_paths.is_there(root, place)), None)
+    found = find(root, program, directory, search)
     if found is None:
         where = "" if "/" in program else f" (PATH is {':'.join(search)})"
         raise _bad(program, f"is not in the image{where}", is_missing=True)
@@ -45,8 +45,24 @@ def check(root: Path, program: str, directory: str, search: Sequence[str], cover
     with file.open("rb") as content:
         head = content.read(_HEAD)
     needed = _needed(found, head)
-    if needed and not covered(needed) and not rootfs_paths.is_there(root, needed):
+    path = posixpath.join(directory, needed)
+    if needed and not covered(path) and not rootfs_paths.is_there(root, path):
         raise _bad(found, f"needs {needed!r}, which is not in the image")
+
+
+def find(root: Path, program: str, directory: str, search: Sequence[str]) -> str | None:
+    """Return the image's file that execvp(3) would run, or else the first one that it would skip."""
+    existing = [place for place in _places(program, directory, search) if rootfs_paths.is_there(root, place)]
+    return max(existing, key=lambda place: _is_executable(rootfs_paths.resolve(root, place)), default=None)
+
+
+def _places(program: str, directory: str, search: Sequence[str]) -> list[str]:
+    return [posixpath.join(directory, folder, program) for folder in ([""] if "/" in program else search)]
+
+
+def _is_executable(file: Path) -> bool:
+    mode = file.lstat().st_mode
+    return stat.S_ISREG(mode) and bool(mode & 0o111)
 
 
 def _bad(program: str, problem: str, *, is_missing: bool = False) -> BadProgram:
@@ -56,7 +72,8 @@ def _bad(program: str, problem: str, *, is_missing: bool = False) -> BadProgram:
 def _needed(program: str, head: bytes) -> str:
     """The interpreter or loader that the program needs; empty for none. Raises BadProgram."""
     if head.startswith(b"#!"):
-        words = head[2:].split(b"\n", 1)[0].split()
+        # For the kernel, the carriage return of a Windows line ending is part of the name.
+        words = re.findall(rb"[^ \t\0]+", head[2:].split(b"\n", 1)[0])
         if not words:
             raise _bad(program, "has an empty #! line")
         return os.fsdecode(words[0])

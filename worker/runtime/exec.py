@@ -17,6 +17,7 @@ import fcntl
 import json
 import os
 import pty
+import re
 import signal
 import socket
 import struct
@@ -42,13 +43,16 @@ _CHUNK = 32 << 10
 # The output buffer's size in chunks after the command has exited. It exceeds what the two PTYs can hold.
 _LAST_CHUNKS = 256
 _START_LIMIT = 30.0
+# Seconds to wait for output from the children of a command that has exited, as in Docker. A daemon may keep the pipes
+# open forever. Time in which the caller does not read is not counted.
+_LATE_OUTPUT_WAIT = 2.0
 _FIRST_PAUSE, _LAST_PAUSE = 0.002, 0.05
 # Seconds between the termination signal and SIGKILL.
 _GRACE = 10.0
 _NOT_EXECUTABLE, _NOT_FOUND = 126, 127
 _SYS_PIDFD_GETFD = 438
 _libc = ctypes.CDLL(None, use_errno=True)
-_MISSING = "no such file or directory"
+_MISSING = re.compile("no such file or directory|executable file not found", re.IGNORECASE)
 _sinks: set[asyncio.Task[int]] = set()
 
 
@@ -57,7 +61,7 @@ class CannotRun(ContainerError):
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
-        self.code = _NOT_FOUND if _MISSING in reason.lower() else _NOT_EXECUTABLE
+        self.code = _NOT_FOUND if _MISSING.search(reason) else _NOT_EXECUTABLE
 
 
 @dataclass(frozen=True)
@@ -179,14 +183,21 @@ class Command:
         self._output.close()
 
     async def _read(self, descriptor: int, kind: int, pipe: Pipe[tuple[int, bytes]]) -> None:
+        now, wait_left = asyncio.get_running_loop().time, _LATE_OUTPUT_WAIT
         while True:
             try:
                 data = os.read(descriptor, _CHUNK)
             except BlockingIOError:
-                # The command's children may keep the pipe open forever, so stop when the command itself has exited.
-                if self.has_ended:
+                if not self.has_ended:
+                    await self._readable(descriptor)
+                    continue
+                if wait_left <= 0:
                     return
-                await self._readable(descriptor)
+                deadline = now() + wait_left
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(deadline):
+                        await programs.readable(descriptor)
+                wait_left = deadline - now()
                 continue
             except OSError as error:
                 if error.errno == errno.EIO:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from flota.worker.runtime import rootfs_paths, users
+from flota.worker.runtime import bundle, rootfs_paths, users
 from flota.worker.runtime.container import BadContainer, ContainerError
 from flota.worker.runtime.exec import Size
 
@@ -31,11 +31,12 @@ class Execution:
     size: Size | None = None
 
 
-def process_of(base: dict[str, Any], wanted: Execution, root: Path, available: frozenset[str]) -> dict[str, Any]:
-    """Return the `process` section for the runtime. `available` are the capabilities that this machine can grant.
+def process_of(config: dict[str, Any], wanted: Execution, root: Path, available: frozenset[str]) -> dict[str, Any]:
+    """Return the `process` section for the runtime, from the container's config.json.
 
-    Raises BadContainer, ContainerError.
+    `available` are the capabilities that this machine can grant. Raises BadContainer, ContainerError.
     """
+    base, annotations = config["process"], config.get("annotations", {})
     if not wanted.command or not wanted.command[0]:
         raise BadContainer("no command: say what to run in the container")
     if wanted.directory and not wanted.directory.startswith("/"):
@@ -47,11 +48,15 @@ def process_of(base: dict[str, Any], wanted: Execution, root: Path, available: f
     if wanted.terminal:
         values.setdefault("TERM", "xterm")
     bounding = sorted(available) if wanted.privileged else base["capabilities"]["bounding"]
-    account = _account(wanted, base, root)
-    if wanted.user:
-        values["HOME"] = account.home
+    groups = [group for group in annotations.get(bundle.GROUPS, "").split(":") if group]
+    account = _account(wanted, base, groups, root)
+    if wanted.user and "HOME" in values:
+        values["HOME"] = annotations.get(bundle.HOME) or account.home
     held = bounding if account.uid == 0 or wanted.privileged else []
     result["user"] = {"uid": account.uid, "gid": account.gid, "additionalGids": list(account.groups)}
+    if wanted.terminal and account.uid not in (0, base["user"]["uid"]):
+        # crun gives the terminal to the container's own user. Without its group, opening /dev/stderr would fail.
+        result["user"]["additionalGids"].append(bundle.TERMINAL_GROUP)
     if wanted.user or wanted.privileged:
         result["capabilities"] = {"bounding": bounding, "effective": held, "permitted": held}
     for entry in wanted.env:
@@ -69,13 +74,13 @@ def process_of(base: dict[str, Any], wanted: Execution, root: Path, available: f
     return result
 
 
-def _account(wanted: Execution, base: dict[str, Any], root: Path) -> users.Account:
+def _account(wanted: Execution, base: dict[str, Any], groups: Sequence[str], root: Path) -> users.Account:
     user = base["user"]
     if not wanted.user:
         return users.Account(user["uid"], user["gid"], tuple(user.get("additionalGids", ())), "")
     try:
         return users.resolve(
-            wanted.user, (), rootfs_paths.read_text(root, "/etc/passwd"), rootfs_paths.read_text(root, "/etc/group")
+            wanted.user, groups, rootfs_paths.read_text(root, "/etc/passwd"), rootfs_paths.read_text(root, "/etc/group")
         )
     except users.UnknownAccount as error:
         raise BadContainer(f"{error}: give a user of the image, or a number") from None

@@ -10,9 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from flota.worker.runtime import bundle, entrypoint, rootfs_paths, users
-from flota.worker.runtime.bundle import HostMount
-from flota.worker.runtime.container import BadContainer, Container
+from flota.worker.runtime import bundle, entrypoint, mount_points, rootfs_paths, users
+from flota.worker.runtime.container import BadContainer, BadProgram, Container
 from flota.worker.runtime.users import Account
 
 T = TypeVar("T")
@@ -26,7 +25,7 @@ class ImageLookups:
 
     def __init__(self) -> None:
         self._accounts: dict[Hashable, Account] = {}
-        self._programs: dict[Hashable, None] = {}
+        self._programs: dict[Hashable, BadProgram | None] = {}
 
     def account(self, container: Container, rootfs: Path) -> Account:
         """The account that the container runs as. Raises BadContainer."""
@@ -34,12 +33,10 @@ class ImageLookups:
         question = (spec.user or container.image.user, tuple(spec.groups))
         return _once(self._accounts, container, question, partial(_account, rootfs, *question))
 
-    def check_program(self, container: Container, rootfs: Path, placed: Sequence[HostMount]) -> None:
-        """Check that the container's program exists and can be executed. Raises BadContainer."""
-        search = dict(one.split("=", 1) for one in bundle.environment(container)).get("PATH", "")
-        targets = tuple(one.target for one in placed)
-        question = (bundle.arguments(container)[0], bundle.directory(container), search, targets)
-        _once(self._programs, container, question, partial(_check_program, rootfs, *question))
+    def program_fault(self, container: Container, rootfs: Path, targets: frozenset[str]) -> BadProgram | None:
+        """Return why the program is unlikely to start, given mounts at `targets`. Raises BadContainer."""
+        question = (bundle.arguments(container)[0], bundle.directory(container), bundle.search_path(container), targets)
+        return _once(self._programs, container, question, partial(_program_fault, rootfs, *question))
 
 
 def _once(known: dict[Hashable, T], container: Container, question: Hashable, poll: Callable[[], T]) -> T:
@@ -62,8 +59,12 @@ def _account(rootfs: Path, user: str, groups: Sequence[str]) -> Account:
         raise BadContainer(str(error)) from None
 
 
-def _check_program(rootfs: Path, program: str, directory: str, search: str, targets: Sequence[str]) -> None:
-    def covered(path: str) -> bool:
-        return any(path == target or path.startswith(f"{target}/") for target in targets)
-
-    entrypoint.check(rootfs, program, directory, [one for one in search.split(":") if one], covered)
+def _program_fault(
+    rootfs: Path, program: str, directory: str, search: Sequence[str], targets: frozenset[str]
+) -> BadProgram | None:
+    try:
+        with suppress(OSError):
+            entrypoint.check(rootfs, program, directory, search, partial(mount_points.is_mounted, rootfs, targets))
+    except BadProgram as fault:
+        return fault.with_traceback(None)
+    return None

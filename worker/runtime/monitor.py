@@ -197,7 +197,7 @@ class Monitored:
     """Watches a created container and its monitor. `exit` is set when the container has ended."""
 
     def __init__(self, record: Record, bundle: Path, with_cause: Callable[[Exit], Exit]) -> None:
-        """`with_cause` is called if the container fails, and adds the OOM details to its exit."""
+        """`with_cause` is called if the container fails, and adds the cause to its exit."""
         self.record = record
         self.exit: asyncio.Future[Exit] = asyncio.get_running_loop().create_future()
         self._bundle = bundle

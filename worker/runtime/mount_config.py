@@ -4,13 +4,13 @@ Pure, except that the source of a bind is checked, and created if the spec asks 
 """
 
 import os
-import posixpath
 import re
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
+from flota.specs.container_settings import absolute_path
 from flota.specs.volumes.missing_source import remedy
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime import mounts
@@ -32,7 +32,7 @@ def target(path: str) -> str:
     """A mount's path in the container, normalized. Raises BadContainer."""
     if not path.startswith("/"):
         raise BadContainer(f"invalid mount target {path!r}: must be an absolute path")
-    result = posixpath.normpath("/" + path.lstrip("/"))
+    result = absolute_path(path)
     if result == "/":
         raise BadContainer(f"invalid mount target {path!r}: the root of the container cannot be mounted over")
     return result

@@ -18,7 +18,7 @@ def needs_one(container: Container, volumes: Volumes) -> bool:
     """
     mounts = container.task.spec.container.mounts
     lasting = {mount_config.target(mount.target) for mount in mounts if mount.type != Mount.TYPE_TMPFS}
-    if any(mount_config.target(path) not in lasting for path in container.image.volumes):
+    if any(path not in lasting for path in container.image.volumes):
         return True
     written = [mount for mount in mounts if mount.type == Mount.TYPE_VOLUME and not mount.read_only]
     if not all(map(is_written_storage, written)):

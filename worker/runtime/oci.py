@@ -232,11 +232,10 @@ def error_from(output: str) -> ContainerError:
     """The error for a failure of the program, from its output."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     text = lines[-1] if lines else "the runtime printed no reason"
-    if text.startswith("open executable: Permission denied"):
-        # Programs in the image were already checked (entrypoint.py), so this one is on a mount.
+    if re.search(r"(open executable|process: exec\b.*): (permission denied|operation not|is a dir)", text, re.I):
         text = "the file of the program to run has no permission to be executed (chmod +x), or its mount is noexec"
         return BadProgram(f"the container could not be created: {text}", "has no permission to be executed")
-    if re.search(r"executable file .*not found", text):
+    if re.search(r"executable file .*not found|open executable|process: exec: .*: stat ", text):
         return BadProgram(f"the container could not be created: {text}", "was not found", is_missing=True)
     if sysctl := re.match(r"open /proc/sys/(\S+): No such file", text):
         text = f"there is no sysctl {sysctl[1].replace('/', '.')} on this node"

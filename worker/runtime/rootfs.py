@@ -4,6 +4,7 @@
                  rootfs      the overlay
                  files       secrets and configs, a tmpfs
                  mounts/N    parts of volumes
+                 volumes/N   anonymous volumes with driver options
                  network     /etc/hosts, hostname and resolv.conf, writable in the container: a small tmpfs
     STATE/tasks/ID/          log
                    upper, work   the overlay's writable layer
@@ -25,6 +26,7 @@ from pathlib import Path
 
 from flota.base import small_files
 from flota.v1.host_lines import written
+from flota.v1.ids import container_id
 from flota.worker.runtime import bundle, mount_config, mounts, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, Container, ContainerError, PlacedFile
@@ -129,7 +131,8 @@ def assemble(
             _working_directory(container, paths.rootfs, account, _owner(users))
         own = _owner(users)
         network = _network_files(container, paths.bundle, own)
-        return account, [*network, *_placed_files(container.files, paths.bundle, own)]
+        # The first mount of a target wins, so a config or secret replaces a generated file.
+        return account, [*_placed_files(container.files, paths.bundle, own), *network]
     except OSError as error:
         raise ContainerError(f"the container's root could not be made: {error}") from None
 
@@ -172,8 +175,29 @@ def _network_files(container: Container, directory: Path, root: Account) -> list
     for name, text in contents.items():
         source = place / name
         _write(source, text.encode(), 0o644, root.uid, root.gid)
+        if name == "hostname":
+            source = _link_with_id(source, container_id(container.id))
         result.append(mount_config.file(f"/etc/{name}", source, read_only=False))
     return result
+
+
+def _link_with_id(file: Path, docker_id: str) -> Path:
+    """Programs find their container's id by searching /proc/self/mountinfo for Docker's containers/ID/hostname."""
+    link = file.parent / "containers" / docker_id / file.name
+    for directory in (link.parent.parent, link.parent):
+        directory.mkdir()
+        directory.chmod(0o755)
+    link.hardlink_to(file)
+    return link
+
+
+def replace_stale_mount_table(paths: ContainerPaths) -> None:
+    """Replace a regular /etc/mtab from the image with the usual link, as Docker does. Raises OSError."""
+    name, target = _MOUNTS
+    file = rootfs_paths.resolve(paths.rootfs, "/etc") / "mtab"
+    if not file.is_symlink() and file.is_file() and not os.path.lexists(paths.state / "upper" / name):
+        file.unlink()
+        file.symlink_to(target)
 
 
 def network_file(paths: ContainerPaths, name: str) -> Path:
@@ -195,8 +219,14 @@ def edit_hosts(paths: ContainerPaths, change: Callable[[str], str]) -> None:
 def renew_files(paths: ContainerPaths, files: tuple[PlacedFile, ...]) -> bool:
     """Rewrite a running container's secrets and configs in place, and return whether any changed. Raises OSError."""
     place = paths.bundle / _FILES
-    sources = {one["destination"]: Path(one["source"]) for one in json.loads(paths.config.read_text())["mounts"]}
-    there = [(one, sources[one.path]) for one in files if sources.get(one.path, place).parent == place]
+    config = json.loads(paths.config.read_text())
+    sources = {mount["destination"]: Path(mount["source"]) for mount in config["mounts"]}
+
+    def source_of(file: PlacedFile) -> Path:
+        target = mount_config.target(file.path)
+        return sources.get(config.get("annotations", {}).get(bundle.target_annotation(target), target), place)
+
+    there = [(file, source) for file in files if (source := source_of(file)).parent == place]
     changed = [(one, source) for one, source in there if source.read_bytes() != one.data]
     if changed:
         # Grow the tmpfs to hold the old and the new content at the same time.

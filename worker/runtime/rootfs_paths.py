@@ -7,6 +7,7 @@ it.
 import errno
 import os
 import stat
+from collections.abc import Collection
 from pathlib import Path
 
 from flota.worker.runtime import mounts
@@ -36,7 +37,19 @@ def is_there(root: Path, path: str) -> bool:
         return False
 
 
+def is_within(path: str, directories: Collection[str]) -> bool:
+    """Whether a normalized absolute path is one of `directories`, or below one."""
+    while path and path not in directories:
+        path = path.rpartition("/")[0]
+    return bool(path)
+
+
 def _resolve(root: Path, path: str) -> str:
+    return str(root).rstrip("/") + real_path(root, path)
+
+
+def real_path(root: Path, path: str, hidden: Collection[str] = ()) -> str:
+    """Like `resolve`, but return the path in the container. Symlinks within the `hidden` paths are not followed."""
     pending = [part for part in reversed(path.split("/")) if part not in ("", ".")]
     top, at = str(root).rstrip("/"), list[str]()
     links = 0
@@ -47,7 +60,7 @@ def _resolve(root: Path, path: str) -> str:
             continue
         here = "/".join((top, *at, part))
         try:
-            is_link = stat.S_ISLNK(os.lstat(here).st_mode)
+            is_link = not is_within(here[len(top) :], hidden) and stat.S_ISLNK(os.lstat(here).st_mode)
         except (FileNotFoundError, NotADirectoryError):
             is_link = False
         if not is_link:
@@ -60,7 +73,7 @@ def _resolve(root: Path, path: str) -> str:
         if target.startswith("/"):
             at.clear()
         pending.extend(part for part in reversed(target.split("/")) if part not in ("", "."))
-    return "/".join((top, *at)) or "/"
+    return "/" + "/".join(at)
 
 
 def read_text(root: Path, path: str) -> str:

@@ -48,6 +48,7 @@ from flota.worker.runtime import (
     project_mounts,
     rootfs,
     stale_sockets,
+    start_failures,
     user_namespace,
 )
 from flota.worker.runtime.cgroups import Cgroups
@@ -583,7 +584,9 @@ class Runtime:
         shortage = self.memory.shortage(container_id)
         if shortage is Shortage.NODE:
             return replace(ended, oom_killed=True, node_was_full=True, largest_user=self.largest_user())
-        return replace(ended, oom_killed=shortage is not None)
+        if shortage is not None:
+            return replace(ended, oom_killed=True)
+        return start_failures.explain(ended, self._directories.paths(container_id))
 
     async def _undo(self, container_id: str, *, keep_files: bool) -> None:
         # Wait until the mounting thread is idle: it finishes its work even after the caller was cancelled.

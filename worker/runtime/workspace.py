@@ -13,9 +13,9 @@ from pathlib import Path
 
 from flota.base import programs
 from flota.base.background import in_thread, to_the_end
-from flota.worker.runtime import bundle, mount_config, mounts, processes, rootfs, rootfs_paths
+from flota.worker.runtime import bundle, mount_config, mount_points, mounts, processes, rootfs, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
-from flota.worker.runtime.container import BadContainer, Container
+from flota.worker.runtime.container import Container
 from flota.worker.runtime.create import Maker
 from flota.worker.runtime.image_lookups import ImageLookups
 from flota.worker.runtime.rootfs import ContainerPaths
@@ -140,29 +140,14 @@ class Workspace:
         account, own = rootfs.assemble(container, paths, maker.mounter, lookups, maker.users, self_contained=True)
         # As in BuildKit, /etc/hostname is an ordinary file.
         placed = mount_config.arrange(wanted, (one for one in own if one.target != "/etc/hostname"))
+        placed = mount_points.resolve(paths.rootfs, placed)
         users = maker.users.path if maker.users is not None else None
         config = bundle.configuration(container, account, placed, paths.rootfs, maker.machine, users=users)
         # The environment may contain secrets. They do not reach the disk, because the RUN directory is in memory.
         paths.config.touch(0o600)
         paths.config.write_text(maker.filters.text(config))
-        stubs: set[Path] = set()
-        covered: set[Path] = set()
-        for one in config["mounts"]:
-            path = rootfs_paths.resolve(paths.rootfs, one["destination"])
-            if path == paths.rootfs:
-                raise BadContainer(f"invalid mount target {one['destination']!r}: it leads to the root")
-            # A mount point within another mount, such as /sys/fs/cgroup, is not created in the root.
-            if not covered.isdisjoint(path.parents):
-                continue
-            covered.add(path)
-            missing = [each for each in (path, *path.parents) if not os.path.lexists(each)]
-            stubs.update(each.relative_to(paths.rootfs) for each in missing)
-            # Create the parents here: crun would give them mode 1755, and they stay in the layer if they get files.
-            with maker.users.acting() if maker.users is not None else nullcontext():
-                for parent in reversed(missing[1:]):
-                    parent.mkdir()
-                    parent.chmod(0o755)
-        return stubs
+        with maker.users.acting() if maker.users is not None else nullcontext():
+            return mount_points.make_parents(paths.rootfs, mount_points.targets_of(placed))
 
     def _remove_stubs(self, stubs: set[Path]) -> None:
         """Remove the created mount points from the step's changes, unless the container has put content into them."""

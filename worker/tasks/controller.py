@@ -250,6 +250,9 @@ class Controller:
         """
         if not is_over(self.status.state):
             outcome = await self._run_with_lease()
+            if self.task.HasField("one_off") and outcome.exit is not None and outcome.exit.start_failure:
+                # By this state, clients tell a failed start from the program's own exit, and print the cause.
+                outcome = Outcome(TaskState.TASK_STATE_REJECTED, "rejected", outcome.exit.start_failure, outcome.exit)
             if self._teardown.is_stuck:
                 outcome = Outcome(FAILED, "failed", f"{outcome.error}; {STUCK}" if outcome.error else STUCK)
                 if self.clients is not None:
@@ -376,8 +379,7 @@ class Controller:
                 return failed(str(error), await self._stop())
             except _FAULTS as error:
                 if isinstance(error, BadProgram) and self.task.HasField("one_off"):
-                    # Omit the program's name: it may be a whole quoted command line, and viewers can read task errors.
-                    return failed(f"the program {error.problem}", Exit(error.code))
+                    return failed(error.without_name, Exit(error.code))
                 is_permanent = isinstance(error, _PERMANENT) and not isinstance(error, _TRANSIENT)
                 if isinstance(error, WrongStorage) and not self._parts.again:
                     pause = _STORAGE_POLL_INTERVAL

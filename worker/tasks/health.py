@@ -10,6 +10,7 @@ success. Other tasks get one only after a minute without a check. The failures o
 """
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
@@ -17,11 +18,12 @@ import structlog
 from google.protobuf.duration_pb2 import Duration
 
 from flota.base.wall_time import wall_time_ns
+from flota.specs.container_settings import health_command
 from flota.specs.services.health_checks import is_checked, parse_http_target
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, HealthProbe
 from flota.worker import metrics
-from flota.worker.runtime.container import BadContainer, ContainerError, NotStarted
+from flota.worker.runtime.container import ContainerError, NotStarted
 from flota.worker.runtime.processes import Completed
 
 _log = structlog.get_logger("tasks")
@@ -33,7 +35,12 @@ _MIN_EARLY_PAUSE, _MAX_EARLY_PAUSE = 0.25, 5.0
 # The pause for other tasks. With a longer interval, their first check could come after the deadline of their deploy.
 _LONG_EARLY_PAUSE = 60.0
 _RETRIES = 3
-_SHELL = ("/bin/sh", "-c")
+# What crun, runc and shells print for a missing program. `curl … || exit 1` hides the shell's exit code.
+_MISSING_PROGRAM = re.compile(
+    r"executable file .*not found|exec: .*: stat |sh: .*: (command )?not found$", re.MULTILINE
+)
+_NOT_FOUND = 127
+_WITHOUT_PROGRAM = "flota's HTTP check needs no program in the image: --health-http PORT/PATH, or x-flota.health_http"
 # Limits on a check's output: characters in an error message, and bytes in a stored result.
 _MAX_OUTPUT = 512
 _MAX_KEPT_OUTPUT = 4096
@@ -42,9 +49,6 @@ _NOT_RUN = -1
 
 # Runs one check. Raises TimeoutError, ContainerError; NotStarted or OSError if the node is at fault.
 Execute = Callable[["Check"], Awaitable[Completed]]
-# A shell's exit status for a missing program. For one of theirs, crun and runc write "executable file … not found".
-_NOT_FOUND = 127
-_WITHOUT_PROGRAM = "flota's HTTP check needs no program in the image: --health-http PORT/PATH, or x-flota.health_http"
 
 
 class Unhealthy(Exception):
@@ -104,20 +108,11 @@ class Check:
 
     @classmethod
     def of(cls, config: HealthConfig, *, tries_early: bool = False) -> "Check | None":
-        """Build the check from a config; None if the config has no check. Raises BadContainer."""
+        """Build the check from a config; None if the config has no check."""
         port, path = parse_http_target(config.http) if config.http else (config.tcp, "")
-        kind, *words = config.test or ["NONE"]
-        command: tuple[str, ...]
-        if port:
-            command = ()
-        elif kind == "NONE":
+        command = () if port else health_command(config.test)
+        if not port and not command:
             return None
-        elif kind == "CMD" and words:
-            command = tuple(words)
-        elif kind == "CMD-SHELL" and len(words) == 1:
-            command = (*_SHELL, words[0])
-        else:
-            raise BadContainer(f"invalid health check {list(config.test)!r}: NONE, CMD with a command, CMD-SHELL LINE")
         return cls(
             command,
             seconds(config.interval) or _INTERVAL,
@@ -219,7 +214,7 @@ class Health:
         if self._check.port:
             return done.output
         output = done.output if len(done.output) <= _MAX_OUTPUT else done.output[:_MAX_OUTPUT] + "…"
-        advice = f" ({_WITHOUT_PROGRAM})" if done.code == _NOT_FOUND or "executable file" in done.output else ""
+        advice = f" ({_WITHOUT_PROGRAM})" if done.code == _NOT_FOUND or _MISSING_PROGRAM.search(output) else ""
         return f"exit code {done.code}" + (f": {output}" if output else "") + advice
 
     async def _result(self) -> Completed:

@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from flota.overlay import Sandbox
+from flota.specs.container_settings import command_line
 from flota.specs.image_ownership import why_refused
 from flota.specs.rules.images import same_registry
 from flota.specs.volumes.swaps import node_volume_names
@@ -16,7 +17,7 @@ from flota.worker.images.config import ImageConfig
 from flota.worker.logs.shipping.log_config import Order, order_of
 from flota.worker.runtime.container import BadContainer, Container, Log, PlacedFile
 from flota.worker.tasks.dependencies import Image, TaskDependencies
-from flota.worker.tasks.health import Check, checks_early, merged
+from flota.worker.tasks.health import checks_early, merged
 from flota.worker.tasks.hooks import STEP_LOG_SIZE, STEP_SUFFIX, step_task
 from flota.worker.tasks.log_driver import log_of
 from flota.worker.tasks.template import expanded, render_payload, with_secrets
@@ -135,11 +136,10 @@ async def renew_files(task: Task, parts: TaskDependencies) -> bool:
 
 
 def decide(task: Task, image_id: str, image: ImageConfig) -> PreparedTask:
-    """The settings that depend on both task and image. Raises BadContainer."""
+    """The settings that depend on both task and image."""
     container = task.spec.container
     spec = container.healthcheck if container.HasField("healthcheck") else None
     healthcheck = merged(spec, image.healthcheck)
-    Check.of(healthcheck)
     return PreparedTask(
         image_id=image_id, stop_signal=container.stop_signal or image.stop_signal, healthcheck=healthcheck
     )
@@ -152,8 +152,7 @@ def _files(task: Task, parts: TaskDependencies) -> tuple[PlacedFile, ...]:
 
 def _order(task: Task, image_id: str, image: ImageConfig, host: str) -> Order | None:
     """The collector that the container's log is also sent to. Raises BadContainer."""
-    spec = task.spec.container
-    command = [*spec.command, *spec.args] if spec.command else [*image.entrypoint, *(spec.args or image.cmd)]
+    command = command_line(task.spec.container, image.entrypoint, image.cmd)
     try:
         return order_of(task, image_id, image.env, image.labels, " ".join(command), host)
     except ValueError as error:

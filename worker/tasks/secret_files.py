@@ -89,11 +89,8 @@ def _content(kind: str, name: str, data: bytes, driver: str, render: Render) -> 
         return data
     if driver != TEMPLATED:
         raise BadContainer(f"invalid template driver {driver!r} of {kind} {name}: {TEMPLATED} is the only one")
-    try:
-        text = data.decode()
-    except UnicodeDecodeError:
-        raise BadContainer(f"{kind} {name} is to be a template and is not UTF-8 text") from None
-    return render(f"{kind} {name}", text).encode()
+    # Go's templates copy the bytes around their actions, whatever the encoding.
+    return render(f"{kind} {name}", data.decode(errors="surrogateescape")).encode(errors="surrogateescape")
 
 
 def _placed(file: FileTarget, name: str, directory: str, data: bytes) -> PlacedFile:

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import PurePosixPath
-from posixpath import normpath
 
+from flota.specs.container_settings import absolute_path
 from flota.v1.types_pb2 import HiddenVolume, Mount
 
 
@@ -30,4 +30,4 @@ def unmounted_volumes(mounts: Sequence[Mount], image_volumes: Iterable[str]) -> 
 
 
 def _path(text: str) -> PurePosixPath:
-    return PurePosixPath(normpath("/" + text.lstrip("/")))
+    return PurePosixPath(absolute_path(text))

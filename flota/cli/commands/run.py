@@ -116,6 +116,8 @@ def _warn_of_volumes(session: Session, service: Service) -> None:
 
 
 def _warn_of_entrypoint(session: Session, task: Task) -> None:
-    if entrypoint := task.spec.container.command or task.status.container.image_entrypoint:
+    from flota.specs.container_settings import entrypoint_words
+
+    if entrypoint := entrypoint_words(task.spec.container.command or task.status.container.image_entrypoint):
         shown = textwrap.shorten(shlex.join(entrypoint), 100, placeholder=" ...")
         session.warn(f"the entrypoint `{shown}` gets the command as arguments: --entrypoint '' runs it directly")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
+from flota.specs.container_settings import command_words, entrypoint_words
 from flota.specs.docker_api.responses import endpoint_id, mac_on
 from flota.specs.docker_api.values import word
 from flota.v1 import ids
@@ -84,8 +85,8 @@ def program(task: Task, image: Mapping[str, Any]) -> tuple[Any, Any]:
     If the spec has an entrypoint, the image's command is ignored.
     """
     spec = task.spec.container
-    command = list(spec.args) or (None if spec.command else image.get("Cmd"))
-    return list(spec.command) or image.get("Entrypoint"), command
+    command = command_words(spec.args or (None if spec.command else image.get("Cmd")))
+    return entrypoint_words(spec.command or image.get("Entrypoint")) or None, command or None
 
 
 def listed(local: Local, networks: Mapping[str, Network], now: float) -> Json:

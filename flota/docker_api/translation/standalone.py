@@ -20,6 +20,7 @@ from flota.docker_api.translation.host_config import asked_after_update, asked_t
 from flota.docker_api.translation.host_options import host_options
 from flota.docker_api.translation.standalone_mounts import Lent, mounts
 from flota.rpc.errors import InvalidArgument, Unsupported
+from flota.specs.container_settings import command_words, entrypoint_words
 from flota.specs.docker_json import read_host_config
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.limits import ALL_OF_NODE
@@ -225,8 +226,8 @@ def _program(given: Fields, image: Mapping[str, Any]) -> tuple[list[str], list[s
     if _words(given, "Entrypoint") and (entrypoint := _entrypoint(given)):
         return entrypoint, command
     if not _words(given, "Entrypoint"):
-        command = command or list(image.get("Cmd") or ())
-    theirs = list(image.get("Entrypoint") or ())
+        command = command or command_words(image.get("Cmd"))
+    theirs = entrypoint_words(image.get("Entrypoint"))
     if not given.has("Entrypoint"):
         return theirs, command
     # Store the command's first word as the entrypoint, so that the image's entrypoint is not used.
@@ -235,8 +236,7 @@ def _program(given: Fields, image: Mapping[str, Any]) -> tuple[list[str], list[s
 
 def _entrypoint(given: Fields) -> list[str]:
     """The entrypoint in the request; [""] clears the image's, as `--entrypoint ""` does."""
-    words = _words(given, "Entrypoint")
-    return [] if words == [""] else words
+    return entrypoint_words(_words(given, "Entrypoint"))
 
 
 def _words(given: Fields, name: str) -> list[str]:

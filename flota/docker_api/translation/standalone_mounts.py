@@ -11,6 +11,7 @@ from typing import Any
 from flota.docker_api.translation.containers import mount
 from flota.docker_api.translation.fields import Fields
 from flota.rpc.errors import InvalidArgument, Unsupported
+from flota.specs.container_settings import volume_paths
 from flota.specs.syntax.tmpfs_options import DEFAULT_TMPFS_OPTIONS, is_tmpfs_option
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_labels import ANONYMOUS
@@ -40,7 +41,7 @@ def mounts(given: Fields, host: Fields, image: Mapping[str, Any], lent: Lent) ->
         if posixpath.normpath(each.target) not in taken:
             taken.add(posixpath.normpath(each.target))
             yield each
-    for target in (*given.part("Volumes").names(), *(image.get("Volumes") or ())):
+    for target in (*given.part("Volumes").names(), *volume_paths(image.get("Volumes") or ())):
         if posixpath.normpath(target) not in taken:
             taken.add(posixpath.normpath(target))
             yield Mount(type=Mount.TYPE_VOLUME, target=target)

@@ -154,9 +154,8 @@ def check_health(health: HealthConfig) -> None:
         kind = health.test[0]
         if kind not in ("NONE", "CMD", "CMD-SHELL"):
             raise SpecError.of(("test", 0), "health check", kind, "it begins with NONE, CMD or CMD-SHELL")
-        count = len(health.test) - 1
-        if (kind == "NONE" and count) or (kind == "CMD" and not count) or (kind == "CMD-SHELL" and count != 1):
-            allowed = {"NONE": "nothing", "CMD": "a command and its arguments", "CMD-SHELL": "one line for the shell"}
+        if kind != "NONE" and len(health.test) == 1:
+            allowed = {"CMD": "a command and its arguments", "CMD-SHELL": "one line for the shell"}
             raise SpecError.of("test", "health check", list(health.test), f"{kind} is followed by {allowed[kind]}")
     for path in ("interval", "timeout", "start_period", "start_interval"):
         field, value = f"health {path.replace('_', ' ')}", getattr(health, path)

@@ -179,19 +179,32 @@ async def test_a_hundred_concurrent_containers_leak_nothing(world: World, runtim
         (["/bin/nothing"], "'/bin/nothing', is not in the image"),
         (["/etc"], "'/etc', is not a file"),
         (["/etc/passwd"], "'/etc/passwd', is not executable: its mode is 0644"),
-        (["/bin/script"], "'/bin/script', needs '/usr/bin/python3', which is not in the image"),
-        (["/bin/text"], "'/bin/text', is neither a program nor a script with a #! line"),
     ],
 )
 async def test_a_program_that_cannot_run_is_refused_with_the_cause(
     world: World, runtime: Runtime, command: list[str], message: str
 ) -> None:
-    for name, text in {"script": "#!/usr/bin/python3 -u\n", "text": "hello\n"}.items():
-        (world.layers / "base/bin" / name).write_text(text)
-        (world.layers / "base/bin" / name).chmod(0o755)
     with pytest.raises(BadContainer, match=message):
         await runtime.create(world.container(*command))
     assert not any(world.left().values()), world.left()
+
+
+@pytest.mark.parametrize(
+    ("script", "init", "error"),
+    [
+        ("#!/bin/python3 -u", False, "(126): the program to run, '/start', needs '/bin/python3'"),
+        ("#!/bin/python3 -u", True, "(126): the program to run, '/start', needs '/bin/python3'"),
+        ("exit 1", False, "(126): the program to run, '/start', is neither a program nor a script"),
+        # The init process passes such a file to the shell, so this exit is the script's own.
+        ("exit 1", True, "(1)"),
+    ],
+)
+async def test_a_start_is_explained_only_if_it_has_failed(
+    world: World, runtime: Runtime, script: str, init: bool, error: str
+) -> None:
+    (world.layers / "base/start").write_text(f"{script}\n")
+    (world.layers / "base/start").chmod(0o755)
+    assert error in (await run(runtime, world.container("/start", init=init))).describe()
 
 
 async def test_the_command_defaults_to_the_images_and_is_required(world: World, runtime: Runtime) -> None:

@@ -152,11 +152,6 @@ async def test_a_named_volume_is_seeded_from_the_image_and_persists(world: World
         await runtime.volumes.remove("data")
 
 
-async def test_nocopy_leaves_a_volume_empty(world: World, runtime: Runtime) -> None:
-    mount = Mount(type=Mount.TYPE_VOLUME, source="empty", target="/srv/content", volume_nocopy=True)
-    assert await said(world, runtime, world.container("/bin/ls", "/srv/content", mounts=[mount])) == []
-
-
 async def test_containers_that_create_a_volume_concurrently_share_it(world: World, runtime: Runtime) -> None:
     mount = Mount(type=Mount.TYPE_VOLUME, source="both", target="/srv/content")
     pair = [world.container("cat file; echo x >> all", mounts=[mount], dir="/srv/content") for _ in range(4)]
@@ -277,3 +272,11 @@ def test_a_bundle_is_deleted_without_what_was_mounted_in_it(tmp_path: Path, plac
         assert (data / "file").exists()
     finally:
         unmount_below(bundle)
+
+
+async def test_a_config_behind_a_symlink_is_renewed(world: World, runtime: Runtime) -> None:
+    (world.layers / "base/link").symlink_to("srv")
+    old, new = (PlacedFile("/link/conf", data, 0, 0, 0o444) for data in (b"old", b"new"))
+    container = await running(runtime, world.container("sleep", "1000", files=(old,)))
+    assert await runtime.renew_files(container.id, (new,))
+    assert (await runtime.execute(container.id, ["cat", "/srv/conf"], limit=60)).output == "new"

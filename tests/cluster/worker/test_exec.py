@@ -175,6 +175,7 @@ async def test_output_input_exit_code_and_environment(one: tuple[Cluster, Task])
     assert said.out == data
     said = await person.run("web", "sh", "-c", "id; pwd; echo $A $B $HOME", user="1000:2000", dir="/etc", env=["B=b"])
     assert said.out.decode().splitlines() == ["uid=1000 gid=2000 groups=2000", "/etc", "of the task b /"]
+    assert (await person.run("web", "sh", "-c", "echo x >/dev/stderr", user="1000", tty=True)).out == b"x\r\n"
     assert (await person.run("web", "pwd")).out == b"/tmp\n"
     assert (await person.run("web", "sh", "-c", "kill -9 $$")).exit == ExecExit(code=137)
     # Without stdin, the command reads EOF at once.

@@ -215,7 +215,7 @@ secrets: {s: {file: s.txt}, t: {external: true}}
         ("ulimits: {nofile: {soft: 5, hard: 4}}", "ulimits.nofile: the soft limit 5 is above the hard one, 4"),
         ("healthcheck: {test: [curl]}", "healthcheck.test: the list begins with 'curl'; NONE, CMD or"),
         ("healthcheck: {test: [CMD]}", "healthcheck.test: the command is missing after CMD"),
-        ("healthcheck: {test: [CMD-SHELL, a, b]}", "healthcheck.test: CMD-SHELL takes exactly one command line"),
+        ("healthcheck: {test: [CMD-SHELL]}", "healthcheck.test: the command is missing after CMD-SHELL"),
         ("deploy: {mode: globl}", "deploy.mode: the text 'globl' is not allowed; one of replicated, global"),
         ("deploy: {mode: global, replicas: 2}", "deploy.replicas: a service in mode global has no replicas"),
         ("deploy: {placement: {constraints: [a=b]}}", "deploy.placement.constraints[0]: 'a=b' is not KEY==VALUE"),

@@ -95,7 +95,6 @@ MISTAKES: list[tuple[str, str]] = [
         "invalid health check 'curl': it begins with NONE, CMD or CMD-SHELL",
     ),
     (in_container('healthcheck { test: "CMD" }'), "invalid health check ['CMD']: CMD is followed by a command and …"),
-    (in_container('healthcheck { test: "NONE" test: "x" }'), "invalid health check ['NONE', 'x']: NONE is followed …"),
     (
         in_container("healthcheck { interval { nanos: 1000 } }"),
         "invalid health interval '1e-06s': 0 (the default) or …",

@@ -234,7 +234,7 @@ def test_the_whole_configuration() -> None:
     assert config["process"]["oomScoreAdj"] == -100
     assert config["root"] == {"path": "/rootfs", "readonly": True}
     # Labels must not become annotations: crun acts on annotations, so an image's author could control it.
-    assert "annotations" not in config
+    assert config["annotations"].keys() == {bundle.GROUPS, bundle.HOME}
     linux = config["linux"]
     assert linux["cgroupsPath"] == "/flota/t1"
     assert linux["sysctl"] == {"net.core.somaxconn": "9"}

@@ -104,6 +104,7 @@ LOADER = b"/lib/ld.so\0"
         (b"\x7fELF", "is neither a program nor a script"),
         (b"#!/a/b/file -x\nrest", None),
         (b"#! /bin/none\n", "'/bin/p', needs '/bin/none', which is not in the image"),
+        (b"#!/a/b/file\r\n", r"needs '/a/b/file\\r'"),
         (b"#!\n", "has an empty #! line"),
         (b"", "is neither a program nor a script"),
     ],
@@ -228,13 +229,13 @@ def test_an_exit_is_described_with_its_code_and_cause(end: Exit, text: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("name", "number"), [("", 15), ("TERM", 15), ("sigint", 2), ("9", 9), ("SIGRTMIN+3", 37), ("RTMIN+1", 35)]
+    ("name", "number"), [("", 15), ("TERM", 15), ("sigint", 2), ("9", 9), ("SIGRTMIN+3", 37), ("RTMAX-1", 63)]
 )
 def test_signals_by_name(name: str, number: int) -> None:
     assert signal_number(name) == number
 
 
-@pytest.mark.parametrize("name", ["SIGNOTHING", "0", "65", "-1", "TERM+1"])
+@pytest.mark.parametrize("name", ["SIGNOTHING", "0", "65", "-1", "TERM+1", "RTMAX+1"])
 def test_unknown_signals_are_refused(name: str) -> None:
     with pytest.raises(ValueError, match=f"unknown signal {name!r}".replace("+", r"\+")):
         signal_number(name)

@@ -6,8 +6,6 @@ from dataclasses import replace
 import pytest
 
 from flota.worker.runtime import mounts
-from flota.worker.runtime.bundle import HostMount
-from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.image_lookups import ImageLookups
 from tests.unit.worker.runtime.bundles import GROUP, PASSWD, container
 
@@ -38,15 +36,13 @@ def test_only_replicas_share_a_cached_account(root):
         ({"command": ["app"]}, [], {"command": ["other"]}),
         ({"command": ["app"]}, [], {"command": ["app"], "env": ["PATH=/opt"]}),
         ({"command": ["./app"], "dir": "/bin"}, [], {"command": ["./app"]}),
-        ({"command": ["/opt/app"]}, [HostMount("/opt", "bind", "/opt", ())], {"command": ["/opt/app"]}),
+        ({"command": ["/opt/app"]}, ["/opt"], {"command": ["/opt/app"]}),
     ],
 )
 def test_a_cached_program_check_does_not_apply_to_other_specs(root, good, mounted, bad):
     lookups = ImageLookups()
-    lookups.check_program(container(**good), root, mounted)
-    for _ in range(2):
-        with pytest.raises(BadContainer, match="is not in the image"):
-            lookups.check_program(container(**bad), root, [])
+    assert lookups.program_fault(container(**good), root, frozenset(mounted)) is None
+    assert "is not in the image" in str(lookups.program_fault(container(**bad), root, frozenset()))
 
 
 def test_a_file_that_could_not_be_opened_is_not_treated_as_missing(root, monkeypatch):

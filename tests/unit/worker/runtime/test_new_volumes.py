@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from flota.overlay import Sandbox
+from flota.specs.container_settings import volume_paths
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver, Mount
 from flota.worker.images.config import ImageConfig
@@ -36,7 +37,7 @@ def test_a_mount_without_earlier_data_is_new(tmp_path, monkeypatch, mount, decla
     monkeypatch.chdir(tmp_path)
     task = Task()
     task.spec.container.mounts.add(target="/data").MergeFrom(mount)
-    container = Container(task, ImageConfig(volumes=declared), (), Sandbox(None, "", ()), "host")
+    container = Container(task, ImageConfig(volumes=volume_paths(declared)), (), Sandbox(None, "", ()), "host")
 
     async def has_new_volume():
         volumes = Volumes(tmp_path)

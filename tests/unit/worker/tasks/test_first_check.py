@@ -1,11 +1,11 @@
-"""A long interval does not delay a task's start beyond the deadline of its deploy."""
+"""The first health checks of a task: when they run, and how their failure is explained."""
 
 import asyncio
 
 import pytest
 
 from flota.worker.runtime.processes import Completed
-from flota.worker.tasks.health import Check, Health
+from flota.worker.tasks.health import Check, Health, Unhealthy
 from tests.simulation import virtual_time
 
 
@@ -25,3 +25,25 @@ def test_a_starting_task_is_checked_at_least_once_a_minute(interval, is_standalo
 
     virtual_time.run(start())
     assert checked_at == times
+
+
+@pytest.mark.parametrize(
+    ("output", "is_missing"),
+    [
+        ("/bin/sh: 1: curl: not found", True),
+        ("/bin/sh: line 1: curl: command not found", True),
+        ("executable file `curl` not found in $PATH: No such file or directory", True),
+        ('exec: "/bin/sh": stat /bin/sh: no such file or directory', True),
+        ("404 page not found", False),
+    ],
+)
+def test_a_check_whose_program_is_missing_suggests_the_http_check(output, is_missing):
+    async def fail(check):
+        return Completed(1, output)
+
+    async def start():
+        with pytest.raises(Unhealthy) as caught:
+            await Health(Check(("curl",)), fail).until_healthy()
+        assert ("--health-http" in str(caught.value)) == is_missing
+
+    virtual_time.run(start())

@@ -154,9 +154,9 @@ def test_the_specs_health_check_inherits_unset_fields_from_the_image() -> None:
     assert Check.of(decide(service(), "i", ImageConfig()).healthcheck) is None
 
 
-def test_an_invalid_health_check_in_the_image_is_refused() -> None:
-    with pytest.raises(BadContainer, match="invalid health check"):
-        decide(service(), "i", ImageConfig(healthcheck=HealthConfig(test=["CMD-SHELL"])))
+@pytest.mark.parametrize("test", [["CMD-SHELL"], ["CMD"], ["curl", "localhost"], ["NONE", "x"]])
+def test_a_health_test_without_a_command_is_no_check(test: list[str]) -> None:
+    assert Check.of(decide(service(), "i", ImageConfig(healthcheck=HealthConfig(test=test))).healthcheck) is None
 
 
 def test_as_it_runs_shows_expanded_templates_unless_they_are_invalid() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
-from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.container import BadContainer, ContainerError
 from flota.worker.tasks.secret_files import SecretFiles
 from tests.unit.stacks.helpers import spec
 
@@ -50,3 +50,21 @@ def test_a_template_gets_no_file_that_the_service_lacks() -> None:
     for asked in ("place", "other"):
         with pytest.raises(BadContainer, match="which the service does not have"):
             files.config(task, asked)
+
+
+@pytest.mark.parametrize("kind", ["secret", "config"])
+def test_only_a_full_assignment_withdraws_what_it_does_not_name(kind: str) -> None:
+    files, task = assigned(f"{kind}s: [place]")
+    files.apply([], complete=False)
+    assert getattr(files, kind)(task, "place") == b"s_place"
+    files.apply([], complete=True)
+    with pytest.raises(ContainerError, match="has not arrived"):
+        getattr(files, kind)(task, "place")
+
+
+def test_a_template_need_not_be_utf_8() -> None:
+    files, task = assigned("configs: [place]")
+    template = {"data": b"\xe4 {{.Task.Slot}}", "template_driver": "golang"}
+    files.apply([AssignmentChange(config={"id": "s_place", "spec": template})], complete=True)
+    [file] = files.files(task, lambda _, text: text.replace("{{.Task.Slot}}", "1"))
+    assert file.data == b"\xe4 1"
