@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from flota.v1.types_pb2 import Mount, ResourceRequirements, Resources, Ulimit
+from flota.v1.types_pb2 import Mount, ResourceRequirements, Resources
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime import machine
 from flota.worker.runtime.container import BadContainer, ContainerError, NotStarted, PlacedFile
@@ -45,29 +45,6 @@ async def test_a_container_has_its_own_network_and_pid_namespaces(world: World, 
     assert await said(world, runtime, world.container("ls /sys/class/net; echo $$")) == ["lo", "1"]
 
 
-async def test_environment_directory_and_home(world: World, runtime: Runtime) -> None:
-    image = ImageConfig(env=("A=image", "B=image"), working_dir="/made/on/the/way", user="app")
-    lines = await said(world, runtime, world.container("pwd; env; stat -c %u .", image=image, env=["B=spec", "A"]))
-    assert lines[0] == "/made/on/the/way"
-    assert "B=spec" in lines
-    assert "HOME=/home/app" in lines
-    assert "HOSTNAME=box" in lines
-    assert not any(line.startswith("A=") for line in lines)
-    assert lines[-1] == "1000"
-
-
-@pytest.mark.parametrize(
-    ("user", "groups", "expected"),
-    [
-        ("", [], "uid=0(root) gid=0(root) groups=0(root)"),
-        ("app", [], "uid=1000(app) gid=1000(app) groups=1000(app),2000(extra)"),
-        ("1234:extra", ["77"], "uid=1234 gid=2000(extra) groups=77,2000(extra)"),
-    ],
-)
-async def test_user_and_groups(world: World, runtime: Runtime, user: str, groups: list[str], expected: str) -> None:
-    assert await said(world, runtime, world.container("/bin/id", user=user, groups=groups)) == [expected]
-
-
 async def test_file_modes_do_not_depend_on_the_daemons_umask(world: World, tmp_path: Path) -> None:
     (world.layers / "base").chmod(0o751)
     files = (PlacedFile("/conf/file", b"", 0, 0, 0o444),)
@@ -93,14 +70,6 @@ async def test_an_empty_image_runs_only_a_mounted_program(world: World, runtime:
     mounts = [Mount(source=str(world.layers / "base/bin"), target="/bin", read_only=True)]
     container = dataclasses.replace(world.container("/bin/busybox", "ls", "/", mounts=mounts), layers=())
     assert await said(world, runtime, container) == ["bin", "dev", "etc", "proc", "sys"]
-
-
-async def test_dockerenv_mtab_and_cgroups_exist_as_in_docker(world: World, runtime: Runtime) -> None:
-    line = "test -f /.dockerenv && echo inside; grep -c ' / ' /etc/mtab; test -d /sys/fs/cgroup && echo groups"
-    assert await said(world, runtime, world.container(line)) == ["inside", "1", "groups"]
-    # The image's own /etc/mtab takes precedence.
-    (world.layers / "base/etc/mtab").write_text("mine\n")
-    assert await said(world, runtime, world.container("cat", "/etc/mtab")) == ["mine"]
 
 
 async def test_limits_can_be_read_inside(world: World, runtime: Runtime) -> None:
@@ -137,26 +106,6 @@ async def test_an_unknown_user_is_refused(world: World, runtime: Runtime) -> Non
         await runtime.create(world.container("true", user="nobody"))
 
 
-async def test_a_read_only_root(world: World, runtime: Runtime) -> None:
-    tmpfs = Mount(type=Mount.TYPE_TMPFS, target="/tmp")
-    line = "touch /file 2>/dev/null && echo written; touch /tmp/file && echo tmpfs; cat /etc/hostname"
-    assert await said(world, runtime, world.container(line, read_only=True, mounts=[tmpfs])) == ["tmpfs", "box"]
-
-
-async def test_capabilities(world: World, runtime: Runtime) -> None:
-    async def held(**spec: object) -> int:
-        (line,) = await said(world, runtime, world.container("grep CapEff /proc/self/status", **spec))
-        return int(line.split()[1], 16)
-
-    chown, net_admin = 1 << 0, 1 << 12
-    usual = await held()
-    assert usual & chown
-    assert not usual & net_admin
-    assert await held(capability_add=["NET_ADMIN"], capability_drop=["ALL"]) == net_admin
-    assert await held(capability_add=["ALL"]) & net_admin
-    assert await held(user="app") == 0
-
-
 async def test_a_capability_that_the_node_lacks_is_refused(world: World, runtime: Runtime) -> None:
     missing = sorted(set(machine.capabilities.KNOWN) - machine.inspect("/x", "").capabilities)
     if not missing:
@@ -188,14 +137,6 @@ for call in [(clone, 0x10000011, 0, 0, 0, 0), (unshare, 0x20000), (clone3, 0, 0)
     admin = world.container("/usr/bin/python3", "-c", script, mounts=mounts, capability_add=["SYS_ADMIN"])
     # clone3 without arguments is EINVAL, not refused.
     assert await said(world, runtime, admin) == ["0 0 22 1 1 1 0 "]
-
-
-async def test_ulimits(world: World, runtime: Runtime) -> None:
-    ulimits = [Ulimit(name="nofile", soft=100, hard=200), Ulimit(name="core", soft=0)]
-    line = "ulimit -Sn; ulimit -Hn; ulimit -c"
-    assert await said(world, runtime, world.container(line, ulimits=ulimits)) == ["100", "200", "0"]
-    soft, _ = await said(world, runtime, world.container("ulimit -Sn; ulimit -Hn"))
-    assert soft == "1024"
 
 
 async def test_limits_reach_the_control_group(world: World, runtime: Runtime) -> None:

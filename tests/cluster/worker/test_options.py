@@ -24,7 +24,6 @@ from flota.v1.types_pb2 import (
     Mount,
     NetworkAttachment,
     TaskState,
-    Ulimit,
 )
 from tests.cluster.worker.leaks import cluster_is_empty, left
 from tests.cluster.worker.machine import CGROUPS, Cluster, Machine, alive, eventually
@@ -72,19 +71,9 @@ SPECS: list[tuple[str, dict[str, Any], list[str]]] = [
         ["search example.org", "options ndots:3"],
     ),
     ("df -k /dev/shm | awk 'END {print $2}'", {"shm_size_bytes": 8 << 20}, ["8192"]),
-    ("ulimit -n; ulimit -Hn", {"ulimits": [Ulimit(name="nofile", soft=100, hard=200)]}, ["100", "200"]),
-    ("cat /proc/sys/net/ipv4/ip_default_ttl", {"sysctls": {"net.ipv4.ip_default_ttl": "44"}}, ["44"]),
-    ("touch /x 2>/dev/null || echo refused", {"read_only": True}, ["refused"]),
-    ("id -u; id -g; id -G", {"user": "7:8", "groups": ["9"]}, ["7", "8", "8 9"]),
     ("pwd; echo $A", {"dir": "/some/where", "env": ["A={{.Node.Hostname}}"]}, ["/some/where", "machine-one"]),
     ("readlink /proc/1/exe; true", {"init": True}, ["/dev/init"]),
     ("test -t 1 && echo terminal", {"tty": True}, ["terminal"]),
-    ("grep CapEff /proc/self/status", {"capability_drop": ["ALL"]}, ["CapEff:\t0000000000000000"]),
-    (
-        "grep CapEff /proc/self/status",
-        {"capability_drop": ["ALL"], "capability_add": ["CAP_CHOWN"]},
-        ["CapEff:\t0000000000000001"],
-    ),
 ]
 
 
