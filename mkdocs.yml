@@ -134,6 +134,7 @@ nav:
           - reference/notifications.md
       - APIs and tools:
           - reference/docker-api.md
+          - reference/swarm-differences.md
           - reference/python.md
           - reference/lab.md
   - Internals:

@@ -23,7 +23,7 @@ _LONGEST = 1 << 20
 # Enough bytes for a timestamp and the space after it.
 _STAMP = 64
 # How far a reader looks back for the beginning of a line: in bytes, and in entries of the other stream.
-_LOOK_BACK_BYTES, _LOOK_BACK_ENTRIES = 4 << 20, 200
+_BACKWARD_SCAN_BYTES, _BACKWARD_SCAN_ENTRIES = 4 << 20, 200
 
 
 class LogFile:
@@ -246,7 +246,7 @@ class LogFile:
             elif entry.stream not in complete:
                 parts.append(entry)
             size += _STAMP + len(entry.data)
-            if size > _LOOK_BACK_BYTES or count - len(parts) > _LOOK_BACK_ENTRIES:
+            if size > _BACKWARD_SCAN_BYTES or count - len(parts) > _BACKWARD_SCAN_ENTRIES:
                 break
         return parts[::-1]
 
