@@ -51,11 +51,7 @@ def _choose(task: Task, tables: ReadTables) -> Task:
         task = next((other for other in reversed(tasks) if other.spec == task.spec and other.target_ports), task)
     choice = Task(target_ports=task.target_ports)
     targets = exposed_ports(choice)
-    started = [
-        other
-        for other in tasks
-        if other.HasField("running_since") and (not other.must_listen or has_open_target(other))
-    ]
+    started = list(filter(_has_started, tasks))
     own = [other for other in started if other.spec == task.spec and exposed_ports(other) == targets]
     current = [
         other
@@ -83,6 +79,13 @@ def _choose(task: Task, tables: ReadTables) -> Task:
         choice.listen_deadline = max(service.spec.update.deadline.seconds, service.spec.rollback.deadline.seconds, 0)
         choice.must_listen = not (own or is_rolling_back(service) or _may_be_passive(tasks, replicas, targets))
     return choice
+
+
+def _has_started(task: Task) -> bool:
+    """A task that has taken over by its health check, and has yet to open a served port, is not a passive replica."""
+    # Release 0.5.0 also set `must_listen` in services without served ports.
+    must_serve = task.must_listen and not exposed_ports(task).isdisjoint(task.awaited_ports)
+    return task.HasField("running_since") and (has_open_target(task) or not must_serve)
 
 
 def _last_of_each_slot(tasks: Sequence[Task], versions: Sequence[Task]) -> list[Task]:

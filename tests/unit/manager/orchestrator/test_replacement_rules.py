@@ -302,6 +302,7 @@ def test_a_version_that_ended_early_awaits_the_ports_that_are_in_use():
 
 def test_the_ports_of_a_service_are_those_of_its_current_replicas():
     table = """
+        web=two task=http,must_listen:true,awaited_ports:9100            | [80]
         web=two task=http,metrics task2=metrics,unwanted                 | [80, 9100]
         web=two task=http task2=metrics,starting,slot2,unwanted          | [80]
         web=two,never-lost task=http,metrics task2=metrics,n2 n2=down    | [80, 9100]
