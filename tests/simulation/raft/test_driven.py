@@ -28,7 +28,7 @@ FOUND = [
     ("early_reads", 62, "no order explains what clients saw"),
     # The log ended before the snapshot, or continued after it with entries that were never committed.
     ("replaced_in_memory", 3, "entries .* are missing"),
-    ("replaced_in_memory", 31, "forgot entries"),
+    ("replaced_in_memory", 42, "forgot entries"),
     ("commit_index_taken_for_written", 0, "may forget that the change of the group"),
 ]
 
