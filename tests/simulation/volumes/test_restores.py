@@ -186,7 +186,7 @@ def test_a_storm_finds_that_counts_alone_do_not_order_states(monkeypatch):
     monkeypatch.setattr(history, "contains", lambda known, state: history.head(known).count >= state.count)
     found = ""
     try:
-        for seed in range(80):
+        for seed in range(6, 86):
             run(storm(seed))
     except* BrokenRule as errors:
         found = str(errors.exceptions[0])
