@@ -34,7 +34,7 @@ class Follower:
 
     def __init__(self, leader: str) -> None:
         self.leader = leader
-        self.removed = asyncio.Event()
+        self.exclusion = ""
         self.elected = asyncio.Event()
         self.unreachable_for = 0.0
         self.quorum = self
