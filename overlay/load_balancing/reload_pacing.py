@@ -12,6 +12,12 @@ from flota.overlay.desired.virtual_addresses import Balance, differing, only_gro
 QUIET = 0.2
 QUIET_AGAIN = 0.4
 LONGEST = 2.0
+_FEW_TASKS, _REST_PER_TASK = 20, 0.003
+
+
+def rest_after(tasks: int) -> float:
+    """Seconds between an update of so many tasks and the next one, so that a burst of changes shares transactions."""
+    return min(QUIET, max(0, tasks - _FEW_TASKS) * _REST_PER_TASK)
 
 
 def may_wait(has: Balance, wanted: Balance) -> bool:

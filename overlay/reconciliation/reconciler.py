@@ -22,7 +22,7 @@ from flota.overlay.ingress.loader import Publisher
 from flota.overlay.kernel.refused_changes import Attempt, applying
 from flota.overlay.kernel.threads import KernelThread
 from flota.overlay.load_balancing.loader import Balancer
-from flota.overlay.load_balancing.reload_pacing import QUIET, Growth
+from flota.overlay.load_balancing.reload_pacing import QUIET, Growth, rest_after
 from flota.overlay.policy.loader import Policies
 from flota.overlay.tasks.segments import Segments, Uplinks
 from flota.overlay.wireguard.encryption import Encryption
@@ -61,6 +61,7 @@ class Reconciler:
         self._waiting: set[str] = set()
         self._growth: dict[str, Growth] = {}
         self._paced: asyncio.TimerHandle | None = None
+        self._rest = 0.0
         self._idle = asyncio.Event()
         self._idle.set()
         # The number of finished iterations, whether one is running, and the condition that signals its end.
@@ -138,6 +139,9 @@ class Reconciler:
                     self._round_over.notify_all()
                 if not self._wake.is_set() and self._paced is None:
                     self._idle.set()
+                rest, self._rest = self._rest, 0.0
+                if rest and self._wake.is_set():
+                    await asyncio.sleep(rest)
         finally:
             if self._paced is not None:
                 self._paced.cancel()
@@ -212,6 +216,7 @@ class Reconciler:
         if self._waiting and self._paced is None:
             self._paced = asyncio.get_running_loop().call_later(QUIET, self._end_wait)
         errors = await self._balancer.update(updates)
+        self._rest = rest_after(len(updates))
         refused: set[str] = set()
         # A task that was detached meanwhile has no namespace to change.
         for task_id in (errors.keys() | (self._failing & updates.keys())) & self._wanted.tasks.keys():

@@ -127,14 +127,14 @@ class FlowStorm(Storm):
         # A client may record an answer a moment after it has arrived.
         since = now() + 0.5
 
-        def silent():
+        def unanswered():
             for flow, seen in self.record.flows.items():
                 node = far_node if flow.endswith(str(_FAR)) else ""
                 if not (seen and seen[-1].at > since and seen[-1].is_answer and seen[-1].text.startswith(node)):
                     yield flow
 
-        if not self.wait(lambda: not any(silent()), "every client gets answers"):
-            self.record.unrecovered += [(now(), f"{flow} gets no answer") for flow in silent()]
+        if not self.wait(lambda: not any(unanswered()), "every client gets answers"):
+            self.record.unrecovered += [(now(), f"{flow} gets no answer") for flow in unanswered()]
 
     def prepare_failover(self):
         """Lead all flows of `far` to w2, and let m1 take a replacement."""

@@ -12,7 +12,7 @@ from tests.unit.overlay.inputs import Here, a_network, a_peer
 
 
 @pytest.mark.parametrize(
-    ("silent_seconds", "node_down", "is_replaced", "ends"),
+    ("outage_seconds", "node_down", "is_replaced", "ends"),
     [
         pytest.param(20, True, True, True, id="lost"),
         pytest.param(11, True, True, False, id="paused"),
@@ -21,7 +21,7 @@ from tests.unit.overlay.inputs import Here, a_network, a_peer
         pytest.param(20, False, True, False, id="stops behind its own firewall"),
     ],
 )
-def test_flows_end_only_if_the_task_stays_silent_and_another_is_ready(silent_seconds, node_down, is_replaced, ends):
+def test_flows_end_if_the_task_stays_unreachable_and_another_is_ready(outage_seconds, node_down, is_replaced, ends):
     old = a_peer("app", "old", 2, "10.0.1.6/24", ready=False)
     old.node_down = node_down
     service = NetworkService(network_id="app", service_id="web", virtual_ip="10.0.1.2")
@@ -32,10 +32,10 @@ def test_flows_end_only_if_the_task_stays_silent_and_another_is_ready(silent_sec
         has_path.append("10.0.1.6" in wanted.paths(["app"])["10.0.1.2"])
 
     async def story():
-        silence = asyncio.create_task(asyncio.sleep(silent_seconds))
+        outage = asyncio.create_task(asyncio.sleep(outage_seconds))
 
         async def reachable(network_id, addresses):
-            return set(addresses) if silence.done() else set(addresses) - {"10.0.1.6"}
+            return set(addresses) if outage.done() else set(addresses) - {"10.0.1.6"}
 
         record()
         probing = asyncio.create_task(LostTasks(wanted, reachable, record).run())
