@@ -73,7 +73,7 @@ COMMANDS = dict(
         _command("simulate", "Simulate services on a cluster of any size"),
         _command("migrate", "Copy services from a Docker swarm"),
         _command("lab", "Run a whole swarm on this machine, for tests"),
-        _command("setup", "Set up the daemon after an installation by pip or uv"),
+        _command("setup", "Make this machine a swarm, or remove flota from it"),
         _command("daemon", "Run the daemon"),
         _command("info", "Show this node and its swarm", "system"),
         _command("events", "Show events of the swarm, live"),

@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, cast
 
 from flota.client.addresses import DEFAULT_HOST, SSH, TCP, address_of, machines_of, socket_path
+from flota.client.daemon_advice import how_to_get_access, how_to_start
 from flota.client.errors import ClientError, Conflict, Forbidden, Missing, NodeOnly, Refused, Unavailable, status_of
 from flota.client.targets import Target, target_of
 
@@ -466,7 +467,7 @@ def unreachable(host: str) -> ClientError | None:
     if host.startswith(SSH):
         return None
     path = socket_path(host)
-    why = ""
+    why, is_denied = "", False
     if not os.path.exists(path):
         why = "there is no such socket"
     else:
@@ -475,7 +476,7 @@ def unreachable(host: str) -> ClientError | None:
         try:
             probe.connect(path)
         except PermissionError:
-            why = "permission denied (the socket is root's)"
+            why, is_denied = "permission denied (the socket is root's)", True
         except ConnectionRefusedError:
             why = "nothing listens on it"
         except OSError as error:
@@ -484,10 +485,8 @@ def unreachable(host: str) -> ClientError | None:
             probe.close()
     if not why:
         return None
-    return Unavailable(
-        f"Cannot connect to the flota daemon at unix://{path}: {why}. Is it running? "
-        "(start it: systemctl start flota, or flota daemon; another one: -H or FLOTA_HOST)"
-    )
+    step = how_to_get_access() if is_denied else f"Is it running? ({how_to_start(host)}; another one: -H or FLOTA_HOST)"
+    return Unavailable(f"Cannot connect to the flota daemon at unix://{path}: {why}. {step}")
 
 
 def failure_of(error: grpc.aio.AioRpcError, host: str) -> ClientError:

@@ -22,5 +22,5 @@ fi
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 (cd "$scratch" && apt-get download -qq python3-pip-whl && dpkg-deb -x ./*.deb .) >/dev/null 2>&1 \
-  || { echo "setup: needs uv, or a Python with pip or venv (Debian: python3-venv)" >&2; exit 1; }
+  || { echo "setup: needs uv, or a Python with pip or venv (Debian: sudo apt update && sudo apt install python3-venv)" >&2; exit 1; }
 python3 "$(echo "$scratch"/usr/share/python-wheels/pip-*.whl)/pip" "${install[@]}" --target .cache/uv uv

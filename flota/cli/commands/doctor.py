@@ -44,6 +44,7 @@ async def _findings(session: Session) -> list[Finding]:
     from flota.cli.doctor import machine, network_checks, swarm
     from flota.cli.doctor.finding import failure, warning
     from flota.cli.doctor.problems import swarm_problems
+    from flota.client.daemon_advice import how_to_start
     from flota.client.session import failure_of
     from flota.specs.problems import RESTORE_QUORUM
     from flota.v1.local_pb2 import InfoRequest, InfoResponse
@@ -57,7 +58,7 @@ async def _findings(session: Session) -> list[Finding]:
     try:
         info = await session.local.Info(InfoRequest())
     except grpc.aio.AioRpcError as error:
-        own.append(failure("daemon", str(failure_of(error, session.host)), "flota daemon, or systemctl start flota"))
+        own.append(failure("daemon", str(failure_of(error, session.host)), how_to_start(session.host)))
         return [*await asyncio.to_thread(_machine, here), *own]
     here.state = Path(info.state_directory or here.state)
     here.in_swarm = info.state not in (InfoResponse.STATE_INACTIVE, InfoResponse.STATE_ERROR)

@@ -1,4 +1,4 @@
-"""`flota setup`: installs systemd units and kernel parameters, which pip and uv cannot, and lists missing packages."""
+"""`flota setup`."""
 
 from __future__ import annotations
 
@@ -8,31 +8,80 @@ from pathlib import Path
 
 import click
 
-from flota.cli.failures import CommandFailed, require_linux
+from flota.cli.failures import BadFlag, CommandFailed, require_linux
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
+from flota.client.lines import multiline
 
 # The Debian package's prefix. With that package, dpkg manages the units and kernel parameters.
 _PACKAGED = Path("/usr/lib/flota")
 
 
-@click.command(cls=Command, examples=["flota setup", "flota setup --remove"])
-@click.option("--remove", is_flag=True, help="Stop the daemon and remove what setup wrote; /var/lib/flota stays.")
-def setup(remove: bool) -> None:
-    """Make this machine run flota's daemon, now and after each boot.
+@click.command(
+    cls=Command, examples=["flota setup --init", "flota setup --uninstall", "flota setup", "flota setup --remove"]
+)
+@click.option("--init", is_flag=True, help="Install flota's Debian package, and create a swarm of this machine.")
+@click.option("--advertise-addr", metavar="ADDRESS", help="With --init: address at which other nodes reach this one.")
+@click.option(
+    "--package",
+    metavar="FILE",
+    type=click.Path(path_type=Path),
+    help="With --init: package to install (default: it is built locally).",
+)
+@click.option("--uninstall", is_flag=True, help="Undo --init: delete the swarm and remove flota; named volumes stay.")
+@click.option("-f", "--force", is_flag=True, help="With --init or --uninstall: do not ask for confirmation.")
+@click.option("--remove", is_flag=True, help="Undo a setup without options; /var/lib/flota stays.")
+def setup(
+    init: bool, advertise_addr: str | None, package: Path | None, uninstall: bool, force: bool, remove: bool
+) -> None:
+    """Make this machine a swarm, or remove flota from it.
 
-    Needed after an installation with pip or uv; the Debian package does this itself. If Debian packages are missing,
-    lists them and changes nothing. Otherwise writes /etc/systemd/system/flota.service and /etc/sysctl.d/60-flota.conf,
-    and starts the daemon. Run it again after an upgrade: it restarts the daemon, and containers keep running.
+    With --init, does here what node add does on other machines. --init and --uninstall list their changes, ask first,
+    and use sudo if you are not root.
+
+    Without options, runs the daemon of an installation by pip or uv, now and after each boot. If Debian packages are
+    missing, lists them and changes nothing. Otherwise writes /etc/systemd/system/flota.service and
+    /etc/sysctl.d/60-flota.conf, and starts the daemon. Run it again after an upgrade: it restarts the daemon, and
+    containers keep running.
     """
+    if init + uninstall + remove > 1:
+        raise BadFlag("--init, --uninstall and --remove exclude each other")
+    if not init and (advertise_addr or package):
+        raise BadFlag("--advertise-addr and --package go with --init only")
+    if not (init or uninstall):
+        if force:
+            raise BadFlag("--force goes with --init or --uninstall only")
+        _set_up_units(remove)
+        return
+    if sys.platform != "linux":
+        raise CommandFailed("a node needs Linux: set up another machine with flota node add --init USER@HOST")
+
+    from flota.cli.provisioning import this_machine
+    from flota.cli.swarm.options import checked_address
+    from flota.cli.upgrade.packages import read_files
+
+    if uninstall:
+        this_machine.uninstall(force)
+    else:
+        files = read_files([package] if package else [])
+        this_machine.init(files, checked_address("--advertise-addr", advertise_addr), force)
+
+
+def _set_up_units(remove: bool) -> None:
+    """Install or remove the systemd units and kernel parameters, which pip and uv cannot."""
     from flota.cli.machine import installation
+    from flota.client.daemon_advice import own_program
 
     require_linux("the daemon")
     program = Path(sys.prefix, "bin/flota")
     if Path(sys.prefix).is_relative_to(_PACKAGED):
-        raise CommandFailed("this flota is a Debian package, which has set up the machine: systemctl status flota")
+        raise _failure(
+            "this flota is a Debian package, which has set up the machine: systemctl status flota",
+            "To remove it: flota setup --uninstall" if remove else "To create a swarm: flota setup --init",
+        )
+    hint = "" if remove else f"Or install everything, and create a swarm: {own_program()} setup --init"
     if os.geteuid() != 0:
-        raise CommandFailed(f"setup needs root: sudo {program} setup")
+        raise _failure(f"setup needs root: sudo {program} setup{' --remove' if remove else ''}", hint)
     if remove:
         paths = [path for path, _ in installation.wanted_files(program) if path.exists()]
         units = [path.name for path in paths if path.suffix == ".service"]
@@ -53,7 +102,7 @@ def setup(remove: bool) -> None:
             f"setup needs Debian or Ubuntu: dpkg-query was not found (flota runs on {needed})"
         ) from None
     if missing:
-        raise CommandFailed(f"Debian packages are missing: apt install {' '.join(missing)}")
+        raise _failure(f"Debian packages are missing: apt install {' '.join(missing)}", hint)
     written = installation.place(program)
     for path in written:
         echo(f"wrote {path}")
@@ -67,6 +116,11 @@ def setup(remove: bool) -> None:
     _systemctl("restart", "flota.service")
     _systemctl("start", *units)
     echo("The daemon runs. Begin a swarm with flota swarm init, or join one with flota swarm join.")
+
+
+def _failure(message: str, hint: str) -> CommandFailed:
+    """Add the hint only on a terminal, because scripts may run the command that ends the message."""
+    return CommandFailed(multiline([message, hint]) if hint and sys.stderr.isatty() else message)
 
 
 def _systemctl(*words: str) -> None:

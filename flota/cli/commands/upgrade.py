@@ -100,12 +100,11 @@ async def upgrade(
     Finally it lists the protections that the swarm has not enabled yet.
     """
     import asyncio
-    import tempfile
 
     from flota.cli.commands.backup import save
     from flota.cli.packaging.libraries import PROCESSORS
     from flota.cli.packaging.versions import own_version
-    from flota.cli.upgrade.packages import distribute, own_package, read_files
+    from flota.cli.upgrade.packages import distribute, own_package, package_folder, read_files
     from flota.cli.upgrade.plan import Plan, hindrance, in_order, is_done, name_of
     from flota.cli.upgrade.protections import print_missing_protections
     from flota.cli.upgrade.run import RealSwarm, Stopped, carry_out
@@ -154,7 +153,7 @@ async def upgrade(
     if due:
         file = backup or _new_backup(target)
         receivers = [node for node in due if given or node.id in supplied]
-        with tempfile.TemporaryDirectory() as folder:
+        with package_folder() as folder:
             architectures = sorted({snapshot.releases[node.id].architecture for node in receivers} & set(PROCESSORS))
             sent = given or {one: await own_package(one, Path(folder)) for one in architectures}
             await save(session, file)

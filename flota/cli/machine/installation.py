@@ -25,6 +25,9 @@ _PLACES = {
     "60-flota.conf": ("sysctl.d/60-flota.conf",),
 }
 
+# Only some features need these, but the Debian package depends on them too.
+PACKAGE_EXTRAS = ("git", "haproxy")
+
 _PROGRAM_TIMEOUT = 3600.0
 
 Run = Callable[[Sequence[str]], tuple[int, str]]
@@ -45,9 +48,9 @@ def needed_packages() -> list[str]:
     return [line for line in lines if line and not line.startswith("#")]
 
 
-def missing_packages(run: Run = run) -> list[str]:
+def missing_packages(run: Run = run, also: Sequence[str] = ()) -> list[str]:
     """Return the needed packages that are not installed. Raises FileNotFoundError on a machine without dpkg."""
-    wanted = needed_packages()
+    wanted = [*needed_packages(), *also]
     status, printed = run(["dpkg-query", "--show", "--showformat=${binary:Package} ${db:Status-Status}\n", *wanted])
     if status == 127:
         raise FileNotFoundError("dpkg-query")

@@ -104,7 +104,7 @@ def _control(version: str, architecture: str, data: Mapping[str, File | Link]) -
         "size": sum(entry.size for entry in data.values() if isinstance(entry, File)) // 1024,
         "first": PYTHONS[0],
         "interpreters": " | ".join(interpreters),
-        "packages": ", ".join(installation.needed_packages()),
+        "packages": ", ".join([*installation.PACKAGE_EXTRAS, *installation.needed_packages()]),
     }
     control = {"control": File((_DEBIAN / "control").read_text().format(**fields).encode())}
     for name in ("preinst", "postinst", "prerm", "postrm"):

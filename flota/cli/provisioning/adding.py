@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import tempfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
@@ -24,7 +23,7 @@ from flota.cli.provisioning.facts import Facts, gather_facts
 from flota.cli.provisioning.packages import Packages
 from flota.cli.provisioning.rights import require_admin
 from flota.cli.provisioning.ssh import Machine, MachineFailed, connected
-from flota.cli.upgrade.packages import PackageFile
+from flota.cli.upgrade.packages import PackageFile, package_folder
 from flota.client import lookup
 from flota.client.errors import ClientError
 from flota.client.nodes import change
@@ -61,7 +60,9 @@ class Wanted:
 
 
 @dataclass
-class _Candidate:
+class Candidate:
+    """A machine that is to become a node."""
+
     machine: Machine
     is_manager: bool
     facts: Facts = field(default_factory=Facts)
@@ -84,8 +85,8 @@ async def add(session: Session | None, wanted: Wanted) -> None:
         nodes = await _nodes(session) if session is not None else []
         machines, unreachable = await stack.enter_async_context(connected(wanted.destinations))
         _refuse(unreachable)
-        candidates = [_Candidate(machine, wanted.as_managers) for machine in machines]
-        first, folder = candidates[0], Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        candidates = [Candidate(machine, wanted.as_managers) for machine in machines]
+        first, folder = candidates[0], Path(stack.enter_context(package_folder()))
         _refuse(await _gather_all_facts(candidates, _managers(nodes)))
         context = ""
         if session is None:
@@ -101,14 +102,14 @@ async def add(session: Session | None, wanted: Wanted) -> None:
                 _refuse([f"{first.machine.destination}: {text}" for text in found])
                 first.say("has begun a swarm already")
                 _refuse(await _gather_all_facts(candidates, _managers(nodes)))
-        await _check(candidates, Packages(wanted.files, session, nodes, folder), session, nodes, wanted)
+        await check(candidates, Packages(wanted.files, session, nodes, folder), session, nodes, wanted)
 
-        failures = await _each(candidates, _install)
+        failures = await _each(candidates, install)
         ready = [one for one in candidates if one.file is None]
         if session is None:
             if first not in ready:
                 fail_with(failures)
-            if failed := await _each([first], lambda _: _init(ready, wanted)):
+            if failed := await _each([first], lambda _: init_swarm(ready, wanted)):
                 fail_with([*failures, *failed])
             session = await stack.enter_async_context(connect(ssh_destinations.address(first.machine.destination)))
         if context:
@@ -133,14 +134,14 @@ async def add(session: Session | None, wanted: Wanted) -> None:
         fail_with([*failures, *faults, *([await network_test.rules_for(closed, machines)] if closed else [])])
 
 
-async def _gather_all_facts(candidates: Sequence[_Candidate], managers: Sequence[str]) -> list[str]:
-    async def gather_one(candidate: _Candidate) -> None:
+async def _gather_all_facts(candidates: Sequence[Candidate], managers: Sequence[str]) -> list[str]:
+    async def gather_one(candidate: Candidate) -> None:
         candidate.facts = await gather_facts(candidate.machine, managers)
 
     return await _each(candidates, gather_one)
 
 
-def _blocked(candidates: Sequence[_Candidate], nodes: Sequence[Node]) -> list[_Candidate]:
+def _blocked(candidates: Sequence[Candidate], nodes: Sequence[Node]) -> list[Candidate]:
     """Return the candidates that cannot join because they cannot connect to a manager's port."""
     outside = (one for one in candidates if not one.facts.node_id)
     return [one for one in outside if checks.blocked_managers(one.facts, one.is_manager, _managers(nodes))]
@@ -151,11 +152,11 @@ def _refuse(obstacles: Sequence[str]) -> None:
         fail_with([*obstacles, "no machine was changed"])
 
 
-async def _each(candidates: Sequence[_Candidate], step: Callable[[_Candidate], Awaitable[None]]) -> list[str]:
+async def _each(candidates: Sequence[Candidate], step: Callable[[Candidate], Awaitable[None]]) -> list[str]:
     """Run a step on several machines in parallel. Return an error line for each machine where it failed."""
     slots = asyncio.Semaphore(_MAX_MACHINES_AT_ONCE)
 
-    async def one(candidate: _Candidate) -> str:
+    async def one(candidate: Candidate) -> str:
         try:
             async with slots:
                 await step(candidate)
@@ -178,8 +179,8 @@ def _managers(nodes: Sequence[Node]) -> list[str]:
     return [one.address for one in statuses if one.address and one.reachability == ManagerStatus.REACHABILITY_REACHABLE]
 
 
-async def _check(
-    candidates: Sequence[_Candidate],
+async def check(
+    candidates: Sequence[Candidate],
     packages: Packages,
     session: Session | None,
     nodes: Sequence[Node],
@@ -214,7 +215,7 @@ async def _check(
         candidate.say(f"checked {facts.hostname} ({facts.system_name}, {facts.architecture})")
 
 
-async def _warn_of_subnets(session: Session, candidates: Sequence[_Candidate], nodes: Sequence[Node]) -> None:
+async def _warn_of_subnets(session: Session, candidates: Sequence[Candidate], nodes: Sequence[Node]) -> None:
     """Warn about subnets that collide with a machine's addresses or routes.
 
     A collision does not block the join: the swarm can renumber around a machine's ranges only after it has joined.
@@ -226,7 +227,7 @@ async def _warn_of_subnets(session: Session, candidates: Sequence[_Candidate], n
             candidate.machine.warn(text)
 
 
-async def _choose_package(candidate: _Candidate, packages: Packages) -> list[str]:
+async def _choose_package(candidate: Candidate, packages: Packages) -> list[str]:
     """Choose the candidate's package. Return the obstacles, if any."""
     try:
         candidate.file = await packages.for_machine(candidate.facts)
@@ -235,7 +236,8 @@ async def _choose_package(candidate: _Candidate, packages: Packages) -> list[str
     return []
 
 
-async def _install(candidate: _Candidate) -> None:
+async def install(candidate: Candidate) -> None:
+    """Install the chosen package, if any. Raises MachineFailed."""
     if candidate.file is None:
         return
     machine, package = candidate.machine, candidate.file.package
@@ -248,7 +250,8 @@ async def _install(candidate: _Candidate) -> None:
     candidate.file = None
 
 
-async def _init(candidates: Sequence[_Candidate], wanted: Wanted) -> None:
+async def init_swarm(candidates: Sequence[Candidate], wanted: Wanted) -> None:
+    """Create a swarm on the first candidate, at an address that the others reach. Raises MachineFailed."""
     first = candidates[0]
     address = wanted.advertise_address or await _first_address(candidates)
     pools = [f"--default-addr-pool={pool}" for pool in wanted.address_pools]
@@ -259,7 +262,7 @@ async def _init(candidates: Sequence[_Candidate], wanted: Wanted) -> None:
     first.say(f"began a swarm at {answer['Address']}")
 
 
-async def _first_address(candidates: Sequence[_Candidate]) -> str:
+async def _first_address(candidates: Sequence[Candidate]) -> str:
     """Return the address for the first manager to advertise, or "" to let the daemon choose."""
     # Gather missing addresses again: installing the package has added iproute2.
     await _gather_all_facts([one for one in candidates if not one.facts.addresses], ())
@@ -286,9 +289,9 @@ class _Joining:
         # The nodes that have joined, whether or not they became ready.
         self.node_ids: list[str] = []
         # New managers that the existing managers cannot connect to.
-        self.unreached: list[_Candidate] = []
+        self.unreached: list[Candidate] = []
 
-    async def join(self, candidate: _Candidate) -> None:
+    async def join(self, candidate: Candidate) -> None:
         """Join one machine and wait until it is ready. Raises MachineFailed, ClientError."""
         destination = candidate.machine.destination
 
@@ -310,7 +313,7 @@ class _Joining:
             name = node.description.hostname
             candidate.machine.warn(f"it gets no new tasks until: flota node update --availability active {name}")
 
-    async def _enter(self, candidate: _Candidate) -> str:
+    async def _enter(self, candidate: Candidate) -> str:
         session = self._session
         tokens = (await until_answered(session, lambda: session.control.GetJoinTokens(GetJoinTokensRequest()))).tokens
         managers = _managers(await _nodes(session))

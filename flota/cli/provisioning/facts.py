@@ -54,6 +54,8 @@ class Facts:
     error: str = ""
     node_id: str = ""
     is_manager: bool = False
+    # The number of nodes, or 0 if the daemon cannot tell.
+    swarm_size: int = 0
     # The machine has a swarm member's state files, whether or not a daemon is running.
     has_membership: bool = False
     # The number of standalone containers, running or not.
@@ -119,6 +121,7 @@ def parse(text: str, offset: float = 0.0) -> Facts:
         error=swarm.get("Error", ""),
         node_id=swarm.get("NodeID", ""),
         is_manager=bool(swarm.get("ControlAvailable")),
+        swarm_size=swarm.get("Nodes", 0),
         has_membership=bool(one("member")),
         containers=len(said["container"]),
     )

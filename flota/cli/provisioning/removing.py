@@ -27,9 +27,9 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 
-# All in seconds. _LEAVE_TIMEOUT covers stopping the node's tasks, and _PURGE_TIMEOUT covers apt.
+# All in seconds. LEAVE_TIMEOUT covers stopping the node's tasks, and PURGE_TIMEOUT covers apt.
 # _UNKNOWN_TIMEOUT is the time that a new leader gets to learn a node's state.
-_LEAVE_TIMEOUT, _PURGE_TIMEOUT, _UNKNOWN_TIMEOUT, _POLL = 3600.0, 900.0, 15.0, 0.5
+LEAVE_TIMEOUT, PURGE_TIMEOUT, _UNKNOWN_TIMEOUT, _POLL = 3600.0, 900.0, 15.0, 0.5
 _UNCHANGED = "nothing was changed"
 
 
@@ -63,9 +63,9 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
                 echo(f"{name}: leaving the swarm")
                 # Never force a manager to leave: without a demotion it would still count towards the quorum.
                 forced = ["--force"] if force and not is_manager(node) else []
-                await machines[0].run("flota", "swarm", "leave", *forced, limit=_LEAVE_TIMEOUT)
+                await machines[0].run("flota", "swarm", "leave", *forced, limit=LEAVE_TIMEOUT)
             echo(f"{name}: removing flota")
-            volumes = (await machines[0].script("uninstall.sh", limit=_PURGE_TIMEOUT)).split()
+            volumes = (await machines[0].script("uninstall.sh", limit=PURGE_TIMEOUT)).split()
         except MachineFailed as error:
             raise CommandFailed(f"cannot uninstall {name}: {destination}: {error}") from None
         await _remove(session, node)
@@ -91,7 +91,9 @@ async def _check_managers(session: Session, node: Node) -> None:
         nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
         others = [other for other in nodes if is_manager(other) and other.id != node.id]
         if not others:
-            raise CommandFailed(f"{name_of(node)} is the only manager: promote another node first")
+            raise CommandFailed(
+                f"{name_of(node)} is the only manager: promote another node first, or run flota setup --uninstall there"
+            )
         if sum(not absent(other) for other in others) <= len(others) // 2:
             raise CommandFailed(f"without {name_of(node)} the managers would have no quorum (flota node ls)")
 

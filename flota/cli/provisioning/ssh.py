@@ -1,6 +1,7 @@
 """Runs commands as root on a machine, through the user's own ssh with its configuration, agent and known hosts.
 
 All commands share one connection (ControlMaster in ssh_config(5)), so the user answers each question once.
+LocalMachine runs the same commands on this machine.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ _OPTIONS = (
 )  # fmt: skip
 # Marks the start of a command's output, because a login script may print anything before it.
 _MARK = "flota-output-begins"
+_SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class MachineFailed(Exception):
@@ -135,10 +137,14 @@ class Machine:
         # The braces make the shell read the whole script first, so a broken connection cannot run part of it.
         return await self.run("sh", "-s", "--", *arguments, given=b"{\n%s\n} </dev/null\n" % text, limit=limit)
 
+    def _shell(self, interactive: bool) -> Sequence[str]:
+        """Return the command that runs its next argument in a shell on the machine."""
+        return ssh_command(self.destination, (*self._options, *(() if interactive else ("BatchMode=yes",))))
+
     async def _call(
         self, argv: Sequence[str], given: bytes, limit: float, interactive: bool, password: bytes = b""
     ) -> str:
-        command = ssh_command(self.destination, (*self._options, *(() if interactive else ("BatchMode=yes",))))
+        command = self._shell(interactive)
         # Use files instead of pipes, because the SSH control master may keep its output open.
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             try:
@@ -146,7 +152,7 @@ class Machine:
                     *command, shlex.join(argv), stdin=asyncio.subprocess.PIPE, stdout=out, stderr=err
                 )
             except OSError as error:
-                raise MachineFailed(f"cannot run ssh: {error.strerror}") from None
+                raise MachineFailed(f"cannot run {command[0]}: {error.strerror}") from None
             try:
                 async with asyncio.timeout(limit):
                     assert process.stdin is not None
@@ -178,6 +184,8 @@ class Machine:
         return after
 
     def _failure_of_ssh(self, reason: str, errors: str) -> MachineFailed:
+        if "Permission denied" in reason and os.geteuid() == 0 and "SUDO_USER" in os.environ:
+            reason += " (with sudo, ssh has root's keys: run flota without sudo, as a member of the group flota)"
         if "Host key verification failed" not in reason:
             return _NeedsAnswer(reason) if "Permission denied" in reason else MachineFailed(reason)
         user, host, port = parts_of(self.destination)
@@ -198,6 +206,21 @@ class Machine:
         with suppress(OSError):
             ssh, *rest = ssh_command(self.destination, self._options)
             await asyncio.to_thread(blocking_programs.run, [ssh, "-O", "exit", *rest], timeout=_TIMEOUT)
+
+
+class LocalMachine(Machine):
+    """This machine, with a local shell in place of ssh."""
+
+    def __init__(self) -> None:
+        super().__init__("localhost", Path(os.devnull))
+
+    def _shell(self, interactive: bool) -> Sequence[str]:
+        # The user's PATH may lead to another flota. `exit` keeps the shell from replacing itself with sudo, which this
+        # user could not kill at a timeout.
+        return "/bin/sh", "-c", f'export PATH={_SYSTEM_PATH}; eval "$0"; exit'
+
+    async def close(self) -> None:
+        """There is no connection to end."""
 
 
 @asynccontextmanager

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import os
+import tempfile
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,6 +50,12 @@ class NoSwarmPackage(CommandFailed):
     def __init__(self, message: str, version: str) -> None:
         super().__init__(message)
         self.version = version
+
+
+def package_folder() -> tempfile.TemporaryDirectory[str]:
+    """Return a folder to build packages in. Debian 13 keeps /tmp in memory, of which a small machine has too little."""
+    is_on_disk = "TMPDIR" not in os.environ and os.access("/var/tmp", os.W_OK)
+    return tempfile.TemporaryDirectory(dir="/var/tmp" if is_on_disk else None)
 
 
 async def own_package(architecture: str, folder: Path) -> PackageFile:

@@ -77,7 +77,7 @@ def test_doctor_reports_a_slow_start_and_the_loss_of_the_only_manager(make_lab: 
         upgrading = pool.submit(lab.upgrade, "w1", tmp_path)
         wait_until(started.exists, "the daemon is held")
         try:
-            names(w1, "daemon", "systemctl start flota")
+            names(w1, "daemon", "flota daemon")
             # A node without tasks announces no restart, so it is down after three heartbeats.
             names(m1, "w1", "(flota node ls|run flota doctor there)")
         finally:

@@ -1,0 +1,165 @@
+"""Makes this machine a swarm of one node, or removes flota from it, with the steps of `node add` and `node rm`.
+
+Both commands check the machine, list their changes and ask first. They ask outside the event loop, so that Ctrl-C
+reaches the prompt. Both can be repeated after a failure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import os
+import pwd
+import re
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+
+from flota.base.socket_files import GROUP
+from flota.cli.failures import CommandFailed
+from flota.cli.machine import installation
+from flota.cli.output.screen import echo
+from flota.cli.provisioning import adding, checks, removing
+from flota.cli.provisioning.facts import Facts, gather_facts
+from flota.cli.provisioning.packages import Packages
+from flota.cli.provisioning.ssh import LocalMachine, Machine, MachineFailed
+from flota.cli.upgrade.packages import PackageFile, package_folder
+from flota.client.daemon_advice import own_program
+
+_UNCHANGED = "nothing was changed"
+_VOLUMES = "/var/lib/flota/volumes"
+# A running daemon shares its socket with a new group only after a restart.
+_ADD_TO_GROUP = """
+getent group "$0" >/dev/null || { groupadd --system "$0"; ! systemctl -q is-active flota || systemctl restart flota; }
+gpasswd --add "$1" "$0"
+"""
+# groupdel refuses a group that is missing, or that is a user's primary group.
+_REMOVE_REST = """
+[ $# = 0 ] || DEBIAN_FRONTEND=noninteractive apt-get remove -qy -o DPkg::Lock::Timeout=300 "$@"
+groupdel "$0" || true
+rm -f /var/log/flota-install.log
+"""
+# Output and error reports import these on demand, which fails once the package of this command is purged.
+_LATE_IMPORTS = ("flota.cli.output.wrapping", "flota.cli.help.next_steps")
+
+
+def init(files: Mapping[str, PackageFile], advertise_address: str, force: bool) -> None:
+    """Install the package, and create a swarm. Raises ClientError."""
+    with _opened() as (machine, facts), package_folder() as folder:
+        if facts.state == "active":
+            echo(f"This machine is in a swarm already; {_UNCHANGED}.")
+            return
+        wanted = adding.Wanted([machine.destination], files=files, advertise_address=advertise_address)
+        candidate, user = adding.Candidate(machine, is_manager=True, facts=facts), _invoking_user()
+        asyncio.run(adding.check([candidate], Packages(files, None, [], Path(folder)), None, [], wanted))
+        _confirm(list(_init_changes(candidate.file, user)), force)
+        if user:
+            asyncio.run(machine.run("sh", "-ec", _ADD_TO_GROUP, GROUP, user))
+        asyncio.run(adding.install(candidate))
+        asyncio.run(adding.init_swarm([candidate], wanted))
+    echo(f"Deploy an application: {'sudo ' if user else ''}flota stack deploy -c compose.yml NAME")
+    echo(f"Add a machine{', after your next login' if user else ''}: flota node add USER@HOST")
+
+
+def _invoking_user() -> str:
+    """Return the user who runs this command, directly or with sudo, or "" for root."""
+    user = pwd.getpwuid(os.getuid()).pw_name if os.getuid() else os.environ.get("SUDO_USER", "")
+    return "" if user == "root" else user
+
+
+def _init_changes(file: PackageFile | None, user: str) -> Iterator[str]:
+    if file is not None:
+        yield f"install the package flota {file.package.version}, with the command /usr/bin/flota"
+        if missing := installation.missing_packages(also=(*installation.PACKAGE_EXTRAS, "apparmor")):
+            names = ", ".join(missing).replace("apparmor", "apparmor (if the kernel uses it)")
+            yield f"install with apt, with their dependencies: {names}"
+        yield "start flota.service and flota-handover.service, now and at each boot"
+        yield "raise kernel limits, in /usr/lib/sysctl.d/60-flota.conf"
+    if user:
+        # With sudo, `node add` would have root's SSH keys instead of the user's.
+        yield f"add {user} to the group {GROUP}, which may use flota without sudo, and so has the power of root"
+    yield f"create a swarm in /var/lib/flota, which other nodes can join at port {checks.MANAGER_PORT}"
+    yield "add network devices and nftables tables, and forward containers' packets"
+
+
+def uninstall(force: bool) -> None:
+    """Delete the swarm of this machine, and remove what `init` installed. Keeps named volumes. Raises ClientError."""
+    for module in _LATE_IMPORTS:
+        importlib.import_module(module)
+    with _opened() as (machine, facts):
+        if obstacle := _uninstall_obstacle(facts):
+            raise MachineFailed(f"{obstacle}; {_UNCHANGED}")
+        dependencies = asyncio.run(_own_dependencies(machine)) if facts.installed else []
+        _confirm(list(_uninstall_changes(facts, dependencies)), force)
+        if facts.node_id:
+            echo(f"{machine.destination}: leaving the swarm")
+            asyncio.run(machine.run("flota", "swarm", "leave", "--force", limit=removing.LEAVE_TIMEOUT))
+        echo(f"{machine.destination}: removing flota")
+        volumes = asyncio.run(machine.script("uninstall.sh", limit=removing.PURGE_TIMEOUT)).split()
+        asyncio.run(machine.run("sh", "-ec", _REMOVE_REST, GROUP, *dependencies, limit=removing.PURGE_TIMEOUT))
+    echo("flota is removed.")
+    if volumes:
+        echo(f"The data of volume {', '.join(volumes)} is kept. To delete it: sudo rm -r {_VOLUMES}")
+
+
+def _uninstall_obstacle(facts: Facts) -> str:
+    if not facts.installed and (facts.state or Path("/etc/systemd/system/flota.service").exists()):
+        return f"no Debian package installed flota: leave the swarm, and run sudo {own_program()} setup --remove"
+    if facts.is_held:
+        return "its package is held: run sudo apt-mark unhold flota"
+    if not facts.has_membership:
+        return ""
+    if not facts.state:
+        return "it is in a swarm, but its daemon does not answer: run sudo systemctl start flota"
+    if facts.is_manager and facts.swarm_size > 1:
+        return "its swarm has other nodes: remove them first (flota node rm --uninstall NODE)"
+    if not facts.is_manager or facts.swarm_size != 1:
+        return (
+            f"its swarm may have other nodes: run flota node rm --uninstall {facts.hostname} on a manager, or first "
+            "run sudo flota swarm leave --force"
+        )
+    return ""
+
+
+async def _own_dependencies(machine: Machine) -> list[str]:
+    """Return the automatically installed packages that only flota needs, without those that are unused already."""
+
+    async def removed_with(*packages: str) -> set[str]:
+        plan = await machine.run("apt-get", "--simulate", "autoremove", *packages)
+        return set(re.findall(r"^(?:Remv|Purg) (\S+)", plan, re.MULTILINE))
+
+    return sorted(await removed_with("flota") - await removed_with() - {"flota"})
+
+
+def _uninstall_changes(facts: Facts, dependencies: Sequence[str]) -> Iterator[str]:
+    if facts.node_id:
+        yield "delete the swarm, with its services, secrets and configs"
+    yield f"delete flota's containers, images and state, except the named volumes in {_VOLUMES}"
+    yield f"remove the package flota and the group {GROUP}"
+    if dependencies:
+        yield f"remove the packages that only flota needs: {', '.join(dependencies)}"
+
+
+@contextmanager
+def _opened() -> Iterator[tuple[Machine, Facts]]:
+    """Yield this machine with its facts. Raises CommandFailed for any failed step on it."""
+    machine = LocalMachine()
+    try:
+        asyncio.run(machine.open(interactive=sys.stdin.isatty()))
+        yield machine, asyncio.run(gather_facts(machine))
+    except MachineFailed as error:
+        raise CommandFailed(f"{machine.destination}: {error}") from None
+
+
+def _confirm(changes: Sequence[str], force: bool) -> None:
+    """List the changes, and raise CommandFailed unless the user agrees."""
+    echo("On this machine, flota will:", *(f"  - {change}" for change in changes))
+    if force:
+        return
+    if not sys.stdin.isatty():
+        raise CommandFailed(f"there is no terminal to ask for confirmation: add --force; {_UNCHANGED}")
+    if not click.confirm("Continue?", err=True):
+        raise CommandFailed(_UNCHANGED)
