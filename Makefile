@@ -112,9 +112,9 @@ deb-test: packaging deb ## the package on fresh machines of Debian 12 and 13: in
 vm-test: setup ## the package on machines with a systemd of their own: a swarm, planned reboots, upgrades (STORY=swarm: one alone)
 	@python3 -m tests.vm.nspawn_stories $(if $(STORY),--story $(STORY)) --transcript build/vm-test.txt
 
-stock-test: runtime ## the package on two emulated machines as Debian's installer leaves them; run it while no labs run
+stock-test: runtime ## the package on two emulated machines as Debian's installer leaves them, and README's lines (STORY=readme: alone); run it while no labs run
 	@tools/setup/environment.sh --runtime
-	@python3 -m tests.vm.qemu_stories stock --transcript build/stock-test.txt
+	@python3 -m tests.vm.qemu_stories $(or $(STORY),stock readme) --transcript build/stock-test.txt
 
 machine-test: setup ## `stock-test` and its longer stories; beside Docker, ufw and nftables; what needs a kernel of its own (emulated by QEMU); STORY=neighbours: one alone
 	@nice -n 5 python3 -m tests.vm.qemu_stories $(STORY) --transcript build/machine-test.txt

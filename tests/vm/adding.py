@@ -16,6 +16,7 @@ from tests.vm.debian import (
     sources_in_git,
     wait,
 )
+from tests.vm.documents import steps
 from tests.vm.machines import IMAGE, NODES, Machine, Machines, Typing, asked
 
 COMMANDS = 3
@@ -38,7 +39,7 @@ import http.server as h, os
 server = h.HTTPServer(('', 80), h.SimpleHTTPRequestHandler)
 os.fork() or server.serve_forever()"
 """
-# A substitute for the README's nginx image.
+# A substitute for the manual's nginx image.
 NGINX = IMAGE.format("flota").replace("- busybox:latest", "--change 'CMD exec busybox httpd -f -h /bin' - nginx")
 CONTAINERS = ("sh", "-c", "pgrep -x busybox | sort | xargs")
 PINNED = "flota service create --quiet --name pinned --constraint node.hostname==w1 --init busybox:latest sleep 1000000"
@@ -82,9 +83,10 @@ def laptop_with_key(
     return laptop, key
 
 
-def readme_commands(*destinations: str) -> list[str]:
-    """Return the README's commands, with these SSH destinations filled in."""
-    [block] = [block for block in (ROOT / "README.md").read_text().split("```") if "git+URL" in block]
+def install_commands(*destinations: str) -> list[str]:
+    """Return the commands of docs/getting-started/install.md, with these SSH destinations filled in."""
+    page = (ROOT / "docs/getting-started/install.md").read_text()
+    block = "\n".join(line for _, line in steps(page))
     block = block.replace("git+URL", f"git+{URL}")
     for number, destination in enumerate(destinations, 1):
         block = block.replace(f"USER@203.0.113.{number}", destination)
@@ -120,7 +122,7 @@ def add(typed: Typing, machines: Machines) -> None:
     all_[1].inside("sh", "-ec", PRIVATE)
     typed.say("\n# Three machines with sshd, and a laptop with uv. (No registry is in reach: each gets an image.)")
     typed.lines, typed.seconds = 0, 0.0
-    install, add_all, create = readme_commands(m1, m2, m3)
+    install, add_all, create = install_commands(m1, m2, m3)
     ann(install)
     expect(ann(add_all), "the network between all 3 nodes works")
     for machine in all_:

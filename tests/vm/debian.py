@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import tempfile
 import time
+import tomllib
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
@@ -176,7 +177,7 @@ def package_index(architecture: str = "amd64") -> Path:
 
     It holds the wheels needed to build, run and package flota, for this machine and for `architecture`.
     """
-    folder = CACHE / f"index-{architecture}-{hashlib.sha256((ROOT / 'uv.lock').read_bytes()).hexdigest()[:16]}"
+    folder = CACHE / f"package-index-{architecture}-{hashlib.sha256((ROOT / 'uv.lock').read_bytes()).hexdigest()[:16]}"
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
             ask = "from flota.cli.packaging.libraries import *; print(*PYTHONS); print(requirements())"
@@ -184,7 +185,8 @@ def package_index(architecture: str = "amd64") -> Path:
             Path(scratch, "wanted").write_text(wanted)
             run("/usr/bin/python3", "-m", "venv", f"{scratch}/pip")
             download = (f"{scratch}/pip/bin/pip", "download", "--quiet", "--no-deps", "--dest", f"{scratch}/wheels")
-            run(*download, "setuptools")
+            run(*download, "setuptools", "uv")
+            download += ("--index-url", _locked_index(Path(scratch, "index")))
             for python in pythons.split():
                 locked = ("--only-binary=:all:", f"--python-version={python}", "--requirement", f"{scratch}/wanted")
                 run(*download, *locked)
@@ -192,6 +194,15 @@ def package_index(architecture: str = "amd64") -> Path:
                     run(*download, *locked, *(f"--platform=manylinux{tag}_aarch64" for tag in MANYLINUX))
             Path(scratch, "wheels").rename(folder)
     return folder
+
+
+def _locked_index(folder: Path) -> str:
+    """Write an index that links to the wheels of uv.lock, and return its URL. pip takes minutes to read PyPI's."""
+    for library in tomllib.loads((ROOT / "uv.lock").read_text())["package"]:
+        links = "".join(f'<a href="{wheel["url"]}"></a>' for wheel in library.get("wheels", ()))
+        (folder / library["name"]).mkdir(parents=True, exist_ok=True)
+        (folder / library["name"] / "index.html").write_text(f"<!DOCTYPE html>{links}")
+    return folder.as_uri()
 
 
 def needed(project: Path, target: Path) -> None:

@@ -66,7 +66,7 @@ Address={address}/24
 Gateway={gateway}
 IPv6AcceptRA=no
 """
-# The installation command of docs/getting-started/install.md, pointed at the test repository.
+# The installation command of docs/reference/installation.md, pointed at the test repository.
 URL = f"http://{SUBNET}.1:8000"
 INSTALL = f"wget -nv -O- {URL}/install.sh | sh -s"
 # The parent of the machines' control groups.
@@ -292,12 +292,19 @@ class Machines:
         run(str(ROOT / "tools/deb/repository"), "--into", str(self.where / "repository"), "--url", URL,
             *map(str, packages), env={"HOME": str(self.where)})  # fmt: skip
 
-    def boot(self, name: str, base: Path, binds: dict[Path, str] | None = None) -> Machine:
-        """Boot a machine on an overlay over the root file system `base`, with `binds` mounted in it."""
+    def boot(
+        self, name: str, base: Path, binds: dict[Path, str] | None = None, prepare: Callable[[Path], None] | None = None
+    ) -> Machine:
+        """Boot a machine on an overlay over the root file system `base`, with `binds` mounted in it.
+
+        `prepare` may change the machine's files first.
+        """
         need({"systemd-container": "/usr/bin/systemd-nspawn"})
         self._count += 1
         address = f"{SUBNET}.{10 + self._count}"
         tree = self._stack.enter_context(disk(name, address, base, self.where))
+        if prepare:
+            prepare(tree)
         machine = Machine(name, address, tree, binds or {})
         self._stack.callback(machine.cut)
         machine.boot()

@@ -20,7 +20,9 @@ These create their own machines:
     seeded-bug  `stock` must notice a bug in the systemd unit
     debian-12   `stock` on Debian 12, and apt replaces Debian's packages under requests
     upgrade     two such machines are upgraded from the latest release under requests
-    readme      the README's commands, on three such machines without flota
+    readme      the README's lines on one such machine, on this machine's kernel (one_machine.py)
+    growth      the same, with a second machine and an upgrade
+    laptop      the commands of install.md, for three such machines without flota
     managers    three such managers stay ready during ten minutes of updates
     balancing   the speed of virtual addresses and published ports, relative to Docker Swarm's (load_balancing.py)
     neighbours  flota next to Docker, ufw and nftables.service, on this machine's kernel (neighbours.py)
@@ -53,8 +55,9 @@ from tests.vm.initrd import make_initial
 from tests.vm.load_balancing import load_balancing
 from tests.vm.machines import overlay
 from tests.vm.neighbours import firewalld, neighbours
+from tests.vm.one_machine import growth, one_machine
 from tests.vm.selections import selections
-from tests.vm.stock import debian_12, managers, readme, routes, seeded_bug, shares, stock, upgrade
+from tests.vm.stock import debian_12, from_laptop, managers, routes, seeded_bug, shares, stock, upgrade
 
 STORIES = {
     "limits": "limits",
@@ -67,8 +70,9 @@ STORIES = {
 # The stories that create their own machines.
 WHOLE = {
     "selections": selections, "stock": stock, "neighbours": neighbours, "firewalld": firewalld, "apparmor": apparmor,
-    "arm64": arm64, "seeded-bug": seeded_bug, "debian-12": debian_12, "upgrade": upgrade, "readme": readme,
+    "arm64": arm64, "seeded-bug": seeded_bug, "debian-12": debian_12, "upgrade": upgrade, "laptop": from_laptop,
     "shares": shares, "routes": routes, "balancing": load_balancing, "managers": managers,
+    "readme": one_machine, "growth": growth,
 }  # fmt: skip
 # The number of acknowledged writes to wait for before the power is cut.
 WRITES = 40

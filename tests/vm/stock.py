@@ -10,8 +10,8 @@ from pathlib import Path
 
 from tests.vm import stock_checks as checks
 from tests.vm import stock_shares
-from tests.vm.adding import bare_laptop, expect, readme_commands
-from tests.vm.debian import LATEST, ROOT, Transcript, Wrong, need, package, released_package, run
+from tests.vm.adding import bare_laptop, expect, install_commands
+from tests.vm.debian import LATEST, ROOT, Transcript, Wrong, need, package, package_index, released_package, run
 from tests.vm.machines import NODES, Machines, Typing
 from tests.vm.selections import selections
 from tests.vm.stock_checks import Swarm, fetch, same, until
@@ -23,10 +23,11 @@ WRITE_IMAGE = "import sys, pathlib, flota.lab.busybox as b; b.write_archive(path
 
 
 def stock(transcript: Transcript) -> None:
-    """The scenario of `make stock-test`."""
+    """The first scenario of `make stock-test`."""
 
     def checked_package() -> Path:
-        # Run apt's solver now, because one CPU is idle while the root file system is built.
+        # One CPU is idle while the root file system is built, so run apt's solver and prepare `one_machine` now.
+        package_index()
         selections(transcript)
         return package()
 
@@ -70,15 +71,15 @@ def upgrade(transcript: Transcript) -> None:
         perform(swarm, [checks.upgrade, checks.confinement, checks.limits, checks.route_changes, checks.node_memory])
 
 
-def readme(transcript: Transcript) -> None:
-    """A user types the README's commands on a laptop. The machines install the package themselves."""
+def from_laptop(transcript: Transcript) -> None:
+    """A user types the commands of install.md on a laptop. The machines install the package themselves."""
     tree, _ = prepare("trixie", lambda: None)
     with Machines([]) as machines:
         laptop, key = bare_laptop(machines)
         ann = partial(Typing(transcript), laptop, user="ann")
         make_disks(tree, None, {"root/.ssh/authorized_keys2": key}, machines.where)
         with booted(("m1", "m2", "m3"), tree, machines.where) as nodes:
-            install, add, create = readme_commands(*(f"root@{node.address}" for node in nodes))
+            install, add, create = install_commands(*(f"root@{node.address}" for node in nodes))
             ann(install)
             expect(ann(add), "the network between all 3 nodes works")
             transcript.say("# No registry is in reach, so each machine gets a web server with the name nginx.")
@@ -94,7 +95,7 @@ def readme(transcript: Transcript) -> None:
 
 
 def managers(transcript: Transcript) -> None:
-    """Keep the README's swarm of three managers busy. Unlike in `readme`, the machines boot with the package."""
+    """Keep a swarm of three managers busy. Unlike in `from_laptop`, the machines boot with the package."""
     with Machines([]) as machines:
         tree, file = prepare("trixie", package)
         make_disks(tree, file, {}, machines.where)

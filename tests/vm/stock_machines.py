@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.vm.debian import ROOT, Wrong, dependencies, minimal_tree, pool_hooks, run, wait
+from tests.vm.debian import ROOT, Wrong, dependencies, minimal_tree, need, pool_hooks, run, wait
 from tests.vm.machines import IN_NETWORK, SUBNET, Client, overlay, tap
 
 # The timeout in seconds for any operation on an emulated machine, also on a busy host.
@@ -25,6 +25,8 @@ NUMBERS = {"m1": 21, "m2": 22, "m3": 23, "w1": 24}
 PACKAGES = ("linux-image-amd64", "initramfs-tools", "busybox", "zstd", "apparmor", "openssh-server", "e2fsprogs")
 # Installed packages that the machines' apt source has too, besides flota's dependencies.
 REPLACEABLE = ("apparmor", "libc6", "systemd")
+# More packages of that source. Release 0.3.0 depends on busybox-static, and other scenarios install the others.
+AVAILABLE = ("busybox-static", "curl", "python3-pip-whl", "runc", "sudo")
 # Files that take long to install and index, and that no virtual server reads.
 DRIVERS = ("gpu", "media", "iio", "infiniband", "scsi", "usb", "staging", "comedi", "net/ethernet", "net/wireless")
 UNUSED = (
@@ -72,10 +74,10 @@ COMMAND_LINE = (
 
 def stock_tree(suite: str, *more: str) -> Path:
     """Return the cached files of a machine without flota, and with the packages in `more`."""
-    # Release 0.3.0 depends on busybox-static.
+    need({"dpkg-dev": "/usr/bin/dpkg-scanpackages"})
     options = (
         "--variant=standard", "--dpkgopt=force-unsafe-io", *(f"--dpkgopt=path-exclude={files}" for files in UNUSED),
-        f"--essential-hook={TARGETED}", *pool_hooks([*dependencies(), *REPLACEABLE, "busybox-static"]),
+        f"--essential-hook={TARGETED}", *pool_hooks([*dependencies(), *REPLACEABLE, *AVAILABLE]),
     )  # fmt: skip
     return minimal_tree("-".join(["stock", suite, *more]), [*PACKAGES, *more], suite, options)
 

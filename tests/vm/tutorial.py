@@ -8,10 +8,11 @@ PostgreSQL and busybox.
 import re
 from pathlib import Path
 
-from tests.vm.adding import expect, laptop_with_key, with_user
-from tests.vm.debian import ROOT, debian_tree, run
+from tests.vm.adding import expect, with_user
+from tests.vm.debian import ROOT, run
 from tests.vm.documents import steps
 from tests.vm.machines import Machine, Machines, Typing
+from tests.vm.one_machine import Terminal, stock_machine
 
 # The part of the official PostgreSQL image's entrypoint that the tutorial needs.
 ENTRYPOINT = """
@@ -37,29 +38,25 @@ def write(machine: Machine, path: str, text: str) -> None:
 
 
 def tutorial(typed: Typing, machines: Machines) -> None:
-    """Run every command of the tutorial as a user on a laptop."""
+    """Run every command of the tutorial as a user on a stock machine."""
     ask = "from tests.storm.image import archive; print(archive())"
     images = Path(run("env", "-C", str(ROOT), str(ROOT / ".venv/bin/python"), "-c", ask).split()[-1])
-    laptop, key = laptop_with_key(machines)
-    all_ = [machines.boot(name, debian_tree("bookworm"), {images: "/images.tar"}) for name in ("m1", "m2", "m3")]
-    for machine in all_:
-        with_user(machine, key)
-        laptop.inside("sh", "-c", f"echo {machine.address} {machine.name}.example.com >>/etc/hosts")
+    ann = Terminal(typed.transcript, machines, {images: "/images.tar"})
+    first = ann.machine
+    first.inside("apt-get", "install", "-qy", "curl")
+    for name in ("m2", "m3"):
+        machine = stock_machine(machines, name)
+        with_user(machine, ann.public_key)
+        first.inside("sh", "-c", f"echo {machine.address} {name}.example.com >>/etc/hosts")
     typed.say("\n# docs/getting-started/tutorial.md")
-    variables = ""
     for name, text in steps((ROOT / "docs/getting-started/tutorial.md").read_text()):
         if name == "compose.yml":
-            write(all_[0], "/tmp/image/entrypoint", ENTRYPOINT)
-            write(all_[0], "/tmp/image/Dockerfile", DOCKERFILE)
-            all_[0].inside("flota", "image", "load", "-i", "/images.tar")
-            all_[0].inside("flota", "image", "build", "-t", re.findall(r"image: (\S+)", text)[0], "/tmp/image")
+            write(first, "/tmp/image/entrypoint", ENTRYPOINT)
+            write(first, "/tmp/image/Dockerfile", DOCKERFILE)
+            first.inside("flota", "image", "load", "-i", "/images.tar")
+            first.inside("flota", "image", "build", "-t", re.findall(r"image: (\S+)", text)[0], "/tmp/image")
         if name:
-            write(laptop, f"/home/ann/{name}", text)
+            write(first, f"/home/ann/flota/{name}", text)
             continue
         line, _, wanted = text.partition("# prints: ")
-        # Each line runs in a new shell, so carry variable assignments over.
-        if assigned := re.match(r"(\w+)=", line):
-            value = typed(laptop, f"{line}; echo ${assigned[1]}", user="ann").strip()
-            variables += f"{assigned[1]}={value}; "
-        else:
-            expect(typed(laptop, (variables if "$" in line else "") + line.strip(), user="ann"), wanted)
+        expect(ann(line.strip()), wanted)

@@ -199,7 +199,7 @@ def main() -> int:
 Take it down:    .venv/bin/flota lab down --name {LAB}""")
     else:
         print("Keep it running: make demo KEEP=1")
-    print("Where next:      README.md (a tour), docs/walk.md (one command through the code), stacks/examples/")
+    print("Where next:      README.md (your own swarm), docs/walk.md (one command through the code), stacks/examples/")
     return 0
 
 
