@@ -190,9 +190,10 @@ class AttachedTasks:
                 attachments.note_net_admin(keep[task.id], task)
         reopened = await self.kernel.call(self.segments.take_over, keep, set(self.tasks))
         # The standby DNS server has left the queries to these sockets, so serve them before anything slow.
-        for task_id, listening in reopened.items():
-            if isinstance(listening, Sockets):
-                self.dns.start(keep[task_id], listening)
+        unserved = {task_id: result for task_id, result in reopened.items() if isinstance(result, Sockets)}
+        for task_id in list(unserved):
+            if self.dns.has_saved_names(egress.without(keep[task_id])):
+                self.dns.start(keep[task_id], unserved.pop(task_id))
         if self.segments.linger:
             await self.kernel.call(self.segments.make_ready)
         await self.publisher.adopt(await self.kernel.call(self.segments.uplinks))
@@ -208,6 +209,8 @@ class AttachedTasks:
                 await self.proxies.add(keep[task_id])
             except (OverlayError, OSError) as error:
                 _report_not_restored(task_id, error)
+        for task_id, listening in unserved.items():
+            self.dns.start(keep[task_id], listening)
         self.reconciler.touch(self.wanted.in_use())
 
     def expect_tasks(self) -> None:

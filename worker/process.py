@@ -255,8 +255,9 @@ class Worker:
         stack.push_async_callback(cancel, asyncio.create_task(lasting(host.run, "checks of the host")))
         await self._network.start()
         stack.push_async_callback(self._network.stop)
-        await self._adopt(stack)
+        # The adoption ends the last worker's standby server, and may still fail afterwards.
         dns_standby = StandbyLauncher(Path(self.config.run_directory))
+        await self._adopt(stack)
         await self._snapshots.start()
         stack.push_async_callback(self._snapshots.stop)
         await self._serve(stack)
@@ -277,7 +278,7 @@ class Worker:
         )
         shares = partial(self._runtime.maintain_shares, self._running)
         stack.push_async_callback(cancel, asyncio.create_task(lasting(shares, "the stacks' shares")))
-        stack.push_async_callback(lambda: dns_standby.hand_over(has_tasks=bool(self._network.attached())))
+        stack.push_async_callback(lambda: dns_standby.hand_over(has_tasks=self._has_dns_clients()))
 
     async def become(self, config: WorkerConfig) -> None:
         """Apply a new configuration after the machine joined or left a cluster.
@@ -443,6 +444,10 @@ class Worker:
 
     def _running(self) -> list[Task]:
         return [task for task in self._index.all() if self._runtime.runs(task.id)]
+
+    def _has_dns_clients(self) -> bool:
+        # After a handover, namespaces of ended tasks would keep the standby server alive beyond flota's removal.
+        return bool(self._running() if self.handover.announced else self._network.attached())
 
     def _is_manager(self) -> bool:
         return self._enrolment is not None and self._enrolment.is_manager

@@ -9,7 +9,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-# Seconds. The daemon kills a worker that takes eight to stop.
+# Seconds. The daemon gives a worker eight to stop.
 _START_TIMEOUT = 3.0
 
 

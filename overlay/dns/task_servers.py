@@ -30,6 +30,7 @@ class TaskServers:
         self._model = model
         self._saved = SavedNames(run_directory)
         self.resolver = Resolver(self._saved.load(), Random())
+        self._saved_networks = set(self.resolver.model.networks)
         self._upstream = Upstream()
         self._servers: dict[str, Server] = {}
 
@@ -38,6 +39,10 @@ class TaskServers:
 
     def __iter__(self) -> Iterator[Server]:
         return iter(self._servers.values())
+
+    def has_saved_names(self, task: Task) -> bool:
+        """Whether the last worker saved all names that the task sees. If not, a server would deny that they exist."""
+        return self._saved_networks.issuperset(attachment.network_id for attachment in task.networks)
 
     def follow(self, changes: Sequence[AssignmentChange], complete: bool) -> None:
         """Serve and save the changes that have just been applied to the model."""

@@ -5,20 +5,15 @@ The program closes its standard output when it is ready.
 
 import os
 import sys
-from contextlib import suppress
 from pathlib import Path
 
-from flota.overlay.dns.sockets import open_raw_sockets
-from flota.overlay.errors import KernelRefused
+from flota.overlay.dns_standby.task_sockets import open_in_tasks
 from flota.overlay.kernel import namespaces
 
 
 def main(run_directory: Path, *, wait: bool) -> None:
-    home, opened = namespaces.current(), {}
-    for namespace in run_directory.glob("netns/*"):
-        if not namespace.name.startswith("net-"):
-            with suppress(KernelRefused, OSError), namespaces.entered(namespace, home):
-                opened[namespace] = open_raw_sockets(has_uplink=namespaces.has_default_route())
+    home = namespaces.current()
+    opened = open_in_tasks(run_directory, home)
     if not opened:
         return
     # This import takes seconds on a slow machine. Meanwhile the sockets collect the queries.

@@ -9,13 +9,16 @@ from random import Random
 import pytest
 from dnslib import DNSRecord
 
+from flota.overlay.desired.assignments import Model
 from flota.overlay.dns import wire
 from flota.overlay.dns.resolver import Resolver
 from flota.overlay.dns.saved_names import SavedNames
 from flota.overlay.dns.server import Server
 from flota.overlay.dns.sockets import Sockets
+from flota.overlay.dns.task_servers import TaskServers
 from flota.overlay.dns.upstream import HostConfiguration, Upstream
 from flota.v1.dispatcher_pb2 import AssignmentChange
+from flota.v1.objects_pb2 import Task
 from flota.worker.saved_networks import SavedNetworks
 from tests.unit.overlay.dns.test_dns import a_model, ask, serving
 
@@ -91,3 +94,11 @@ def test_the_names_that_an_older_release_has_saved_since_take_precedence(tmp_pat
     SavedNames(tmp_path).save(a_model(("n1", "web", "10.0.1.5/24")), [], complete=True)
     SavedNetworks(tmp_path).save(a_model(("n1", "web", "10.0.1.6/24")).assignments())
     assert ask(SavedNames(tmp_path).load(), "web", networks=["n1"]) == ("NOERROR", ["10.0.1.6"])
+
+
+def test_a_local_network_that_an_older_release_did_not_save_has_no_saved_names(tmp_path):
+    SavedNetworks(tmp_path).save(a_model(("n1", "web", "10.0.1.6/24")).assignments())
+    servers = TaskServers(tmp_path, Model(), None, HostConfiguration(Path("/dev/null")))
+    servers.follow([AssignmentChange(network={"id": "bridge", "local": True})], complete=False)
+    assert servers.has_saved_names(Task(networks=[{"network_id": "n1"}]))
+    assert not servers.has_saved_names(Task(networks=[{"network_id": "n1"}, {"network_id": "bridge"}]))
