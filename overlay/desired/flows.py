@@ -12,6 +12,7 @@ from ipaddress import ip_network
 
 from flota.overlay.addresses import UPLINK_RANGE, UPLINK_RANGE_IPV6
 from flota.overlay.kernel.conntrack import Flow
+from flota.v1.node_ports import BETWEEN_NODES, UDP
 
 IsLocal = Callable[[bytes], bool]
 # Virtual address → the addresses of its service's living tasks, ready or not.
@@ -79,6 +80,17 @@ def is_stale_in_node(
         target = udp_target(reply.destination, reply.port)
         return _is_uplink(original.source) and target not in (None, (original.source, original.source_port))
     return is_local(original.destination) and udp_target(original.destination, original.port) is not None
+
+
+def is_diverted_tunnel(nodes: Container[bytes], vxlan_port: int, flow: Flow) -> bool:
+    """Whether a published port took a flow of flota's tunnels, because it began before `nodes` were exempt."""
+    original = flow.original
+    is_wireguard = all((UDP, port) in BETWEEN_NODES for port in (original.source_port, original.port))
+    if not flow.is_udp or not (is_wireguard or original.port == vxlan_port):
+        return False
+    # The kernel has moved this node's direction to another source port, because the diverted flow had the tuple.
+    is_displaced = original.destination in nodes and flow.reply.port != original.source_port
+    return is_displaced or (original.source in nodes and flow.has_dnat)
 
 
 def lacks_masquerade(tunnelled: Container[bytes], vxlan_port: int, is_local: IsLocal, flow: Flow) -> bool:

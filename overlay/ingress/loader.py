@@ -28,6 +28,7 @@ from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.tasks.segments import Uplink, Uplinks
+from flota.v1.network_options import is_encrypted
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 
@@ -233,9 +234,9 @@ class Publisher:
     async def listeners_changed(self) -> bool:
         """Read the node's listeners. Returns whether the published ports must be updated for them."""
         async with self._lock:
-            before = self.listeners.current
+            before = vital_ports.kept_ports(self.listeners.current, "")
             await self._threads.inside(None, self.listeners.read)
-            return bool(self._requested) and self.listeners.current != before
+            return bool(self._requested) and vital_ports.kept_ports(self.listeners.current, "") != before
 
     def is_requested(self, port: Port) -> bool:
         return port in self._requested
@@ -294,7 +295,10 @@ class Publisher:
             await self._threads.inside(None, self.listeners.read)
         self._requested = requested
         self._kept = vital_ports.kept_ports(self.listeners.current, desired.underlay.address)
-        nodes = desired.other_nodes() if vital_ports.has_own_port(requested, desired.underlay.port) else set()
+        has_encryption = any(is_encrypted(network.spec) for network in desired.model.networks.values())
+        is_shared = vital_ports.has_own_port(requested, desired.underlay.port, has_encryption=has_encryption)
+        nodes = desired.other_nodes() if is_shared else set()
+        self.flows.note_exempt_nodes(nodes)
         self._needs_reload |= nodes != self._exempt_nodes
         self._exempt_nodes = nodes
 

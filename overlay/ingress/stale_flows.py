@@ -40,6 +40,7 @@ class PortFlows:
         self._threads = threads
         self._networks: dict[str, _Swept] = {}
         self._serving: set[bytes] = set()
+        self._exempt_nodes: set[bytes] = set()
         self._node_needs_sweep = False
 
     def is_idle(self) -> bool:
@@ -63,6 +64,12 @@ class PortFlows:
     def note_node_change(self, old: NodePorts, new: NodePorts) -> None:
         self._node_needs_sweep |= any(port[0] == "udp" for port, _ in old.items() ^ new.items())
 
+    def note_exempt_nodes(self, addresses: Iterable[str]) -> None:
+        """Note the nodes whose traffic to flota's own ports is not translated."""
+        nodes = set(map(packed_address, addresses))
+        self._node_needs_sweep |= nodes != self._exempt_nodes
+        self._exempt_nodes = nodes
+
     async def sweep(self, networks: Mapping[str, Ports], node: NodePorts, ways: Uplinks, desired: DesiredState) -> None:
         """Call it after loading the ports. Raises OverlayError, OSError; the next call resumes the work."""
         for network_id in self._networks.keys() - networks.keys():
@@ -76,7 +83,8 @@ class PortFlows:
         self._node_needs_sweep |= not self._serving <= serving
         self._serving = serving
         if self._node_needs_sweep:
-            await self._threads.inside(None, partial(_sweep_node, node, serving))
+            sweep = partial(_sweep_node, node, serving, self._exempt_nodes, desired.underlay.port)
+            await self._threads.inside(None, sweep)
             self._node_needs_sweep = False
 
     async def _follow_network(self, network_id: str, ports: Ports, desired: DesiredState) -> None:
@@ -114,7 +122,7 @@ def _sweep_network(ports: Ports, living: Mapping[bytes, str]) -> set[tuple[bytes
     return conntrack.sweep(partial(flows.is_stale_in_network, living, udp_backends))
 
 
-def _sweep_node(node: NodePorts, serving: set[bytes]) -> None:
+def _sweep_node(node: NodePorts, serving: set[bytes], exempt_nodes: set[bytes], vxlan_port: int) -> None:
     # By (node address, port). The unspecified address stands for all addresses of its IP version.
     targets: dict[tuple[bytes, int], tuple[bytes, int]] = {}
     for port, values in node.items():
@@ -128,4 +136,9 @@ def _sweep_node(node: NodePorts, serving: set[bytes]) -> None:
         target = targets.get((address, number)) or targets.get((bytes(len(address)), number))
         return None if target == (address, number) else target
 
-    conntrack.sweep(partial(flows.is_stale_in_node, serving, udp_target, locality_test()))
+    def is_stale(flow: conntrack.Flow) -> bool:
+        is_diverted = flows.is_diverted_tunnel(exempt_nodes, vxlan_port, flow)
+        return is_diverted or flows.is_stale_in_node(serving, udp_target, is_local, flow)
+
+    is_local = locality_test()
+    conntrack.sweep(is_stale)

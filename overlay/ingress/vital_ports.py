@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping, Set
 
 from flota.overlay.addresses import version_of
 from flota.overlay.desired.published_ports import NodePort, inner, port_of
-from flota.v1.node_ports import BETWEEN_NODES, kept_addresses
+from flota.v1.node_ports import BETWEEN_NODES, ENCRYPTED_PORTS, kept_addresses
 from flota.v1.objects_pb2 import NodeListener
 from flota.v1.types_pb2 import PortConfig
 
@@ -39,9 +39,10 @@ def for_all_clients(_address: str, _port: int) -> tuple[str, ...]:
     return "0.0.0.0/0", "::/0"
 
 
-def has_own_port(ports: Iterable[NodePort], vxlan_port: int) -> bool:
-    """Whether one of `ports` has the number of a port between nodes."""
-    return not {vxlan_port, *(number for _, number in BETWEEN_NODES)}.isdisjoint(port[1] for port in ports)
+def has_own_port(ports: Iterable[NodePort], vxlan_port: int, *, has_encryption: bool) -> bool:
+    """Whether flota uses one of `ports` between nodes. Without encryption, a VPN between nodes may have WireGuard's."""
+    own = {vxlan_port, *(number for _, number in BETWEEN_NODES)}.difference(() if has_encryption else ENCRYPTED_PORTS)
+    return not own.isdisjoint(port[1] for port in ports)
 
 
 def node_elements(addresses: Iterable[str]) -> str:

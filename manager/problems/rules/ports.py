@@ -2,7 +2,18 @@
 
 from collections.abc import Iterable
 
-from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_service
+from flota.manager.problems.model import (
+    ADVICE,
+    CRITICAL,
+    WARNING,
+    AsyncFindings,
+    Code,
+    Findings,
+    View,
+    each,
+    each_service,
+    whole_swarm,
+)
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.store import tasks_of
 from flota.specs.enum_names import word
@@ -11,7 +22,7 @@ from flota.specs.rollout.lifecycle import is_up
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_warnings import about_open_ports
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import REPLICAS
 from flota.v1.types_pb2 import PortConfig
 
@@ -39,10 +50,22 @@ CONFLICT = Code(
 )
 
 
-@each_service
-def conflicts(view: View, service: Service) -> Findings:
+@whole_swarm("node", "service")
+async def conflicts(view: View) -> AsyncFindings:
+    listening: dict[int, dict[str, Node]] = {}
+    async for node in each(list(view.store.nodes)):
+        for listener in node.description.listeners:
+            listening.setdefault(listener.port, {})[node.id] = node
+    async for service in each(list(view.store.services) if listening else []):
+        for number in listening.keys() & {port.published_port for port in service.endpoint.ports}:
+            for problem in _conflicts(service, number, listening[number].values()):
+                yield problem
+
+
+def _conflicts(service: Service, number: int, nodes: Iterable[Node]) -> Findings:
     name = service.spec.annotations.name
-    for port, text in port_conflicts(service.endpoint.ports, view.store.nodes):
+    ports = (port for port in service.endpoint.ports if port.published_port == number)
+    for port, text in port_conflicts(ports, nodes):
         protocol = word(PortConfig.Protocol, port.protocol)
         fix = f"flota service update --publish-rm {port.target_port}/{protocol} {name}"
         yield CONFLICT.problem(service, f"service {name}: {text}", fix, part=f"{port.published_port}/{protocol}")

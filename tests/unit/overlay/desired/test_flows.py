@@ -78,6 +78,20 @@ def test_in_the_node(entry, is_stale):
 
 
 @cases(
+    stale=[
+        "udp other:51821 node:51820 other:51821 uplink:51820", "udp node:51820 other:51820 node:1024 other:51820",
+        "udp other node:4789 other uplink:4789",
+    ],
+    kept=[
+        "udp client:51820 node:51820 client:51820 uplink:51820", "udp other node:51820 other uplink:51820",
+        "udp node:51820 other:51820 node:51820 other:51820",
+    ],
+)  # fmt: skip
+def test_tunnels_beside_a_published_port(entry, is_stale):
+    assert flows.is_diverted_tunnel({HOSTS["other"]}, 4789, flow(entry)) is is_stale
+
+
+@cases(
     stale=["udp uplink client uplink client", "udp node other:4789 node other:4789"],
     kept=["udp uplink client node client", "tcp uplink node uplink node", "udp node client:4789 node client:4789"],
 )
