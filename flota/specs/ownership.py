@@ -14,6 +14,8 @@ SHARED = "flota.shared-with"
 FINGERPRINT = "flota.stack.fingerprint"
 # Marks a secret from `x-generate`. Neither a deploy nor `stack rm` removes it: data in a volume may depend on it.
 GENERATED = "flota.stack.generated"
+# A service's aliases from `container_name` that could become the name of another stack's service, joined by commas.
+ADDED_NAMES = "flota.stack.added-names"
 # The label on the secrets of backup targets. Only admins may use such secrets.
 BACKUP_SECRET = "flota.backups"
 

@@ -28,6 +28,9 @@ def changes_in(tx: Transaction) -> list[Change]:
     first: dict[str, Service | None] = {}
     for old, new in tx.writes:
         if isinstance(old, Service):
+            if isinstance(new, Service) and new.name_claims != old.name_claims and new.spec == old.spec:
+                # Another stack's service has only ceded a name.
+                continue
             first.setdefault(old.id, old)
         elif isinstance(new, Service):
             first.setdefault(new.id, None)

@@ -1,5 +1,6 @@
 """Records when a service first claimed each of its DNS names. If several stacks use a name, the first keeps it."""
 
+import copy
 import re
 from collections.abc import Iterator
 
@@ -7,6 +8,8 @@ from flota.manager.access.permissions import needs_role, stack_of
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
+from flota.specs.ownership import ADDED_NAMES
+from flota.v1.network_options import CEDED_CLAIM
 from flota.v1.objects_pb2 import Network, Service
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -31,6 +34,29 @@ def claim_names(tx: Transaction, op: Operation, service: Service, stored: Servic
             raise needs_role(caller, f"the name {name} {kind}, on shared network {network.spec.annotations.name},")
     service.name_claims.clear()
     service.name_claims.update({key: index for key, index in claims.items() if index})
+    attached = {attachment.target for attachment in (stored or Service()).spec.task.networks}
+    for attachment in service.spec.task.networks:
+        if attachment.target not in attached:
+            _reclaim_own_name(tx, service.spec, attachment.target)
+
+
+def _reclaim_own_name(tx: Transaction, spec: ServiceSpec, network_id: str) -> None:
+    """Make other stacks cede a `container_name` that is this STACK_SERVICE name. Their tasks keep running."""
+    name, stack = spec.annotations.name, stack_of(spec.annotations)
+    network = tx.networks.get(network_id)
+    if network is None or not name.startswith(f"{stack}_") or network.spec.annotations.name.startswith(f"{stack}_"):
+        return
+    key = f"{network_id}/{name.lower()}"
+    for other in [other for other in tx.services.by("network", network_id) if key in other.name_claims]:
+        if name.lower() in added_names(other) and stack_of(other.spec.annotations) != stack:
+            changed = copy.deepcopy(other)
+            changed.name_claims[key] = CEDED_CLAIM
+            tx.update(changed)
+
+
+def added_names(service: Service) -> list[str]:
+    """The names in the service's label ADDED_NAMES."""
+    return service.spec.annotations.labels.get(ADDED_NAMES, "").split(",")
 
 
 def needs_admin(caller: Caller, network: Network, name: str) -> bool:

@@ -17,7 +17,7 @@ from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.dns_records import NameTable, Stacks, names_of_all_tasks, virtual_addresses
 from flota.overlay.dns import wire
 from flota.v1.links import parse_link
-from flota.v1.network_options import DNS_CACHE_TIMEOUT, DNS_TTL
+from flota.v1.network_options import CEDED_CLAIM, DNS_CACHE_TIMEOUT, DNS_TTL
 from flota.v1.objects_pb2 import Task
 
 T = TypeVar("T")
@@ -213,7 +213,7 @@ class Resolver:
         if any(stack == own for _, stack in services + hosts):
             return {own}
         first = min((since for since, _ in services + hosts), default=0)
-        return {stack for since, stack in services + hosts if since == first}
+        return {stack for since, stack in services + hosts if since == first != CEDED_CLAIM}
 
     def _linked(self, question: wire.Question, links: Links, stack: str) -> list[bytes] | None:
         """Return the records of the containers that are linked under this alias, or None if none of them exists."""

@@ -7,6 +7,7 @@ import pytest
 from flota.rpc.auth.callers import Caller
 from flota.specs.ownership import SHARED, STACK
 from flota.v1.auth_pb2 import CALLER_USER
+from flota.v1.network_options import CEDED_CLAIM
 from flota.v1.users_pb2 import User, UserRole
 from tests.released import probe
 from tests.unit.cli.conftest import daemon, flota, working  # noqa: F401 - fixtures
@@ -16,6 +17,8 @@ from tests.unit.cli.conftest import daemon, flota, working  # noqa: F401 - fixtu
 pytestmark = pytest.mark.needs("git")
 
 DEPLOY = ("stack", "deploy", "--resolve-image=never", "-c", "compose.yml")
+BANK = ("--name=bank_api", f"--label={STACK}=bank", "--network=shared")
+CREATE_BANK = ("service", "create", "--detach", "--no-resolve-image", *BANK, "busybox")
 # Every release has refused these to a stack's operator.
 NEED_AN_ADMIN = {"database": "a bind mount", "relative-path": "a bind mount"}
 
@@ -31,8 +34,7 @@ def deploy(working, flota):
             return flota(*DEPLOY, *flags, name)
 
     assert flota("network", "create", f"--label={SHARED}=*", "shared").status == 0
-    bank = ("--name=bank_api", f"--label={STACK}=bank", "--network=shared")
-    assert flota("service", "create", "--detach", "--no-resolve-image", *bank, "busybox").status == 0
+    assert flota(*CREATE_BANK).status == 0
     return run
 
 
@@ -68,3 +70,15 @@ def test_container_name_takes_no_name_of_another_stack(working, deploy, flota):
     assert aliases(working, "first_api") == ["api"]
     assert aliases(working, "first_web") == ["shop.example.com", "web"]
     assert aliases(working, "second_web") == ["web"]
+
+
+def test_container_name_is_ceded_to_a_service_that_comes_later(working, deploy, flota):
+    assert flota("service", "rm", "bank_api").status == 0
+    assert "left out" not in deploy("names", "first").err
+    before = working.cluster.service("first_api")
+    assert flota(*CREATE_BANK).status == flota("service", "rm", "bank_api").status == 0
+    after = working.cluster.service("first_api")
+    assert after.spec == before.spec
+    assert after.name_claims[f"{after.spec.task.networks[0].target}/bank_api"] == CEDED_CLAIM
+    for _ in range(2):
+        assert "container_name: bank_api is left out" in deploy("names", "first").err

@@ -6,13 +6,16 @@ from collections.abc import Mapping
 
 from flota.manager.access.permissions import stack_of
 from flota.manager.access.traffic_rights import TASK_NAMES, dns_names
-from flota.manager.operations.name_claims import needs_admin
+from flota.manager.operations.name_claims import added_names, needs_admin
 from flota.manager.store import Store
 from flota.rpc.auth.callers import Caller
 from flota.specs.findings import Finding
+from flota.specs.ownership import ADDED_NAMES
 from flota.stacks.model import Stack
 from flota.stacks.translation.names import WITHHELD_NAMES
+from flota.v1.network_options import CEDED_CLAIM
 from flota.v1.objects_pb2 import Network, Service
+from flota.v1.stack_pb2 import StackSpec
 
 
 class _SharedNetwork:
@@ -20,20 +23,28 @@ class _SharedNetwork:
 
     def __init__(self, store: Store, network: Network, stack: str) -> None:
         self.network = network
-        self.service_names: set[str] = set()
+        self._service_names: set[str] = set()
         self._aliases: set[str] = set()
         for service in store.services.by("network", network.id):
             if stack_of(service.spec.annotations) != stack:
-                self.service_names.update(dns_names(service.spec.annotations))
+                self._service_names.update(dns_names(service.spec.annotations))
                 self._aliases.update(self._aliases_of(service), [service.spec.task.container.hostname.lower()])
 
     def objection(self, name: str, stored: Service, caller: Caller) -> str:
         """Return why the service does not get the lower-case name, or ""."""
         names = {name, TASK_NAMES.sub("", name)}
         is_new = name not in self._aliases_of(stored)
-        if names & self.service_names or (is_new and (names & self._aliases or name in _withheld_from(stored))):
+        if self.is_reserved(name, stored) or (is_new and names & self._aliases):
             return "it names a service outside this stack"
         return "a name with a dot needs the role admin" if is_new and needs_admin(caller, self.network, name) else ""
+
+    def is_reserved(self, name: str, stored: Service) -> bool:
+        """Whether the name is, or has been, the own name of a service outside the stack."""
+        return (
+            not self._service_names.isdisjoint((name, TASK_NAMES.sub("", name)))
+            or stored.name_claims.get(f"{self.network.id}/{name}") == CEDED_CLAIM
+            or (name in _withheld_from(stored) and name not in self._aliases_of(stored))
+        )
 
     def _aliases_of(self, service: Service) -> set[str]:
         attachments = (attachment for attachment in service.spec.task.networks if attachment.target == self.network.id)
@@ -66,11 +77,21 @@ async def withhold_names(store: Store, caller: Caller, stack: Stack, existing: M
             for alias in list(attachment.aliases):
                 if reason := shared.objection(alias.lower(), stored, caller):
                     attachment.aliases.remove(alias)
-                    reserved |= {alias.lower()} & shared.service_names.union(_withheld_from(stored))
+                    if shared.is_reserved(alias.lower(), stored):
+                        reserved.add(alias.lower())
                     text = f"{key}: {alias} is left out on network {attachment.target}, because {reason}"
                     findings.append(Finding(text, remedy=f"connect to {name} instead", service=name, key=key))
-        if reserved:
-            # A deploy must not take a service's name while that service is removed and created again.
-            stack.services[index] = copy.deepcopy(spec)
-            stack.services[index].annotations.labels[WITHHELD_NAMES] = ",".join(sorted(reserved))
+        # The labels keep a service's name reserved while that service is removed and created again.
+        labels = {WITHHELD_NAMES: reserved, ADDED_NAMES: _cedable(stack.name, additions, stored)}
+        stack.services[index] = labelled = copy.deepcopy(spec)
+        labelled.annotations.labels.update({label: ",".join(sorted(names)) for label, names in labels.items() if names})
     return list(map(stack.located, findings))
+
+
+def _cedable(stack: str, additions: StackSpec.Additions, stored: Service) -> set[str]:
+    """The added aliases of the form STACK_SERVICE on shared networks."""
+    shared = (attachment for attachment in additions.networks if not attachment.target.startswith(f"{stack}_"))
+    added = {alias.lower() for attachment in shared for alias in attachment.aliases if "_" in alias}
+    # Release 0.5.0 set no label, and an unchanged file must change nothing.
+    deployed = {alias.lower() for attachment in stored.spec.task.networks for alias in attachment.aliases}
+    return added - deployed.difference(added_names(stored))

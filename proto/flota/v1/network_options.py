@@ -26,6 +26,9 @@ IPVLAN_MODE_OPTION, IPVLAN_FLAG_OPTION = "ipvlan_mode", "ipvlan_flag"
 IPVLAN_MODES = {"l2": 0}
 IPVLAN_FLAGS = {"bridge": 0, "private": 1, "vepa": 2}
 
+# The value in `name_claims` of a name that resolves only within the service's own stack.
+CEDED_CLAIM = (1 << 64) - 1
+
 # Networks that exist on every node by default. Their ids are these names.
 HOST, NONE, BRIDGE = "host", "none", "bridge"
 PREDEFINED = (BRIDGE, HOST, NONE)

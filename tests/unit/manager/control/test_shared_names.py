@@ -11,7 +11,7 @@ from flota.manager.operations import networks, services
 from flota.overlay.desired.assignments import Model
 from flota.overlay.dns.resolver import Resolver
 from flota.rpc.errors import InvalidArgument, PermissionDenied
-from flota.specs.ownership import SHARED
+from flota.specs.ownership import ADDED_NAMES, SHARED
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
 from flota.v1.specs_pb2 import NetworkSpec
 from tests.unit.manager.control.users import named
@@ -43,7 +43,7 @@ def answering(cluster, name, stack):
     model.apply(changes, complete=True)
     resolver = Resolver(model, Random(1))
     answers = (resolver.answer(question(name), order, None, task_id="asker") for order in (ids, ids[::-1]))
-    return {owners[str(record.rdata)] for answer in answers for record in DNSRecord.parse(answer).rr}
+    return {owners[str(record.rdata)] for answer in filter(None, answers) for record in DNSRecord.parse(answer).rr}
 
 
 @pytest.mark.parametrize("network", ["one", "two"])
@@ -60,6 +60,18 @@ async def test_a_name_resolves_to_the_askers_stack_or_else_to_its_first_owner(cl
     assert answering(cluster, "db", "bank") == {"bank_db"}
     for name in ("db", "shop_db", "db.shop"):
         assert answering(cluster, name, "blog") == answering(cluster, name, "") == {"shop_db"}
+
+
+@pytest.mark.parametrize("is_added", [True, False], ids=["container_name", "alias"])
+async def test_only_an_explicit_alias_answers_for_a_removed_service(cluster, swarm, is_added):
+    await share(swarm, "one")
+    await swarm.create("", "staging_api", on("one", "shop_api"), "staging")
+    if is_added:
+        await swarm.update("", "staging_api", f"annotations {{ labels {{ key: '{ADDED_NAMES}' value: 'shop_api' }} }}")
+    await swarm.create("", "shop_api", on("one"), "shop")
+    await swarm.do("", services.remove_service, "shop_api")
+    assert answering(cluster, "shop_api", "blog") == (set() if is_added else {"staging_api"})
+    assert answering(cluster, "shop_api", "staging") == {"staging_api"}
 
 
 async def test_services_of_one_stack_still_share_an_alias(cluster, swarm):
