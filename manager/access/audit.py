@@ -215,6 +215,11 @@ class Audit(audit_pb2_grpc.AuditServicer):
         caller = replace(current_caller(), workload=request.workload)
         if not self._admits(("node", caller.node_id), _MAX_OF_NODE):
             raise ResourceExhausted(f"a node may report {_MAX_OF_NODE} calls a minute")
+        kind, _, name = request.workload.partition(" ")
+        tasks = self._store.tasks.by("node", caller.node_id)
+        if kind == "service" and not any(task.service_annotations.name == name for task in tasks):
+            # A node speaks only for its own tasks. It is not refused, because the task may just have been deleted.
+            caller = replace(caller, workload=f"node {caller.node_id} for {request.workload}")
         self._enqueue(self._record(caller, Action(request.method.rpartition("/")[2], request.subject)), request.error)
         return ReportCallResponse()
 

@@ -6,11 +6,15 @@ import pytest
 
 from flota.manager.access import audit
 from flota.manager.access.audit import Audit
-from flota.rpc.auth.callers import LOCAL, Caller
+from flota.rpc.auth.callers import LOCAL, Caller, set_caller
+from flota.rpc.auth.rights import check_call
 from flota.rpc.contract import methods
-from flota.v1.audit_pb2 import AuditRecord, ListAuditRequest
+from flota.rpc.errors import InvalidArgument, PermissionDenied, ResourceExhausted
+from flota.v1.audit_pb2 import AuditRecord, ListAuditRequest, ReportCallRequest
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import RemoveNodeRequest, UpdateNodeRequest
+from flota.v1.objects_pb2 import Task
+from flota.v1.users_pb2 import UserRole
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 from tests.unit.manager.control.cluster import Cluster
 
@@ -67,3 +71,26 @@ async def test_records_without_an_index_keep_their_order_after_the_clock_was_set
     await cluster.store.update(lambda tx: audit.write(tx, [log._record(LOCAL, audit.Action("third", ""))]))
     records = (await log.ListAudit(ListAuditRequest(), None)).records
     assert [record.call for record in records] == ["first", "second", "third"]
+
+
+async def test_only_a_node_reports_calls_and_only_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    for caller in (LOCAL, Caller(Kind.CALLER_USER, user="ann", user_role=UserRole.USER_ROLE_ADMIN)):
+        with pytest.raises(PermissionDenied):
+            check_call(methods()["/flota.v1.Audit/ReportCall"], caller)
+    monkeypatch.setattr(audit, "_MAX_OF_NODE", 2)
+    cluster = Cluster()
+    node_id, log = await cluster.begin("m1"), Audit(cluster.store, cluster.clock)
+    await cluster.store.update(lambda tx: tx.create(Task(id="t", node_id=node_id, service_annotations={"name": "web"})))
+    set_caller(Caller(Kind.CALLER_WORKER, node_id))
+
+    async def report(workload: str, method: str = "Containers/CreateContainer") -> None:
+        await log.ReportCall(ReportCallRequest(workload=workload, method=f"/flota.v1.{method}"), None)
+
+    for arguments in (["user ann"], ["service web", "Control/RemoveService"]):
+        with pytest.raises(InvalidArgument):
+            await report(*arguments)
+    await report("service web")
+    await report("service bank")
+    with pytest.raises(ResourceExhausted):
+        await report("service web")
+    assert [record.who for record in log._waiting] == ["service web", f"node {node_id} for service bank"]
