@@ -8,11 +8,11 @@ from flota.stacks.compose.tree import Map
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig
 
-# The host in a URL, in HOST:PORT, and in a variable or flag such as DB_HOST.
+# The host in a URL, in HOST:PORT, and in a variable or flag such as DB_HOST or PGHOST.
 _HOSTS = (
     re.compile(r"://(?:[^/@\s]*@)?([\w.-]+)(?::\d+)?(?=[/?,\s]|$)"),
     re.compile(r"(?:^|[=,\s])([\w.-]+):\d{2,5}(?=[/,\s]|$)"),
-    re.compile(r"[_-]host=([\w.-]+)$", re.IGNORECASE),
+    re.compile(r"(?:[_-]|^PG|^DB)(?:host|hostname|addr|address)=([\w.-]+)$", re.IGNORECASE),
 )
 
 
@@ -28,10 +28,17 @@ def conflicts(key: str, specs: Mapping[str, ServiceSpec], services: Map) -> Iter
         elif may_share_node and port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS:
             yield f"its replicas share port {port.target_port}"
     yield from (f"it sets the sysctl {name}" for name in sorted(spec.task.container.sysctls) if name.startswith("net."))
+    servers = {name: server for server, server_spec in specs.items() for name in _dns_names(server_spec)}
     for client, client_spec in specs.items():
-        for server in sorted(_named_hosts(client_spec, services[client]) & specs.keys() - {client}):
+        hosts = _named_hosts(client_spec, services[client]) & servers.keys()
+        for server in sorted({servers[host] for host in hosts} - {client}):
             if key in (client, server):
                 yield f"{client} connects to {server} by name"
+
+
+def _dns_names(spec: ServiceSpec) -> list[str]:
+    names = [spec.annotations.name, *(alias for attachment in spec.task.networks for alias in attachment.aliases)]
+    return [*names, *(f"tasks.{name}" for name in names)]
 
 
 def _named_hosts(spec: ServiceSpec, service: Map) -> set[str]:

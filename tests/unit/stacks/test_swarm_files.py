@@ -88,6 +88,8 @@ def test_a_setting_that_cannot_work_is_left_out_with_a_warning(keys, warning):
         ("sysctls: [net.core.somaxconn=9]", "", "sysctl"),
         ("links: [db]", "", "web connects to db"),
         ("environment: [DB_HOST=db]", "", "web connects to db"),
+        ("environment: [PGHOST=s_db]", "", "web connects to db"),
+        ("command: 'run tasks.sql:5432'", "networks: {default: {aliases: [sql]}}", "web connects to db"),
         ("", "command: 'wget http://web/a'", "db connects to web"),
         ("environment: [DB_HOST=db], extra_hosts: ['db:127.0.0.1']", "", ""),
         ("ports: ['80:80', '81'], depends_on: [db], environment: [USER=db, 'URL=db://db:1234@localhost/db']", "", ""),
