@@ -110,14 +110,20 @@ _VERBS = {"create": "was created", "remove": "was removed", "running": "started"
 
 def counted(events: Sequence[SwarmEvent]) -> list[tuple[EventLine, int]]:
     """Return the newest line of each repeated event with its count, newest first."""
-    repeats: dict[tuple[str, str], list[EventLine]] = {}
-    for line in filter(None, map(tell, reversed(events))):
-        repeats.setdefault((line.what, line.text), []).append(line)
-    return [(lines[0], len(lines)) for lines in repeats.values()]
+    repeats: dict[tuple[str, str], list[SwarmEvent]] = {}
+    for event in reversed(events):
+        # A task that keeps failing moves from node to node.
+        if line := tell(event, nodes=()):
+            repeats.setdefault((line.what, line.text), []).append(event)
+    lines = []
+    for alike in repeats.values():
+        if line := tell(alike[0], sorted({event.attributes.get("node", "") for event in alike} - {""})):
+            lines.append((line, len(alike)))
+    return lines
 
 
-def tell(event: SwarmEvent) -> EventLine | None:
-    """One line for an event; None for events that the page omits."""
+def tell(event: SwarmEvent, nodes: Sequence[str]) -> EventLine | None:
+    """One line for an event that happened on `nodes`; None for events that the page omits."""
     attributes = event.attributes
     name = attributes.get("name", "") or event.id[:12]
     at = seconds_of(event.at)
@@ -128,8 +134,8 @@ def tell(event: SwarmEvent) -> EventLine | None:
             attributes.get("exitCode", "") and f"exit code {attributes['exitCode']}"
         )
         text = _VERBS.get(event.action, event.action)
-        if node := attributes.get("node", ""):
-            text += f" on {node}"
+        if nodes:
+            text += f" on {len(nodes)} nodes" if nodes[2:] else f" on {' and '.join(nodes)}"
         if reason:
             text += f": {brief(reason)}"
         name = name.removesuffix(f".{event.id}")

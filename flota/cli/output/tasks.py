@@ -79,7 +79,7 @@ def print_tasks(
     """Print `tasks`; `nodes` maps ids to hostnames; `why` adds the newest decision about each.
 
     `given_up` are the ids of tasks that should run but will not be restarted. With `compact`, a narrow terminal gets
-    fewer columns, so that a task without an error takes one line.
+    fewer columns, so that a task without an error takes one line. Global tasks are named after their nodes.
 
     Raises BadFlag for a bad template.
     """
@@ -88,10 +88,12 @@ def print_tasks(
     ordered.sort(key=lambda task: natural(display_name(task, no_resolve)))
     rows: list[dict[str, str]] = []
     table = form in (None, "") or str(form).startswith("table")
-    above = ""
+    above, compact = "", compact and is_for_people()
     names = task_names(ordered) if why and is_for_people() else {}
     for task in ordered:
         name = display_name(task, no_resolve)
+        if compact and not no_resolve and task.node_id in nodes:
+            name = min(name, name.replace(task.node_id, nodes[task.node_id]), key=len)
         row = _row(task, no_trunc, task.id in given_up)
         # Only tables show the restart states; scripts get Swarm's state names.
         if table and is_to_restart(task):
@@ -104,9 +106,9 @@ def print_tasks(
         rows.append(row)
         above = name
     columns = (*COLUMNS, _WHY) if why else COLUMNS
-    if compact and is_for_people():
+    if compact:
         cells = [[column.header for column in columns], *([row[column.field] for column in columns] for row in rows)]
-        echo(*table_lines(cells, optional=("ID", "DESIRED STATE", "IMAGE"), below="ERROR"), exact=True)
+        echo(*table_lines(cells, optional=("ID", "DESIRED STATE", "IMAGE", "PORTS"), below="ERROR"), exact=True)
         return
     print_rows(columns, rows, form, quiet, more_headers={_WHY.field: _WHY.header})
 

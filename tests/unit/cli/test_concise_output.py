@@ -48,6 +48,11 @@ def test_repeated_events_are_counted():
     assert [(line.what, line.at, count) for line, count in counted(events)] == [("a", 2, 2), ("b", 1, 1)]
 
 
+def test_the_same_failure_on_several_nodes_is_one_event():
+    events = [SwarmEvent(kind="task", action="failed", attributes={"name": "web.1", "node": node}) for node in "aba"]
+    assert [(line.text, count) for line, count in counted(events)] == [("failed on a and b", 3)]
+
+
 def test_a_digest_is_abbreviated_except_in_a_command():
     image = "web@sha256:" + "a" * 64
     assert brief(f"no {image}: flota image pull {image}") == f"no {image[:23]}: flota image pull {image}"
