@@ -54,6 +54,7 @@ _FORMS: Mapping[str, _Form] = {
     "OPTION": _Form("texts", simple_values.addresses, list, list),
     "PERCENT": _Form("text"),
     "SIZE": _Form("amount", simple_values.size),
+    "batch size": _number(),
     "command line": _Form("text_or_texts"),
     "duration or never": _DURATION,
     "http target": _Form("text"),
@@ -69,6 +70,8 @@ _FORMS: Mapping[str, _Form] = {
 def _form(setting: Setting) -> _Form:
     if setting.allowed:
         return _number(*setting.allowed)
+    if setting.key == "shm_size":
+        return _Form("amount", simple_values.or_ignored(simple_values.size))
     if form := _FORMS.get(setting.syntax or setting.value):
         return form
     if setting.repeated:

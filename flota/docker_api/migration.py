@@ -17,6 +17,7 @@ from flota.docker_api.translation import requests
 from flota.docker_api.translation.fields import Fields
 from flota.rpc.errors import FlotaError
 from flota.specs.errors import SpecError
+from flota.specs.ineffective import clean_overlay, clean_service
 from flota.specs.rules.images import check_insecure_registry, check_mirror
 from flota.specs.syntax.traefik import follow_labels, web_port
 from flota.v1.reverse_proxy import place_of
@@ -147,12 +148,9 @@ def _network(given: Json, here: Mapping[str, set[str]], configurations: Mapping[
     options = {key: value for key, value in (given.get("Options") or {}).items() if "vxlanid" not in key}
     if (given.get("IPAM") or {}).get("Config"):
         notes.append("it gets a new subnet")
-    return _step(
-        "network",
-        name,
-        lambda: requests.network_spec(Fields(given | {"Options": options, "IPAM": None})),
-        notes,
-    )
+    overlay = Fields(given | {"Options": options, "IPAM": None})
+    step = _step("network", name, lambda: requests.network_spec(overlay), notes)
+    return replace(step, notes=(*notes, *clean_overlay(step.spec))) if isinstance(step.spec, NetworkSpec) else step
 
 
 def _config(given: Json, here: Mapping[str, set[str]]) -> Step:
@@ -203,7 +201,7 @@ def _service(
     lacking = [f"{kind} {wanted}" for kind, wanted in needed if (kind, wanted) in missing]
     if lacking:
         return Step("service", name, None, f"it needs {', '.join(lacking)}, which cannot be made")
-    return Step("service", name, service, notes=tuple(_service_notes(service)))
+    return Step("service", name, service, notes=(*clean_service(service), *_service_notes(service)))
 
 
 def _service_notes(service: ServiceSpec) -> list[str]:

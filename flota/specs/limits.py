@@ -10,6 +10,7 @@ DEFAULT_REPLICAS_PER_NODE = 500
 # 0.001 CPU and 4 MiB: below that, the kernel's controllers do not work as expected.
 MIN_NANO_CPUS = 1_000_000
 MIN_MEMORY_BYTES = 4 << 20
+MAX_SIGNAL = 64
 ULIMITS = (
     "as", "core", "cpu", "data", "fsize", "locks", "memlock", "msgqueue", "nice", "nofile", "nproc", "rss", "rtprio",
     "rttime", "sigpending", "stack",

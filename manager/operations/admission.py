@@ -19,7 +19,7 @@ def check_known_to_all(tx: Transaction, spec: ServiceSpec) -> None:
     """Raises FailedPrecondition if the spec uses a feature that a manager would ignore."""
     for feature in features.used_by(spec):
         tx.check_feature(feature)
-    if needed := needed_feature(spec.task.container):
+    if needed := needed_feature(spec.task):
         tx.check_feature(needed)
     if any(one.count == ALL_OF_NODE for one in spec.task.resources.reservations.generic):
         tx.check_feature(features.ALL_GENERIC_RESOURCES)

@@ -21,6 +21,7 @@ from flota.manager.orchestrator.tasks import is_active, is_node_ready, is_shutti
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.store import ReadTables
 from flota.specs.defaults import MONITOR_SECONDS
+from flota.specs.limits import MAX_TASKS
 from flota.specs.rollout.lifecycle import Phase, classify, is_at_work, is_down
 from flota.specs.rollout.monitoring import is_crash_looping, monitor, ran_since
 from flota.specs.rollout.slots import host_of, is_global, way_back
@@ -66,7 +67,7 @@ class Budget:
         # Stopping a task that is not ready costs no availability.
         disrupted = self._disrupted if task is not None else {}
         keys = chain(disrupted, (key for key in reserved if key not in disrupted))
-        others = list(islice((key for key in keys if key != slot.key), parallelism))
+        others = list(islice((key for key in keys if key != slot.key), min(parallelism, MAX_TASKS)))
         if len(others) < parallelism:
             return None
         missing = next(filter(None, map(disrupted.get, others)), None)

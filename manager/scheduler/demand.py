@@ -139,7 +139,7 @@ class Demand:
             volumes=bound_volumes(task),
             copies=any(is_copied(mount) or is_leased(mount) for mount in spec.container.mounts),
             policy=needs_enforcement(task),
-            feature=ONE_OFF_TASKS if is_one_off(task) else needed_feature(spec.container),
+            feature=ONE_OFF_TASKS if is_one_off(task) else needed_feature(spec),
             devices=_devices(task, find_network),
             plain_networks=_has_plain_networks(task, find_network),
         )

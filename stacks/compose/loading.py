@@ -358,18 +358,20 @@ def drop_empty_keys(tree: Map) -> None:
         for entry in entries.values() if isinstance(entries, Map) else ():
             if section == "services" and isinstance(entry, Map):
                 entry.resets |= {key for key in _OF_IMAGE if key in entry and entry[key] is None}
-                _drop_empty_choices(entry.get("deploy"))
+                _normalize_choices(entry.get("deploy"))
             _forget(entry)
 
 
-def _drop_empty_choices(value: object) -> None:
+def _normalize_choices(value: object) -> None:
     if not isinstance(value, Map):
         return
     for key in list(value):
         if key in _DEFAULT_IF_EMPTY and value[key] == "":
             value.drop(key)
+        elif key == "endpoint_mode" and str(value[key]).lower() in ("vip", "dnsrr"):
+            value[key] = value[key].lower()
         elif key in ("restart_policy", "update_config", "rollback_config"):
-            _drop_empty_choices(value[key])
+            _normalize_choices(value[key])
 
 
 def _forget(value: object) -> None:

@@ -9,7 +9,6 @@ from typing import Any
 from flota.specs.findings import Finding, Severity
 from flota.specs.rules.templates import escaped, is_foreign_template
 from flota.specs.services.hooks import HOOKS
-from flota.specs.services.secret_variables import SECRETS_DIRECTORY
 from flota.specs.syntax.devices import parse_device
 from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
@@ -47,6 +46,7 @@ class Containers:
         _set_ulimits(container, service.get("ulimits", {}))
         container.devices.extend(map(parse_device, service.get("devices", ())))
         self._set_mounts(container, name, service, spot)
+        _drop_hidden_tmpfs(container, service, spot)
         self._set_files(container, service)
         for kind in HOOKS:
             getattr(container, kind).extend(map(_hook, service.get(kind, ())))
@@ -119,8 +119,6 @@ class Containers:
         thing: Map = self._tree[section][source]
         here = Spot(self._tree[section].place_of(source), (section, source))
         target = entry.get("target") or (source if section == "secrets" else f"/{source}")
-        if target.endswith("/") or ".." in target.split("/"):
-            target = posixpath.normpath(posixpath.join(SECRETS_DIRECTORY if section == "secrets" else "/", target))
         file = FileTarget(
             name=target, uid=entry.get("uid", "0"), gid=entry.get("gid", "0"), mode=int(entry.get("mode", "0444"), 8)
         )
@@ -150,10 +148,19 @@ def _host_line(text: str) -> str:
     return f"{address} {host}"
 
 
+def _drop_hidden_tmpfs(container: ContainerSpec, service: Map, spot: Spot) -> None:
+    # The mounts of `tmpfs` follow those of `volumes`.
+    targets = [posixpath.normpath(mount.target) for mount in container.mounts]
+    for index in reversed(range(len(service.get("volumes", ())), len(targets))):
+        if targets[index] in targets[:index]:
+            del container.mounts[index]
+            note(spot.of(service, "tmpfs"), f"{targets[index]} is ignored: another mount has the same target")
+
+
 def _set_ulimits(container: ContainerSpec, ulimits: Mapping[str, Any]) -> None:
     for name, value in ulimits.items():
         limits = value if isinstance(value, Map) else {"soft": value, "hard": value}
-        container.ulimits.append(Ulimit(name=name.lower(), soft=limits["soft"], hard=limits["hard"]))
+        container.ulimits.append(Ulimit(name=name, soft=limits["soft"], hard=limits["hard"]))
 
 
 def set_health_test(container: ContainerSpec, check: Mapping[str, Any]) -> None:

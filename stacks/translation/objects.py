@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from flota.specs.findings import Severity
+from flota.specs.ineffective import clean_overlay
 from flota.specs.rules.files import DEFAULT_GENERATED, check_file_head, check_file_spec
 from flota.specs.rules.network import check_network
 from flota.stacks.compose.files import read_bytes
@@ -12,7 +13,6 @@ from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.encodings import warning_of_mark
 from flota.stacks.fields import GENERATE
-from flota.stacks.translation.ineffective import clean_overlay
 from flota.stacks.translation.names import labels, object_name
 from flota.stacks.translation.spec_errors import FILE, NETWORK, refusing
 from flota.stacks.versions import GENERATED
@@ -54,7 +54,8 @@ def network_spec(stack: str, name: str, entry: Map, spot: Spot) -> NetworkSpec:
             )
         )
     if spec.driver.name == "overlay":
-        clean_overlay(spec, entry, spot)
+        for finding in clean_overlay(spec):
+            note(spot.of(entry, finding.key), finding)
     with refusing(entry, spot, NETWORK):
         check_network(spec)
     return spec

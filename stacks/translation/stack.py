@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from flota.specs.container_settings import health_test_warning
 from flota.specs.errors import within
 from flota.specs.findings import Finding, Severity
+from flota.specs.ineffective import clean_service
 from flota.specs.networks import shared_mode
 from flota.specs.rules.container import check_files
 from flota.specs.rules.service import check_service
@@ -30,7 +31,6 @@ from flota.stacks.translation.additions import collect_additions
 from flota.stacks.translation.builds import ambiguous_images, take_builds
 from flota.stacks.translation.containers import Containers, platform_of, set_health_test
 from flota.stacks.translation.ignored import ignored_keys
-from flota.stacks.translation.ineffective import clean_service
 from flota.stacks.translation.locations import located, locations
 from flota.stacks.translation.names import IMAGE, labels, object_name, scoped
 from flota.stacks.translation.objects import config_spec, network_spec, secret_spec
@@ -121,7 +121,8 @@ def _service(name: str, key: str, service: Map, spot: Spot, tree: Map, container
     if shared_mode.is_shared(mode):
         spec.annotations.labels[shared_mode.LABEL] = mode
     _set_dependencies(spec, name, service)
-    clean_service(spec, service, spot)
+    for finding in clean_service(spec):
+        note(spot.of(service, finding.key), finding)
     return spec
 
 

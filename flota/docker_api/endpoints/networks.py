@@ -18,6 +18,9 @@ from flota.docker_api.translation.machine import is_manager
 from flota.docker_api.translation.unsupported import refuse_of_bridge
 from flota.rpc.errors import NotFound, Unsupported
 from flota.specs.docker_api import responses
+from flota.specs.errors import did_you_mean
+from flota.specs.findings import Finding
+from flota.specs.ineffective import clean_overlay
 from flota.v1.containers_pb2 import CreateBridgeRequest, RemoveBridgeRequest
 from flota.v1.control_pb2 import (
     CreateNetworkRequest,
@@ -30,8 +33,9 @@ from flota.v1.control_pb2 import (
     RemoveNetworkRequest,
 )
 from flota.v1.local_pb2 import InfoRequest
-from flota.v1.network_options import BRIDGE, PREDEFINED
+from flota.v1.network_options import BRIDGE, ENCRYPTED_OPTION, PREDEFINED
 from flota.v1.objects_pb2 import Network, Task
+from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import PortConfig, TaskState
 
@@ -117,6 +121,12 @@ async def _inspect_of_swarm(call: Call) -> web.StreamResponse:
     return answer(shape)
 
 
+def _clean_overlay(spec: NetworkSpec) -> list[Finding]:
+    # Docker's client prints no warning of this request, so a mistyped `encrypted` is left for the managers to refuse.
+    unknown = spec.driver.options.keys() - {ENCRYPTED_OPTION}
+    return [] if any(did_you_mean(option.lower(), [ENCRYPTED_OPTION]) for option in unknown) else clean_overlay(spec)
+
+
 async def create(call: Call) -> web.StreamResponse:
     """Create a network. Scope: local for bridge (the default), swarm for overlay, either for macvlan and ipvlan."""
     given = await call.body()
@@ -124,6 +134,7 @@ async def create(call: Call) -> web.StreamResponse:
     name = spec.annotations.name
     if name in PREDEFINED:
         raise HttpFailure(403, f"operation is not permitted on predefined {name} network")
+    warnings = _clean_overlay(spec) if spec.driver.name == "overlay" else []
     match given.text("Driver") or BRIDGE:
         case "bridge":
             refuse_of_bridge(given)
@@ -137,7 +148,7 @@ async def create(call: Call) -> web.StreamResponse:
             raise Unsupported(
                 f"network driver {driver!r} is not supported: only bridge, overlay, macvlan and ipvlan are"
             )
-    return answer({"Id": made.id, "Warning": ""}, 201)
+    return answer({"Id": made.id, "Warning": "; ".join(warnings)}, 201)
 
 
 async def remove(call: Call) -> web.StreamResponse:

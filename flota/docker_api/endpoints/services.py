@@ -13,6 +13,7 @@ from flota.docker_api.translation import original_spec, requests
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.docker_api import responses
 from flota.specs.docker_json import keep_allow_lists, keep_ours
+from flota.specs.ineffective import clean_service
 from flota.specs.routing import earlier_releases
 from flota.specs.syntax import traefik
 from flota.v1 import features
@@ -109,7 +110,8 @@ async def create(call: Call) -> web.StreamResponse:
     """Create a service."""
     given = await call.body()
     spec = requests.service_spec(given)
-    warnings = [] if given.has("Routes") else await _follow_labels(call, spec, ServiceSpec())
+    warnings: list[str] = [*clean_service(spec)]
+    warnings += [] if given.has("Routes") else await _follow_labels(call, spec, ServiceSpec())
     spec.task.container.registry_auth = call.registry_auth()
     made = await call.backend.control.CreateService(
         CreateServiceRequest(spec=spec, as_given=original_spec.remember(given))
@@ -130,6 +132,7 @@ async def update(call: Call) -> web.StreamResponse:
     else:
         given = await call.body()
         request.spec.CopyFrom(requests.service_spec(given))
+        warnings += clean_service(request.spec)
         stored = await call.backend.control.GetService(GetServiceRequest(service_id=call.name()))
         keep_ours(given, request.spec, stored.service.spec)
         keep_allow_lists(request.spec.endpoint.ports, stored.service.spec.endpoint.ports)
@@ -141,7 +144,7 @@ async def update(call: Call) -> web.StreamResponse:
             request.spec.task.container.no_new_privileges = stored.service.spec.task.container.no_new_privileges
         request.as_given = original_spec.remember(given)
         if not given.has("Routes") or any(route.HasField("router") for route in request.spec.routes):
-            warnings = await _follow_labels(call, request.spec, stored.service.spec)
+            warnings += await _follow_labels(call, request.spec, stored.service.spec)
         warnings += await _stay_on_default_network(call, request.spec, stored.service)
         request.spec.task.container.registry_auth = call.registry_auth()
     done = await call.backend.control.UpdateService(request)

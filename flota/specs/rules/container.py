@@ -11,7 +11,7 @@ from functools import partial
 
 from flota.specs.enum_names import check_word
 from flota.specs.errors import BadValue, SpecError, check_each, within
-from flota.specs.limits import ULIMITS
+from flota.specs.limits import MAX_SIGNAL, ULIMITS
 from flota.specs.rules.images import check_image
 from flota.specs.rules.mounts import check_mounts
 from flota.specs.rules.names import check_duration, check_labels, check_unique, is_address
@@ -123,11 +123,11 @@ def check_signal(name: str) -> None:
         return
     upper = name.upper()
     if name.isascii() and name.isdigit():
-        known = 1 <= int(name) <= 64
+        known = 1 <= int(name) <= MAX_SIGNAL
     else:
         known = upper.removeprefix("SIG") in _SIGNALS or bool(_REALTIME.fullmatch(upper))
     if not known:
-        allowed = "a name like SIGTERM or a number from 1 to 64 is needed"
+        allowed = f"a name like SIGTERM or a number from 1 to {MAX_SIGNAL} is needed"
         raise SpecError.of("stop_signal", "stop signal", name, allowed)
 
 

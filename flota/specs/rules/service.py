@@ -179,7 +179,6 @@ def _check_count(path: str, field: str, count: int) -> None:
 
 def check_update(phase: str, config: UpdateConfig) -> None:
     """The update config; `phase` is update or rollback."""
-    _check_count(f"{phase}.parallelism", f"{phase} parallelism", config.parallelism)
     check_duration(f"{phase}.delay", f"{phase} delay", config.delay)
     check_duration(f"{phase}.monitor", f"{phase} monitor", config.monitor)
     check_duration(f"{phase}.deadline", f"{phase} deadline", config.deadline)

@@ -156,7 +156,7 @@ def _rollout(phase: str, words: str) -> tuple[Setting, ...]:
     return (
         Setting(f"{phase}.parallelism", f"--{phase}-parallelism", "INTEGER",
             f"Tasks that {words} replaces at the same time (1; 0 = all).", key=f"{key}.parallelism",
-            syntax="task count", default="1", label=f"{section}/Parallelism"),
+            syntax="batch size", default="1", label=f"{section}/Parallelism"),
         Setting(f"{phase}.delay", f"--{phase}-delay", "DURATION", "Delay between groups of tasks (0s).",
             key=f"{key}.delay", default="0s", label=f"{section}/Delay"),
         Setting(f"{phase}.failure_action", f"--{phase}-failure-action", "pause|continue|rollback",

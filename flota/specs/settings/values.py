@@ -129,7 +129,7 @@ _SYNTAXES: Mapping[str, Syntax] = {
     "signed": Syntax(_unchanged),
     "size or unlimited": Syntax(lambda text: -1 if text == "-1" else units.parse_size(text)),
     "swappiness": Syntax(_swappiness),
-    "task count": Syntax(_not_negative),
+    **dict.fromkeys(("batch size", "task count"), Syntax(_not_negative)),
 }
 
 

@@ -7,7 +7,7 @@ All parsers raise BadValue.
 from __future__ import annotations
 
 import re
-from decimal import Decimal, InvalidOperation
+from decimal import Decimal
 
 from google.protobuf.duration_pb2 import Duration
 
@@ -98,10 +98,11 @@ def format_size(size: int) -> str:
 
 
 def parse_cpus(text: str) -> int:
-    """Parse a number of CPUs into billionths of a CPU."""
+    """Parse a number of CPUs into billionths of a CPU. As in Docker, it may be a fraction such as 1/2."""
+    numerator, slash, denominator = text.strip().partition("/")
     try:
-        value = Decimal(text.strip())
-    except InvalidOperation:
+        value = Decimal(numerator) / int(denominator) if slash else Decimal(numerator)
+    except (ArithmeticError, ValueError):
         raise BadValue(text, CPUS_FORM) from None
     if not value.is_finite() or value < 0 or value > 1_000_000:
         raise BadValue(text, CPUS_FORM)

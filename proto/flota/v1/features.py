@@ -117,6 +117,8 @@ SHOWN_NOTES = Feature(7, "remembering the notes that a deploy has shown")
 STACK_ADDITIONS = Feature(7, "container_name, link aliases, tmpfs options and network_mode: host")
 BIND_PLACEMENT = Feature(7, "placing a task on a node that has its bind sources")
 ENV_FILE_CHOICE = Feature(7, "choosing the variables of `env_file: .env`")
+ADDRESS_SPACE_LIMIT = Feature(8, "the ulimit as")
+CONTAINER_TAGS = Feature(8, "a log tag with .Hostname, .Command or a .Container field")
 
 
 def supports(subject: Cluster | Node | None, feature: Feature) -> bool:

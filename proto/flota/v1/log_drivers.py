@@ -56,7 +56,11 @@ FACILITIES = (
 SIZE_OPTIONS = ("max-size", "cache-max-size")
 FORMATS = ("rfc3164", "rfc5424", "rfc5424micro")
 # The fields that a tag template may use.
-TAG_FIELDS = ("ID", "FullID", "Name", "ImageID", "ImageFullID", "ImageName", "DaemonName")
+_CONTAINER_FIELDS = (
+    "Hostname", "Command", "ContainerID", "ContainerName", "ContainerImageID", "ContainerImageName", "ContainerLabels",
+)  # fmt: skip
+TAG_FIELDS = ("ID", "FullID", "Name", "ImageID", "ImageFullID", "ImageName", "DaemonName", *_CONTAINER_FIELDS)
+_TEMPLATES = ("tag", "loki-external-labels")
 _FIELD = re.compile(r"\{\{[^}]*?\.(\w+)")
 _SWITCHES = {"": False, "true": True, "1": True, "t": True, "false": False, "0": False, "f": False}
 _UNITS = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
@@ -99,6 +103,12 @@ def check(driver: Driver) -> None:
             _tried(option, read, option, options[option])
     for option, check in _TOGETHER.get(driver.name, {}).items():
         _tried(option, check, options)
+
+
+def uses_container_fields(driver: Driver) -> bool:
+    """Whether a template has a field that workers before release 0.6.0 refuse."""
+    fields = (field for option in _TEMPLATES for field in _FIELD.findall(driver.options.get(option, "")))
+    return driver.name != NONE and any(field in _CONTAINER_FIELDS for field in fields)
 
 
 def _tried(option: str, function: Callable[..., object], *arguments: object) -> None:
@@ -242,7 +252,7 @@ _VALUES: dict[str, Callable[[str, str], object]] = {
     **dict.fromkeys(("compress", "fluentd-request-ack", "fluentd-sub-second-precision"), switch),
     "loki-tls-insecure-skip-verify": switch,
     **dict.fromkeys(("labels-regex", "env-regex"), _pattern),
-    **dict.fromkeys(("tag", "loki-external-labels"), _template),
+    **dict.fromkeys(_TEMPLATES, _template),
     "syslog-format": _one_of("", *FORMATS),
     "gelf-compression-type": _one_of("gzip", "zlib", "none"),
     "gelf-compression-level": _level,

@@ -26,6 +26,7 @@ from flota.stacks.compose.canonical.simple_values import (
     texts,
     unless_empty,
 )
+from flota.stacks.compose.confidential import derived
 from flota.stacks.compose.tree import Items, Map, Spot, text_of
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.errors import ComposeError
@@ -40,6 +41,9 @@ def file_mode(value: Any, spot: Spot) -> str:
         mode = value if isinstance(value, int) else octal_mode(text_of(value).removeprefix("0o"), value)
     except BadValue as error:
         raise spot.bad(error) from None
+    if 0o7777 < mode <= 0o177777:
+        # The whole of st_mode, as git prints it: 0100644.
+        mode &= 0o777
     if not 0 <= mode <= 0o7777:
         spot.fail(f"{text_of(value)!r} is not an octal mode such as 0444")
     return f"{mode:04o}"
@@ -128,9 +132,15 @@ def depends_on(value: Any, spot: Spot) -> Map:
 def environment(value: Any, spot: Spot) -> Map:
     """A mapping of variables; None where the value comes from the environment of the deploy command."""
     made: Map = pairs(None)(value, spot)
-    for key in made:
-        if not key or "=" in key:
-            spot.of(made, key).fail(f"{key!r}: a variable's name is needed, without '='")
+    for key in list(made):
+        name, equals, start = key.partition("=")
+        if not name:
+            spot.of(made, key).fail(f"{key!r}: a variable's name is needed")
+        if equals:
+            note(spot.of(made, key), f"a name ends at the first '=', so this sets {name}")
+            rest = made[key]
+            made.put(name, start if rest is None else derived(f"{start}={rest}", rest), made.place_of(key))
+            made.drop(key)
     return made
 
 
@@ -141,6 +151,9 @@ def extra_hosts(value: Any, spot: Spot) -> Items:
         for host, addresses in value.items():
             here = spot.of(value, host)
             for address in addresses if isinstance(addresses, Items) else [addresses]:
+                if address == "":
+                    note(here, f"{host!r} is ignored, because it has no address")
+                    continue
                 made.put(f"{host}={_host_address(text_of(address), here)}", here.place)
         return made
     for index, each in enumerate(value):
@@ -188,8 +201,8 @@ def ulimits(value: Any, spot: Spot) -> Map:
 
 
 def _ulimit(value: Any, spot: Spot) -> int | Map:
-    """One limit, or {soft, hard}; -1 is unlimited."""
-    number = count(-1)
+    """One limit, or {soft, hard}; a negative one is unlimited."""
+    number = count(-(2**63))
     if not isinstance(value, Map):
         return int(number(value, spot))
     limits: Map = fields({"soft": number, "hard": number})(value, spot)

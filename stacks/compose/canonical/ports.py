@@ -20,6 +20,7 @@ from flota.specs.syntax.ports import (
     published_ports,
 )
 from flota.stacks.compose.tree import Items, Map, Spot, copy, text_of
+from flota.stacks.compose.value_warnings import note
 from flota.v1.types_pb2 import PortConfig
 
 
@@ -28,6 +29,9 @@ def ports(value: Any, spot: Spot) -> Items:
     made = Items(value.place)
     for index, each in enumerate(value):
         here = spot.of(value, index)
+        if isinstance(each, Map) and "target" not in each:
+            note(here, "the port is ignored, because it has no target")
+            continue
         try:
             entries = _long_ports(each) if isinstance(each, Map) else _short_ports(_text(each), here)
         except BadValue as error:

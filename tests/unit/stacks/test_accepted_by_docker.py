@@ -2,6 +2,9 @@
 
 import pytest
 
+from flota.specs.ineffective import clean_service
+from flota.specs.services.worker_features import needed_feature
+from flota.v1.specs_pb2 import ServiceSpec
 from tests.unit.stacks.helpers import stack
 
 
@@ -16,6 +19,8 @@ def translated(keys="", network=""):
         "hostname: web.",
         "stop_signal: SIGIOT",
         "dns_search: ['a.example b.example', .example.com]",
+        "deploy: {update_config: {parallelism: 9999999}}",
+        "logging: {options: {tag: '{{.ContainerName}}'}}",
         "ulimits: {as: -1}",
         "labels: {'a=b': c, 'a ': c}",
         "deploy: {mode: global, placement: {max_replicas_per_node: 1}}",
@@ -35,6 +40,16 @@ def test_a_value_is_kept(keys):
     ("keys", "meaning", "warns"),
     [
         ("ulimits: {NOFILE: 1000}", "ulimits: {nofile: 1000}", False),
+        ("ulimits: {core: -2}", "ulimits: {core: -1}", False),
+        ("environment: {A=B: c}", "environment: [A=B=c]", False),
+        ("configs: [{source: c, mode: 0100644}]", "configs: [{source: c, mode: 0644}]", False),
+        ("deploy: {endpoint_mode: DNSRR}", "deploy: {endpoint_mode: dnsrr}", False),
+        ("cpus: 1/2", "cpus: 0.5", False),
+        ("stop_signal: '99'", "", True),
+        ("ports: [{published: 81}]", "", True),
+        ("extra_hosts: {db: ''}", "", True),
+        ("shm_size: lots", "", True),
+        ("devices: ['/dev/null:/dev/x', '/dev/zero:/dev/x']", "devices: ['/dev/zero:/dev/x']", True),
         ("labels: ['']", "", False),
         ("ports: ['81:80/']", "ports: ['81:80']", False),
         ("configs: [{source: c, target: /etc/../x/}]", "configs: [{source: c, target: /x}]", False),
@@ -72,3 +87,19 @@ def test_only_the_dependency_that_closes_a_cycle_is_ignored():
     result = stack("services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}")
     assert [(spec.annotations.name, len(spec.depends_on)) for spec in result.services] == [("s_b", 0), ("s_a", 1)]
     assert "s_a → s_b → s_a" in result.warnings[0]
+
+
+def test_the_values_that_dockers_client_passes_on_are_cleaned():
+    def spec(**container):
+        return ServiceSpec(task={"container": container})
+
+    ulimits = [{"name": "core", "soft": limit, "hard": limit} for limit in (1, 2)]
+    sent = spec(hosts=[" db"], labels={"": ""}, ulimits=ulimits, secrets=[{"file": {"name": "../x", "mode": 0o100640}}])
+    sent.endpoint.ports.add(published_port=81)
+    assert [finding.key for finding in clean_service(sent)] == ["extra_hosts", "ulimits", "ports"]
+    assert sent.task == spec(ulimits=ulimits[1:], secrets=[{"file": {"name": "/run/x", "mode": 0o640}}]).task
+
+
+@pytest.mark.parametrize("keys", ["ulimits: {as: -1}", "logging: {options: {tag: '{{.Hostname}}'}}"])
+def test_a_task_avoids_the_workers_that_would_reject_it(keys):
+    assert needed_feature(translated(keys).services[0].task).level == 8

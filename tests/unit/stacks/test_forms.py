@@ -178,7 +178,6 @@ secrets: {s: {file: s.txt}, t: {external: true}}
         ("ports: ['target=80']", "ports[0]: invalid value 'target=80': in a file the long form is"),
         ("ports: [{target: 80, host_ip: h}]", "ports[0]: invalid value"),
         ("ports: [{target: '80-81', published: '80-90'}]", "ports[0]: invalid value"),
-        ("ports: [{published: 80}]", "ports[0]: target: is missing"),
         ("ports: [{target: 80, mode: hots}]", "ports[0]: invalid value"),
         ("ports: ['80:80', '80:81']", "ports[1]: port 80/tcp is published twice"),
         ("volumes: ['a:b:c:d']", "volumes[0]: invalid value 'a:b:c:d': [SOURCE:]TARGET[:OPTIONS] is needed"),

@@ -71,9 +71,9 @@ def test_a_data_folder_without_a_writer_causes_a_warning() -> None:
 def test_only_writable_shipped_files_cause_a_warning_and_need_a_newer_worker() -> None:
     write("a")
     reading, writing = stack_with("./a:/a:ro"), stack_with("./a:/a")
-    assert (reading.warnings, needed_feature(reading.services[0].task.container)) == ([], None)
+    assert (reading.warnings, needed_feature(reading.services[0].task)) == ([], None)
     assert "writes to /a end with the task" in writing.warnings[0]
-    assert needed_feature(writing.services[0].task.container) == features.SHIPPED_FILES
+    assert needed_feature(writing.services[0].task) == features.SHIPPED_FILES
 
 
 @pytest.mark.parametrize(

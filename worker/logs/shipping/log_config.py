@@ -10,7 +10,7 @@ from pathlib import Path
 
 from flota.specs.ownership import STACK, queue_owner
 from flota.specs.services.task_templates import template_functions
-from flota.templates import Row, Template, TemplateError
+from flota.templates import Row, Strings, Template, TemplateError
 from flota.v1 import ids, log_drivers
 from flota.v1.container_labels import container_labels
 from flota.v1.objects_pb2 import Task
@@ -94,6 +94,13 @@ def order_of(
             "ImageFullID": image_id,
             "ImageName": image,
             "DaemonName": "docker",
+            "Hostname": host,
+            "Command": command,
+            "ContainerID": container_id,
+            "ContainerName": f"/{name}",
+            "ContainerImageID": image_id,
+            "ContainerImageName": image,
+            "ContainerLabels": Strings(labels),
         }
     )
 

@@ -70,7 +70,7 @@ def test_a_setting_that_older_workers_lack_needs_a_feature():
         task=spec.container.healthcheck.http:'80'      | True
         task=spec.container.healthcheck.tcp:80         | True
     """
-    check(table, lambda case: worker_features.needed_feature(case.task.spec.container) is not None)
+    check(table, lambda case: worker_features.needed_feature(case.task.spec) is not None)
 
 
 def test_a_global_service_warns_of_nodes_that_only_its_platforms_exclude():

@@ -11,7 +11,7 @@ from flota.specs.services.task_templates import has_former_slice
 from flota.specs.services.worker_features import needed_feature
 from flota.v1 import features
 from flota.v1.objects_pb2 import Task
-from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
+from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_only_a_service_task_without_a_kind_has_the_former_slice():
 
 @pytest.mark.parametrize("hook", ["pre_start", "post_start", "pre_stop"])
 def test_each_hook_needs_a_worker_that_runs_hooks(hook):
-    assert needed_feature(ContainerSpec(**{hook: [{"command": ["true"]}]})) == features.HOOKS
+    assert needed_feature(TaskSpec(container={hook: [{"command": ["true"]}]})) == features.HOOKS
 
 
 @pytest.mark.parametrize(

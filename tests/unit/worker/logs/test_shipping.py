@@ -202,7 +202,7 @@ async def test_two_containers_ship_to_one_collector_with_their_own_tags(node: No
     await asyncio.to_thread(collector.open)
     address = {"syslog-address": f"tcp://127.0.0.1:{collector.port}"}
     one = await node.container("one", order("syslog", tag="one", **address))
-    two = await node.container("two", order("syslog", tag="two/{{.Name}}", **address))
+    two = await node.container("two", order("syslog", tag="two{{.ContainerName}}", **address))
     one.write("a")
     two.write("b")
     assert {(message[3], message[4]) for message in await until(collector, 2)} == {
