@@ -196,7 +196,7 @@ async def _of_files(session: Session, stack: Stack) -> list[Finding]:
     if stack.is_too_large_for_leader or not (stack.notes or stack.additions):
         return [*warnings, *stack.notes]
     cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    if features.supports(cluster, features.STACK_RUNS):
+    if features.supports(cluster, features.STACK_RUNS) and not features.supports(cluster, features.STACK_ADDITIONS):
         # A leader before 0.5.0 drops the additions without a finding.
         warnings += apply_additions(copy.copy(stack), {}, cluster)
     return warnings if features.supports(cluster, features.SHOWN_NOTES) else [*warnings, *stack.notes]

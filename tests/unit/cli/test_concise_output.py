@@ -28,6 +28,18 @@ def test_findings_of_one_kind_are_one_line(working, flota, tmp_path, flag):
     assert volumes.endswith("/a/node_modules in a, /b/node_modules in b, /c/node_modules in c")
 
 
+def test_only_the_leader_says_whether_host_mode_applies(working, flota, tmp_path):
+    def deploy(name, ports):
+        (file := tmp_path / "compose.yml").write_text(f"services: {{a: {{image: x, network_mode: host, {ports}}}}}")
+        return flota("stack", "deploy", "--detach", "--resolve-image=never", "-c", str(file), name).err
+
+    assert deploy("new", "ports: ['81:80']").count("host is ignored") == 1
+    deploy("old", "")
+    notes = deploy("old", "ports: ['82:80']")
+    assert "host stays in effect" in notes
+    assert "is ignored" not in notes
+
+
 def test_a_changed_port_is_one_row():
     old = with_ports("'80:80', '90:90'")
     new = with_ports("{published: 81, target: 80, mode: host}, {published: 90, target: 90, mode: host}")
