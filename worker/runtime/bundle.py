@@ -138,7 +138,7 @@ def process(container: Container, account: Account, command: list[str], machine:
     """Return the `process` section of config.json, which later execs also use. Raises BadContainer."""
     spec = container.task.spec.container
     env = [entry for entry in environment(container) if entry != "HOME="]
-    if account.home and not any(entry.startswith("HOME=") for entry in env):
+    if not any(entry.startswith("HOME=") for entry in env):
         env.append(f"HOME={account.home}")
     try:
         capabilities = (

@@ -9,7 +9,7 @@ monitor it.
 
 import asyncio
 from contextlib import nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,7 @@ from flota.worker.runtime import (
     monitor,
     mount_config,
     mount_points,
+    mounted_passwd,
     mounts,
     network_shares,
     new_volumes,
@@ -89,14 +90,16 @@ class Maker:
         users = self._users_of(container)
         assemble = partial(rootfs.assemble, container, paths, self.mounter, self._lookups, users)
         write_bundle = partial(self._write_bundle, container, paths)
+        replaces_passwd = any(file.path == mounted_passwd.PATH for file in container.files)
         async with self._limiter.slot():
-            if not container.task.spec.container.mounts and not container.image.volumes:
+            if not (container.task.spec.container.mounts or container.image.volumes or replaces_passwd):
                 config, fault = await self.mounter.call(lambda: write_bundle(*assemble(), []))
                 return await self._finish(container, paths, config, fault), False
             account, own = await self.mounter.call(assemble)
         has_new_volume = await asyncio.to_thread(new_volumes.needs_one, container, self.volumes)
         # Volumes may be slow: they copy the image's files, or are mounted from a server.
         wanted = await self._wanted_mounts(container, paths, account)
+        account = await mounted_passwd.with_home(account, (*own, *wanted))
         has_new_volume = has_new_volume or await new_volumes.is_any_empty(container, self.volumes)
         async with self._limiter.slot():
             config, fault = await self.mounter.call(write_bundle, account, own, wanted)
@@ -145,20 +148,15 @@ class Maker:
     ) -> tuple[dict[str, Any], BadProgram | None]:
         """Write config.json. Return its content, and the explanation to give if the program does not start."""
         spec, users = container.task.spec.container, self._users_of(container)
-        placed = mount_points.resolve(paths.rootfs, mount_config.arrange(wanted, files))
-        targets = mount_points.targets_of(placed)
+        arranged = mount_config.arrange(wanted, files)
         with users.acting() if users is not None else nullcontext():
-            mount_points.make_parents(paths.rootfs, targets)
-            if not mount_points.is_mounted(paths.rootfs, targets, "/etc/mtab"):
-                rootfs.replace_stale_mount_table(paths)
-        if mount_points.is_mounted(paths.rootfs, targets, "/etc/passwd"):
-            account = replace(account, home="")
+            rootfs.reset_generated_files(paths, {mount.target for mount in arranged})
+            placed = mount_points.resolve(paths.rootfs, arranged)
+            mount_points.make_parents(paths.rootfs, mount_points.targets_of(placed))
         found = devices.find(spec.devices) if not spec.privileged else devices.everything()
         own = users.path if users is not None else None
         config = bundle.configuration(container, account, placed, paths.rootfs, self.machine, found, own)
         _locate_dotted_program(config["process"], container, paths)
-        if fault := self._lookups.program_fault(container, paths.rootfs, targets):
-            config["annotations"] |= start_failures.annotations(container, fault)
         if container.options is not None:
             host_options.add(config, container.options)
             if "io" in self.machine.missing_controllers:
@@ -167,6 +165,10 @@ class Maker:
             catalogue = self.described_devices.read()
             names = cdi.chosen(catalogue, given, of_service=bool(container.task.service_id))
             cdi.add(config, catalogue, names)
+        targets = frozenset(mount["destination"] for mount in config["mounts"])
+        restricted = _on_host(account, users) if account.uid else None
+        if fault := self._lookups.program_fault(container, paths.rootfs, targets, restricted):
+            config["annotations"] |= start_failures.annotations(container, fault)
         small_files.write(paths.config, self.filters.text(config).encode())
         if container.log.kept:
             _prepare_log(container, paths)
@@ -272,6 +274,11 @@ class Maker:
                 f"invalid volume-subpath {mount.volume_subpath!r} of volume {mount.source}: {error.strerror}"
             ) from None
         return mount_config.directory(mount, str(part))
+
+
+def _on_host(account: Account, users: UserNamespace | None) -> Account:
+    uid, gid = (users.ids.first_user, users.ids.first_group) if users is not None else (0, 0)
+    return Account(uid + account.uid, gid + account.gid, tuple(gid + group for group in account.groups), "")
 
 
 def _locate_dotted_program(process: dict[str, Any], container: Container, paths: ContainerPaths) -> None:

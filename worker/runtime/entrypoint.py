@@ -15,6 +15,7 @@ from pathlib import Path
 
 from flota.worker.runtime import rootfs_paths
 from flota.worker.runtime.container import BadProgram
+from flota.worker.runtime.users import Account
 
 _HEAD = 4096
 _BINFMT_MISC = Path("/proc/sys/fs/binfmt_misc")
@@ -25,10 +26,20 @@ _MACHINES |= {183: "aarch64", 243: "riscv64", 258: "loongarch64"}
 _ALSO = {"x86_64": {"i386"}, "aarch64": {"arm"}}
 
 
-def check(root: Path, program: str, directory: str, search: Sequence[str], covered: Callable[[str], bool]) -> None:
+def check(
+    root: Path,
+    program: str,
+    directory: str,
+    search: Sequence[str],
+    covered: Callable[[str], bool],
+    *,
+    account: Account | None = None,
+    has_init: bool = False,
+) -> None:
     """Resolve `program` with the working directory `directory` and PATH `search`, and check it. Raises BadProgram.
 
-    `covered` returns whether a container path is on a mount, and thus not in the image.
+    `covered` returns whether a container path is on a mount, and thus not in the image. `account` has the user's IDs
+    on the host, and is None for root.
     """
     if any(map(covered, _places(program, directory, search))):
         return
@@ -42,8 +53,13 @@ def check(root: Path, program: str, directory: str, search: Sequence[str], cover
         raise _bad(found, "is not a file")
     if not mode & 0o111:
         raise _bad(found, f"is not executable: its mode is {stat.S_IMODE(mode):04o}")
+    if account is not None and not _may_execute(account, file.lstat()):
+        raise _bad(found, f"is not executable for the container's user: its mode is {stat.S_IMODE(mode):04o}")
     with file.open("rb") as content:
         head = content.read(_HEAD)
+    if has_init and not head.startswith((b"#!", b"\x7fELF")):
+        # The init process calls execvp(3), which passes such a file to the shell.
+        return
     needed = _needed(found, head)
     path = posixpath.join(directory, needed)
     if needed and not covered(path) and not rootfs_paths.is_there(root, path):
@@ -63,6 +79,12 @@ def _places(program: str, directory: str, search: Sequence[str]) -> list[str]:
 def _is_executable(file: Path) -> bool:
     mode = file.lstat().st_mode
     return stat.S_ISREG(mode) and bool(mode & 0o111)
+
+
+def _may_execute(account: Account, file: os.stat_result) -> bool:
+    if file.st_uid == account.uid:
+        return bool(file.st_mode & stat.S_IXUSR)
+    return bool(file.st_mode & (stat.S_IXGRP if file.st_gid in account.groups else stat.S_IXOTH))
 
 
 def _bad(program: str, problem: str, *, is_missing: bool = False) -> BadProgram:

@@ -50,7 +50,7 @@ def process_of(config: dict[str, Any], wanted: Execution, root: Path, available:
     bounding = sorted(available) if wanted.privileged else base["capabilities"]["bounding"]
     groups = [group for group in annotations.get(bundle.GROUPS, "").split(":") if group]
     account = _account(wanted, base, groups, root)
-    if wanted.user and "HOME" in values:
+    if account.uid != base["user"]["uid"]:
         values["HOME"] = annotations.get(bundle.HOME) or account.home
     held = bounding if account.uid == 0 or wanted.privileged else []
     result["user"] = {"uid": account.uid, "gid": account.gid, "additionalGids": list(account.groups)}

@@ -33,10 +33,14 @@ class ImageLookups:
         question = (spec.user or container.image.user, tuple(spec.groups))
         return _once(self._accounts, container, question, partial(_account, rootfs, *question))
 
-    def program_fault(self, container: Container, rootfs: Path, targets: frozenset[str]) -> BadProgram | None:
+    def program_fault(
+        self, container: Container, rootfs: Path, targets: frozenset[str], account: Account | None = None
+    ) -> BadProgram | None:
         """Return why the program is unlikely to start, given mounts at `targets`. Raises BadContainer."""
-        question = (bundle.arguments(container)[0], bundle.directory(container), bundle.search_path(container), targets)
-        return _once(self._programs, container, question, partial(_program_fault, rootfs, *question))
+        lookup = (bundle.arguments(container)[0], bundle.directory(container), bundle.search_path(container))
+        has_init, covered = container.task.spec.container.init, partial(mount_points.is_mounted, rootfs, targets)
+        check = partial(entrypoint.check, rootfs, *lookup, covered, account=account, has_init=has_init)
+        return _once(self._programs, container, (lookup, targets, account, has_init), partial(_fault_of, check))
 
 
 def _once(known: dict[Hashable, T], container: Container, question: Hashable, poll: Callable[[], T]) -> T:
@@ -59,12 +63,10 @@ def _account(rootfs: Path, user: str, groups: Sequence[str]) -> Account:
         raise BadContainer(str(error)) from None
 
 
-def _program_fault(
-    rootfs: Path, program: str, directory: str, search: Sequence[str], targets: frozenset[str]
-) -> BadProgram | None:
+def _fault_of(check: Callable[[], None]) -> BadProgram | None:
     try:
         with suppress(OSError):
-            entrypoint.check(rootfs, program, directory, search, partial(mount_points.is_mounted, rootfs, targets))
+            check()
     except BadProgram as fault:
         return fault.with_traceback(None)
     return None

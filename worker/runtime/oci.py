@@ -34,9 +34,17 @@ _HYBRID = (
     "Unmount it where the daemon is started (unshare -m, then umount /sys/fs/cgroup/unified), or boot with cgroup v2 "
     "alone"
 )
+# How crun and runc report a program that they cannot execute. The first line has the texts of Debian 13's crun.
+_NOT_EXECUTABLE = re.compile(
+    r"the path `.*` (exists but it is not executable|is not a regular file)|"
+    r"(open executable|process: exec\b.*): (permission denied|operation not|is a dir)",
+    re.IGNORECASE,
+)
 # Errors of crun and runc for an unusable program or working directory, or for a container at its resource limits.
 _CONTAINERS_FAULT = re.compile(
-    r'executable file|open executable|exec: \\?"|exec format|chdir|temporarily unavailable|oom-killed', re.IGNORECASE
+    r'executable file|open executable|exec: \\?"|exec format|chdir|temporarily unavailable|oom-killed|'
+    + _NOT_EXECUTABLE.pattern,
+    re.IGNORECASE,
 )
 # Texts of temporary errors. After any other runtime error, a retry does not help.
 _TEMPORARY = (
@@ -232,7 +240,7 @@ def error_from(output: str) -> ContainerError:
     """The error for a failure of the program, from its output."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     text = lines[-1] if lines else "the runtime printed no reason"
-    if re.search(r"(open executable|process: exec\b.*): (permission denied|operation not|is a dir)", text, re.I):
+    if _NOT_EXECUTABLE.search(text):
         text = "the file of the program to run has no permission to be executed (chmod +x), or its mount is noexec"
         return BadProgram(f"the container could not be created: {text}", "has no permission to be executed")
     if re.search(r"executable file .*not found|open executable|process: exec: .*: stat ", text):

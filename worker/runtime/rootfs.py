@@ -18,7 +18,7 @@ Runs on the mounting thread. Removing the container's two directories removes ev
 
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
@@ -191,11 +191,21 @@ def _link_with_id(file: Path, docker_id: str) -> Path:
     return link
 
 
-def replace_stale_mount_table(paths: ContainerPaths) -> None:
-    """Replace a regular /etc/mtab from the image with the usual link, as Docker does. Raises OSError."""
+def reset_generated_files(paths: ContainerPaths, mount_targets: Collection[str]) -> None:
+    """Replace what an image has kept of its build machine's generated files, as Docker does. Raises OSError.
+
+    A link at /etc/resolv.conf may lead to a place that another mount hides, and a regular /etc/mtab is stale.
+    """
+    directory = rootfs_paths.resolve(paths.rootfs, "/etc")
+    for name in ("hosts", "hostname", "resolv.conf"):
+        if (file := directory / name).is_symlink():
+            file.unlink()
+            file.touch(0o644)
     name, target = _MOUNTS
-    file = rootfs_paths.resolve(paths.rootfs, "/etc") / "mtab"
-    if not file.is_symlink() and file.is_file() and not os.path.lexists(paths.state / "upper" / name):
+    file = directory / "mtab"
+    if f"/{name}" in mount_targets or file.is_symlink():
+        return
+    if file.is_file() and not os.path.lexists(paths.state / "upper" / name):
         file.unlink()
         file.symlink_to(target)
 

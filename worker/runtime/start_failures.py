@@ -1,7 +1,8 @@
 """Explains the exit of a container whose program could not be executed.
 
 The runtime or the init process then exits with 1, as any program might. The cause that entrypoint.py suspects is kept
-in the annotations of config.json, and is reported only if the container's log confirms a failed execve(2).
+in the annotations of config.json, and is reported if the container's log confirms a failed execve(2). A container
+without a log, such as a one-off task, is judged by its exit code alone.
 """
 
 import json
@@ -40,6 +41,8 @@ def explain(ended: Exit, paths: ContainerPaths) -> Exit:
 
 
 def _is_confirmed(log: Path) -> bool:
+    if not log.exists():
+        return True
     with log.open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
         return _EXEC_FAILED.search(file.read()) is not None

@@ -22,7 +22,6 @@ class Account:
     # The supplementary groups. They include `gid`, so that a process cannot drop its primary group to open files that
     # deny access to that group.
     groups: tuple[int, ...]
-    # Empty if the runtime has to look it up, because /etc/passwd is on a mount.
     home: str
 
 

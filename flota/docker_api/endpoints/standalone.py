@@ -49,8 +49,11 @@ from flota.v1.types_pb2 import NetworkAttachmentConfig
 _FORBIDDEN = re.compile("already exists in network|Address already in use|not manually attachable")
 # flota's error → the text that Docker's CLI maps to exit status 127 or 126.
 _PROGRAM_ERRORS = (
-    (re.compile("the program to run, .* not in the image"), "executable file not found in $PATH"),
-    (re.compile("the program to run, .* is not (a file|executable)"), "permission denied"),
+    (
+        re.compile("the program to run, .* not in the image|executable file `.*` not found"),
+        "executable file not found in $PATH",
+    ),
+    (re.compile("the program to run, .* is not (a file|executable)|no permission to be executed"), "permission denied"),
 )
 
 

@@ -204,7 +204,9 @@ async def test_a_start_is_explained_only_if_it_has_failed(
 ) -> None:
     (world.layers / "base/start").write_text(f"{script}\n")
     (world.layers / "base/start").chmod(0o755)
-    assert error in (await run(runtime, world.container("/start", init=init))).describe()
+    # One-off tasks have no log.
+    for log in (Log(), Log(kept=False)):
+        assert error in (await run(runtime, world.container("/start", init=init, log=log))).describe()
 
 
 async def test_the_command_defaults_to_the_images_and_is_required(world: World, runtime: Runtime) -> None:

@@ -280,3 +280,14 @@ async def test_a_config_behind_a_symlink_is_renewed(world: World, runtime: Runti
     container = await running(runtime, world.container("sleep", "1000", files=(old,)))
     assert await runtime.renew_files(container.id, (new,))
     assert (await runtime.execute(container.id, ["cat", "/srv/conf"], limit=60)).output == "new"
+
+
+async def test_a_user_that_a_mounted_passwd_lacks_has_a_home(world: World, runtime: Runtime) -> None:
+    passwd = PlacedFile("/etc/passwd", b"guest:x:7:7::/guest:/bin/sh\n", 0, 0, 0o444)
+    assert await said(world, runtime, world.container("echo $HOME", user="4321", files=(passwd,))) == ["/"]
+
+
+async def test_a_generated_file_replaces_a_link_into_a_mount(world: World, runtime: Runtime) -> None:
+    (world.layers / "base/etc/hostname").symlink_to("/var/lib/state/hostname")
+    container = world.container("cat /etc/hostname", mounts=[Mount(type=Mount.TYPE_TMPFS, target="/var/lib/state")])
+    assert await said(world, runtime, container) == [container.hostname]

@@ -198,6 +198,8 @@ def test_mounts_below_a_directory() -> None:
     ("output", "kind"),
     [
         ("2024 warning\nexecutable file `x` not found in $PATH: No such file or directory\n", BadProgram),
+        ("the path `/x` exists but it is not executable: Operation not permitted", BadProgram),
+        ("the path `/etc` is not a regular file: Operation not permitted", BadProgram),
         ("mkdir `/sys/fs/cgroup/x`: No space left on device", ContainerError),
         ("", BadContainer),
     ],

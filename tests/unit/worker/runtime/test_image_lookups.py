@@ -7,6 +7,7 @@ import pytest
 
 from flota.worker.runtime import mounts
 from flota.worker.runtime.image_lookups import ImageLookups
+from flota.worker.runtime.users import Account
 from tests.unit.worker.runtime.bundles import GROUP, PASSWD, container
 
 
@@ -43,6 +44,18 @@ def test_a_cached_program_check_does_not_apply_to_other_specs(root, good, mounte
     lookups = ImageLookups()
     assert lookups.program_fault(container(**good), root, frozenset(mounted)) is None
     assert "is not in the image" in str(lookups.program_fault(container(**bad), root, frozenset()))
+
+
+def test_a_program_is_checked_for_the_containers_user(root):
+    (root / "bin/app").chmod(0o754)
+    file, lookups = (root / "bin/app").stat(), ImageLookups()
+
+    def fault(uid, gid):
+        return lookups.program_fault(container(command=["app"]), root, frozenset(), Account(uid, gid, (gid,), ""))
+
+    assert fault(file.st_uid, 4321) is None
+    assert fault(4321, file.st_gid) is None
+    assert "not executable for the container's user: its mode is 0754" in str(fault(4321, 4321))
 
 
 def test_a_file_that_could_not_be_opened_is_not_treated_as_missing(root, monkeypatch):
