@@ -104,10 +104,13 @@ async def attach(
     requests: AsyncIterator[AttachRequest],
     clients: Clients | None = None,
     held: HeldConnections | None = None,
+    *,
+    before_start: bool = False,
 ) -> AsyncGenerator[AttachResponse, None]:
     """Relay stdio until the process exits or the caller cancels. Raises FailedPrecondition, InvalidArgument.
 
     `clients` tracks the clients of a one-off task, whose process starts when the first client has attached.
+    `before_start`: a standalone container starts after the first response.
     """
     spec = task.spec.container
     if start.stdin and not spec.open_stdin:
@@ -117,7 +120,7 @@ async def attach(
             connect = partial(_open, runtime, task, clients, REPLAY_LIMIT)
             connection = await stack.enter_async_context(held.use(task.id, connect))
         else:
-            connection = await _open(runtime, task, clients, 0)
+            connection = await _open(runtime, task, clients, 0, before_start=before_start)
             stack.push_async_callback(connection.resources.aclose)
         if spec.tty and start.HasField("size"):
             _resize(runtime.control_fifo(task.id), start.size)
@@ -141,14 +144,16 @@ async def attach(
                 await listening
 
 
-async def _open(runtime: Runtime, task: Task, clients: Clients | None, replay_limit: int) -> _Connection:
+async def _open(
+    runtime: Runtime, task: Task, clients: Clients | None, replay_limit: int, *, before_start: bool = False
+) -> _Connection:
     async with AsyncExitStack() as stack:
         # Start waiting for the exit now: the container may be removed before a slow client has read all output.
         ending = asyncio.create_task(_exit_of(runtime, task.id), name="attach: exit")
         stack.push_async_callback(cancel, ending)
         try:
             path = runtime.attach_socket(task.id)
-            if clients is None or clients.arrived.is_set():
+            if not before_start and (clients is None or clients.arrived.is_set()):
                 connection = await asyncio.to_thread(_connect, path)
             else:
                 connection = await asyncio.to_thread(_connect_accepted, path, runtime.monitor_pid(task.id))

@@ -245,7 +245,7 @@ class ContainerCalls(ContainersServicer):
                 started=AttachStarted(task_id=task.id, node_id=task.node_id, tty=task.spec.container.tty)
             )
             await container.until_created()
-            async for answer in attach(self._runtime, task, task.node_id, first.start, requests):
+            async for answer in attach(self._runtime, task, task.node_id, first.start, requests, before_start=True):
                 attached()
                 if answer.WhichOneof("part") != "started":
                     yield answer

@@ -65,3 +65,20 @@ async def test_a_client_resumes_after_the_program_has_ended(tmp_path, monkeypatc
     await held.close()
     assert ours.fileno() == -1
     await life.gone()
+
+
+async def test_an_attach_before_the_start_needs_the_monitor_to_accept_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(attaching, "_ACCEPT_TIMEOUT", 0.01)
+    monkeypatch.setattr(attaching, "_sockets_of", lambda pid: set())
+    monkeypatch.chdir(tmp_path)
+    node, container = Node(), task()
+    node.attach_socket, node.until_dead, node.monitor_pid = lambda _: tmp_path / "attach", node.wait, lambda _: 0
+    life = Life(node, container)
+    await life.until("RUNNING")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as monitor:
+        monitor.bind("attach")
+        monitor.listen()
+        with pytest.raises(FailedPrecondition, match="its monitor did not answer"):
+            await anext(attach(node, container, "n1", AttachStart(), aiter(Pipe()), before_start=True))
+    node.end(container.id, 0)
+    await life.gone()
