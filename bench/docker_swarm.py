@@ -16,17 +16,10 @@ from docker.errors import DockerException
 
 from bench.processor import used_seconds
 from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, Running, until
-from flota.lab import Lab, LabNode, layout
+from flota.lab import Lab, LabNode
+from tests.cluster.dockerd import daemon_command
 
 _NAME = f"d{os.getpid()}"
-
-
-def daemon_command(lab: str) -> str:
-    """Return the command that starts dockerd on a lab node, in place of flota's daemon."""
-    return (
-        f"exec dockerd --data-root {layout.STATE}/{lab}/$(hostname)/docker --exec-root /run/docker "
-        "--pidfile /run/docker.pid -H unix:///run/docker.sock"
-    )
 
 
 class DockerNode:

@@ -207,6 +207,12 @@ def test_there_are_no_import_cycles() -> None:
     graphlib.TopologicalSorter(graph).prepare()
 
 
+def test_tests_do_not_import_benchmarks() -> None:
+    """Benchmarks use the tests' support modules, so code that both need belongs in tests/."""
+    imports = re.compile(r"^ *(from|import) bench\b", re.MULTILINE)
+    assert [file for file in (ROOT / "tests").rglob("*.py") if imports.search(file.read_text())] == []
+
+
 def test_the_client_does_not_print() -> None:
     words = re.compile(r"\bprint\(|\bimport click\b|\bsys\.std(out|err)\b")
     assert [file.name for file in FOLDERS["flota.client"].rglob("*.py") if words.search(file.read_text())] == []

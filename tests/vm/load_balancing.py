@@ -20,7 +20,7 @@ from tests.vm.stock_checks import until
 from tests.vm.stock_machines import StockMachine, booted, make_disks, stock_tree
 
 ROUNDS, SECONDS = 7, 1
-TRAFFIC = ROOT / "bench/traffic.py"
+TRAFFIC = ROOT / "bench/network/traffic.py"
 FIGURES = {"gbit_s": "throughput", "round_trip_us": "round trip", "connections_s": "connections a second"}
 # Each path has its own port, so that its connections never meet another path's in TIME-WAIT.
 TASK, VIRTUAL, THERE, ACROSS = range(9000, 9004)

@@ -2,7 +2,7 @@
 
     python3 -m tests.vm.qemu_stories [STORY …] [--transcript build/machine-test.txt]
 
-A story is one test scenario. These run in QEMU, from tests/machine:
+A story is one test scenario. These run in QEMU, from tests/vm/guest:
 
     limits      cgroup v2 with every controller, with crun and runc
     systemd     the same, with systemd as the first process
@@ -92,7 +92,7 @@ TELL = """#!/bin/sh
 export PYTHONPATH=/story:/story/site PYTHONDONTWRITEBYTECODE=1
 for word in $(cat /proc/cmdline); do case $word in story=*) story=${word#*=} ;; esac; done
 cd /story; echo "STORY # Linux $(uname -r), up after $(cut -d' ' -f1 /proc/uptime) s"
-/usr/lib/flota/current/bin/python -m tests.machine.$story 2>&1; echo "STORY status $?"
+/usr/lib/flota/current/bin/python -m tests.vm.guest.$story 2>&1; echo "STORY status $?"
 sync; busybox poweroff -f
 """
 UNIT = """[Unit]

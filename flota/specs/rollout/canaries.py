@@ -1,7 +1,7 @@
 """Compares a canary's error rate and latency with those of the old version over the same period. Pure.
 
 A canary is worse only if the difference is both larger than allowed and statistically significant. `python -m
-bench.canaries` measures how often that verdict is wrong.
+bench.routes.canaries` measures how often that verdict is wrong.
 """
 
 import math

@@ -19,9 +19,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from bench.docker_swarm import daemon_command
 from flota.lab import Lab
 from flota.lab.busybox import write_archive
+from tests.cluster.dockerd import daemon_command
 from tests.cluster.images.registry import PASSWORD, USER, Registry
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS

@@ -1,6 +1,6 @@
 """Macvlan networks: tasks in the machines' LAN, connecting a running task, and cleanup. Needs root.
 
-tests/machine/lan.py covers VLANs and ipvlan, which not every kernel has.
+tests/vm/guest/lan.py covers VLANs and ipvlan, which not every kernel has.
 """
 
 from collections.abc import Iterator

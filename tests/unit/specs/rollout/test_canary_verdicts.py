@@ -6,12 +6,12 @@ from random import Random
 
 import pytest
 
-from bench.canaries import CANARIES, rejected_share
 from flota.reverse_proxy.model import Target
 from flota.reverse_proxy.traffic import Traffic, counters
 from flota.specs.rollout.canaries import add, comparison, fault_of
 from flota.v1.releases_pb2 import CanaryConfig, Gate, RequestCounts
 from flota.v1.routes_pb2 import HttpRoute
+from tests.unit.specs.rollout.simulated_canaries import CANARIES, rejected_share
 
 
 def gate(new, old) -> Gate:

@@ -1,0 +1,1 @@
+"""Benchmarks of building, storing and distributing images."""

@@ -1,0 +1,1 @@
+"""Benchmarks of the managers in a large swarm."""

@@ -1,0 +1,1 @@
+"""The benchmark of consensus and the store."""

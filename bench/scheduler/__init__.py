@@ -1,0 +1,1 @@
+"""Benchmarks of the scheduler's speed and of the quality of its placement."""

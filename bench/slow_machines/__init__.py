@@ -1,0 +1,1 @@
+"""The benchmark of managers with slow links, disks and processors."""

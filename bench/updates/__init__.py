@@ -1,0 +1,1 @@
+"""The benchmark of rolling updates and other planned changes."""

@@ -1,0 +1,1 @@
+"""Benchmarks of a worker's containers, files and volumes."""
