@@ -164,14 +164,15 @@ def copy(source: Path, target: Path) -> None:
 
 
 def tests_into(disk: Path, scratch: Path) -> Path:
-    """Return a copy of the disk image that contains the current tests."""
+    """Return a copy of the disk image that contains the current tests, and the tools that they import."""
     own = scratch / "root.ext4"
     run("cp", "--sparse=always", str(disk), str(own))
     place = scratch / "mounted"
     place.mkdir()
     run("mount", "-o", "loop", str(own), str(place))
     try:
-        copy(ROOT / "tests", place / "story/tests")
+        for folder in ("tests", "tools"):
+            copy(ROOT / folder, place / "story" / folder)
     finally:
         run("umount", str(place))
     return own
