@@ -1,5 +1,9 @@
 """Derived fields that the managers set on a task when they store its new status. Pure."""
 
+from flota.specs.defaults import MONITOR_SECONDS
+from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports
+from flota.specs.rollout.monitoring import launched_at, stopped_at
+from flota.v1.listening_ports import has_open_target
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal, is_unhealthy
 from flota.v1.types_pb2 import TaskState
@@ -22,3 +26,13 @@ def note_start(stored: Task, changed: Task) -> None:
             changed.running_since.CopyFrom(status.applied_at)
             changed.running_since_on_node.CopyFrom(status.container.running_at if is_dated else status.timestamp)
             return
+    if is_paced_by_ports(stored) and _has_worked(changed):
+        changed.running_since.FromNanoseconds(round(launched_at(changed) * 1e9))
+        changed.running_since_on_node.CopyFrom(changed.status.container.started_at)
+
+
+def _has_worked(task: Task) -> bool:
+    """Whether a task that has ended while it waited for ports had started after all. It may exit by design."""
+    phase = classify(task)
+    is_plausible = phase is Phase.COMPLETED or (phase is Phase.FAILED and has_open_target(task))
+    return is_plausible and stopped_at(task) - launched_at(task) >= MONITOR_SECONDS

@@ -7,8 +7,9 @@ waiting (worker/tasks/listening.py).
 from collections.abc import Sequence
 
 from flota.manager.store import ReadTables, tasks_of
-from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_in_service
-from flota.specs.rollout.monitoring import ran_for
+from flota.specs.defaults import MONITOR_SECONDS
+from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_in_service, is_slow_to_listen
+from flota.specs.rollout.monitoring import Result, monitor, ran_for
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import place_of
 from flota.specs.sort_keys import slot_order
@@ -23,8 +24,10 @@ from flota.v1.listening_ports import (
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 
-# A task that ended within so many seconds may have been about to open more ports.
+# A task that failed or was stopped within so many seconds may have been about to open more ports.
 _STARTED_AFTER = 60.0
+# The same for a lost task, whose end is recorded only after the next boot.
+_LOST_STARTED_AFTER = 1200.0
 
 
 class PortChoices:
@@ -89,9 +92,9 @@ def _has_started(task: Task) -> bool:
 
 
 def _last_of_each_slot(tasks: Sequence[Task], versions: Sequence[Task]) -> list[Task]:
-    """Slots of other versions are left out: a drained node keeps its last global task for ever."""
+    """Tasks of other versions are left out: a drained node keeps its last global task for ever."""
     specs = {task.spec_version.index: task.spec for task in versions}.values()
-    return [task for task in {place_of(task): task for task in tasks}.values() if task.spec in specs]
+    return list({place_of(task): task for task in tasks if task.spec in specs}.values())
 
 
 def _ports_of(task: Task, targets: set[int]) -> set[int]:
@@ -99,12 +102,18 @@ def _ports_of(task: Task, targets: set[int]) -> set[int]:
 
 
 def _has_run_long(task: Task) -> bool:
-    # A lost task's end is recorded only after the next boot.
-    return is_terminal(task) and not task.status.lost and (ran_for(task) or 0.0) >= _STARTED_AFTER
+    run = ran_for(task) or 0.0
+    if task.status.lost:
+        # A passive replica has passed an update's monitor time without any port.
+        has_passed = monitor(task, MONITOR_SECONDS, now=0.0).result is Result.PASSED
+        return run >= _LOST_STARTED_AFTER or (has_passed and not reported_ports(task.status.container))
+    least = MONITOR_SECONDS if classify(task) is Phase.COMPLETED else _STARTED_AFTER
+    return is_terminal(task) and run >= least
 
 
 def _may_be_passive(tasks: Sequence[Task], replicas: Sequence[Task], targets: set[int]) -> bool:
     """Whether a slot has not served, although its version has. Such a replica may listen only while it has a lock."""
-    added = {place_of(task): task for task in tasks if replicas and awaits_ports(task) and not task.must_listen}
-    slots = added | {place_of(task): task for task in replicas}
+    waiting = [task for task in tasks if replicas and awaits_ports(task) and not task.must_listen]
+    # After a failover, the slot of the passive replica has served before.
+    slots = {place_of(task): task for task in (*waiting, *replicas, *filter(is_slow_to_listen, waiting))}
     return any(targets.isdisjoint(_ports_of(task, targets)) for task in slots.values())

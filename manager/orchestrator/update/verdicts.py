@@ -37,11 +37,11 @@ from flota.specs.rollout.monitoring import Observation, Result, launched_at, mon
 from flota.specs.rollout.slots import CLOSED_PORTS, RUN_ONCE, name_of
 from flota.specs.rollout.updates import is_open, is_rolling_back
 from flota.specs.services.restart_policy import STABLE_AFTER
-from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end, reason
+from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end, place_of, reason
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
 from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, is_wanted, short_name
-from flota.v1.types_pb2 import TaskState
+from flota.v1.types_pb2 import TaskState, UpdateConfig
 from flota.v1.volume_moves import is_moving
 
 # Seconds after an election during which no deadline expires, so that nodes can report what happened without a leader.
@@ -298,7 +298,21 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
     note = task.status.error or task.status.message
     if not was_assigned(task):
         return f"{name} found no node within {duration(plan.deadline)}: {note}"
+    if awaits_ports(task):
+        note += _way_forward(task, plan, world)
     return f"{name} did not start within {duration(plan.deadline)}: {short_name(task.status.state).lower()}, {note}"
+
+
+def _way_forward(task: Task, plan: Plan, world: World) -> str:
+    """A task that needs an old task's lock, or a peer of its own version, looks like a hung one. The user can tell."""
+    serving = list(filter(is_in_service, world.tables.tasks.by("service", task.service_id)))
+    slots = len(set(map(place_of, (task, *serving))))
+    flags = "--update-order stop-first " * plan.start_first
+    flags += f"--update-parallelism {slots} " * (0 < plan.parallelism < slots)
+    if not (serving and flags and plan.action == UpdateConfig.FAILURE_ACTION_PAUSE):
+        return ""
+    command = f"flota service update {flags}{task.service_annotations.name}"
+    return f" (if it cannot listen until the old tasks have stopped, to go on: {command})"
 
 
 def why_failed(task: Task, node: Node | None) -> str:

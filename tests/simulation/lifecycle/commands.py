@@ -156,15 +156,21 @@ class Operator:
         claim, last = self._record.claims[-1], self._record.commands[-2]
         printed = _REMEDY.findall(claim.message + (last.output if last.end > now() - 1 else ""))
         if printed:
-            line = re.sub(r"update --(\w+)-parallelism", r"parallelism \1", printed[int(choice) % len(printed)])
+            line = re.sub(r"(--\S+) ", r"\1=", printed[int(choice) % len(printed)]).replace("update ", "configure ")
             await self._run(line.split(), is_remedy=True)
 
     async def resume(self):
         return (await self._control.ResumeUpdate(api.ResumeUpdateRequest(service_id=SERVICE), None)).service
 
-    async def parallelism(self, config, count):
-        self._record.flags["parallelism"] = count
-        return await self._edit(lambda spec: setattr(getattr(spec, config), "parallelism", int(count)))
+    async def configure(self, **flags):
+        """Apply flags such as `--update-order` and `--rollback-parallelism`."""
+        spec = copy.deepcopy(self._service.spec)
+        for flag, value in flags.items():
+            config, setting = flag.split("_")
+            self._record.flags[setting] = value
+            number = UpdateConfig.Order.Value(f"ORDER_{value.upper()}") if setting == "order" else int(value)
+            setattr(getattr(spec, config), setting, number)
+        return await self._send(spec=spec)
 
     async def restart(self):
         return await self._edit(lambda spec: setattr(spec.task, "force_update", spec.task.force_update + 1))

@@ -29,7 +29,7 @@ _SOON = 25.0
 _DNS_TTL = 2.0
 _OUTAGES = ("disconnect", "power-off")
 _FAULTS = (*_OUTAGES, "delay", "failover")
-_SPEC_CHANGES = ("update", "restart", "rollback", "resume", "stop", "start", "scale", "parallelism", "remove")
+_SPEC_CHANGES = ("update", "restart", "rollback", "resume", "stop", "start", "scale", "configure", "remove")
 # Seconds by which an outage may be longer than under Swarm's rules.
 _OUTAGE_TOLERANCE = 4.0
 

@@ -47,6 +47,9 @@ HISTORIES = [
     "create needs-peer --unusual --replicas=3 --volume-per-slot --publish; corrupt 1 2 3; sleep 3; update needs-peer",
     "create quick --unusual --replicas=2 --parallelism=2 --publish; update needs-lock; update needs-lock",
     "create quick --unusual --route; move-port 81 &; sleep 170; retarget 81",
+    "create needs-lock --unusual --replicas=2 --publish; sleep 7; power-off n1 60; update needs-lock",
+    "create debug-port --unusual --publish; update recycles",
+    "create debug-port --unusual --replicas=2; update recycles",
 ]
 
 
@@ -54,6 +57,17 @@ HISTORIES = [
 def test_a_chosen_history_keeps_the_guarantees(script):
     record = play(parse(script))
     assert not violations(record), record.timeline()
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("needs-lock --start-first", "needs-lock"), ("quick --replicas=3", "needs-peer")]
+)
+def test_the_printed_remedy_deploys_a_version_that_cannot_listen_beside_the_old_one(old, new):
+    record = play(parse(f"create {old} --unusual --publish; update {new}; remedy 0"))
+    _, update, _, remedy = record.commands
+    assert (update.status, remedy.status) == (1, 0), record.timeline()
+    assert all(run.signalled > update.end for run in record.runs if run.slot != "1" or "start_first" in record.flags)
+    assert {run.image for run in record.runs if run.answers(record.end)} == {f"{new}:2"}
 
 
 @pytest.mark.parametrize("first", [*range(0, SEEDS, BATCH_SIZE), *soak(range(SEEDS, EXPLORED, BATCH_SIZE))])

@@ -295,6 +295,9 @@ def test_a_version_that_ended_early_awaits_the_ports_that_are_in_use():
         task=stopped,metrics task2=old,http,metrics                              | [80, 9100]
         task=stopped,metrics,status.timestamp.seconds:990 task2=old,http,metrics | [9100]
         task=unwanted,lost,metrics,status.timestamp.seconds:990 task2=old,http,metrics | [80, 9100]
+        task=unwanted,lost,status.timestamp.seconds:9000 task2=http,slot2 web=two | []
+        task=unwanted,lost,proven:true task2=http,slot2 web=two                  | []
+        task=unwanted,lost task2=http,slot2 web=two                              | [80]
         task=metrics,slot2 task2=old,http,metrics web=two                        | [9100]
     """
     check(table, lambda case: created(case).awaited_ports)
