@@ -308,7 +308,7 @@ def _way_forward(task: Task, plan: Plan, world: World) -> str:
     serving = list(filter(is_in_service, world.tables.tasks.by("service", task.service_id)))
     slots = len(set(map(place_of, (task, *serving))))
     flags = "--update-order stop-first " * plan.start_first
-    flags += f"--update-parallelism {slots} " * (0 < plan.parallelism < slots)
+    flags += f"--update-parallelism {slots} " * (slots > 1)
     if not (serving and flags and plan.action == UpdateConfig.FAILURE_ACTION_PAUSE):
         return ""
     command = f"flota service update {flags}{task.service_annotations.name}"

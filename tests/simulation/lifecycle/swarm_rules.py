@@ -66,7 +66,8 @@ class SwarmModel:
 
     def _replace(self, old: Program, version: Behaviour) -> tuple[Program, Program]:
         new = Program(version, self._now)
-        if "start_first" not in self._flags:
+        # Swarm would run two writers on one volume, which the guarantee excludes.
+        if "start_first" not in self._flags or {"volume", "volume_per_slot"} & self._flags.keys():
             old.signalled = self._now
             new.started = old.ends
         self._programs.append(new)
