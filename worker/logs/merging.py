@@ -161,16 +161,11 @@ class Reader:
                 return
 
     def _unfinished(self) -> list[LogEntry]:
-        """Return the text after the last newline.
-
-        A running task's is left out while it is being written. Later it gets a newline, because a line of another
-        replica may follow.
-        """
+        """Return the text after the last newline. A running task's is left out while it is being written."""
         lines = self._file.unfinished()
         if not self._is_live_snapshot:
             return lines
-        stalled = (line for line in lines if abs(self._asked_at - line.time) > _STALLED_AFTER)
-        return [line._replace(data=line.data + b"\n") for line in stalled]
+        return [line for line in lines if abs(self._asked_at - line.time) > _STALLED_AFTER]
 
     def _accept(self, entries: list[LogEntry]) -> bool:
         """Buffer the wanted entries. Returns False at the first entry past the requested time range."""
@@ -196,6 +191,7 @@ class Reader:
         self._newest = max(self._newest, entry.time)
         message = LogMessage(context=self._context, stream=entry.stream, data=entry.data, ordinal=ordinal)
         message.timestamp.FromNanoseconds(entry.time)
+        message.unfinished = self._is_live_snapshot and not entry.ends
         self.waiting.append((self._newest, message))
 
     def close(self) -> None:

@@ -17,6 +17,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from flota.cli.output.screen import echo, escaped
 from flota.client.formatting import short_id
 from flota.client.logs import LineSink
+from flota.specs.line_breaks import LineBreaks
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream
 from flota.v1.task_states import slot_name
 
@@ -49,6 +50,7 @@ class Writer(LineSink):
     _hostnames: dict[str, str] = field(default_factory=dict)
     _warned: set[str] = field(default_factory=set)
     _colours: itertools.cycle[int] = field(default_factory=lambda: itertools.cycle(_COLOURS))
+    _breaks: LineBreaks = field(default_factory=LineBreaks)
     _last_stream: int = LogStream.LOG_STREAM_STDOUT
 
     def __post_init__(self) -> None:
@@ -57,7 +59,7 @@ class Writer(LineSink):
     async def write(self, message: LogMessage) -> None:
         """Print a message, or buffer it if its line is incomplete."""
         if self.style.flags.raw:
-            self._out(message, message.data)
+            self._out(message, self._breaks.before(message) + message.data)
         else:
             await super().write(message)
 

@@ -14,6 +14,7 @@ from flota.docker_api.http import Call, Route
 from flota.docker_api.streams import MULTIPLEXED, RAW, STDERR, STDOUT, Streaming, frame
 from flota.rpc.errors import InvalidArgument
 from flota.specs.docker_api.values import iso_time, parse_time
+from flota.specs.line_breaks import LineBreaks
 from flota.v1.control_pb2 import GetServiceRequest, GetTaskRequest
 from flota.v1.logs_pb2 import (
     LogContext,
@@ -85,6 +86,7 @@ async def lines(
     With details=1, a line is prefixed with `attributes`, or by default with the ids of its node, service and task.
     """
     timestamps, details = call.flag("timestamps"), call.flag("details")
+    breaks = LineBreaks()
     modern = call.version >= (1, 42)
     async with Streaming(call, (RAW if tty else MULTIPLEXED) if modern else RAW) as out:
         try:
@@ -92,6 +94,11 @@ async def lines(
                 parts = bytearray()
                 for message in batch.messages:
                     text = _line(message, timestamps, details, attributes)
+                    if not (timestamps or details):
+                        text = breaks.before(message) + text
+                    elif message.unfinished:
+                        # Docker's client expects every frame to begin with the prefix, so end the line at once.
+                        text += b"\n"
                     parts += text if tty else frame(_number(message), text)
                 if parts:
                     await out.write(bytes(parts))

@@ -288,6 +288,7 @@ class LogMessage(_message.Message):
     STREAM_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     ORDINAL_FIELD_NUMBER: _builtins.int
+    UNFINISHED_FIELD_NUMBER: _builtins.int
     stream: Global___LogStream.ValueType
     data: _builtins.bytes
     """One line, or a part of a long one, with its newline if it had one."""
@@ -295,6 +296,8 @@ class LogMessage(_message.Message):
     """Lines that were written at once share a timestamp. This numbers them from 1; the numbers depend on the
     streams and the search. Workers before feature level 5 send 0.
     """
+    unfinished: _builtins.bool
+    """Without follow: the task still runs, and `data` does not end its line. Unset before 0.6.0."""
     @_builtins.property
     def context(self) -> Global___LogContext: ...
     @_builtins.property
@@ -307,10 +310,11 @@ class LogMessage(_message.Message):
         stream: Global___LogStream.ValueType = ...,
         data: _builtins.bytes = ...,
         ordinal: _builtins.int = ...,
+        unfinished: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "data", b"data", "ordinal", b"ordinal", "stream", b"stream", "timestamp", b"timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "data", b"data", "ordinal", b"ordinal", "stream", b"stream", "timestamp", b"timestamp", "unfinished", b"unfinished"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 
+from flota.specs.line_breaks import LineBreaks
 from flota.specs.log_cursor import position_of
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs import merging
@@ -47,10 +48,17 @@ def test_tail_since_and_resume_start_with_a_whole_line(conmon):
 
 
 def test_a_running_tasks_unfinished_line_is_shown_only_when_it_has_stalled(conmon, monkeypatch):
-    assert data(conmon, ended=False) == [*LINES[:-1], b"no end\n"]
+    assert data(conmon, ended=False) == LINES
     assert data(conmon, ended=False, follow=True) == LINES[:-1]
     monkeypatch.setattr(merging, "wall_time_ns", lambda: BEGIN + 10**9)
     assert data(conmon, ended=False) == LINES[:-1]
+
+
+@pytest.mark.parametrize(("ended", "next_task", "added"), [(False, "u", b"\n"), (False, "t", b""), (True, "u", b"")])
+def test_only_another_tasks_output_ends_a_running_tasks_line(conmon, ended, next_task, added):
+    following, *_, unfinished = read(conmon, ended=ended)
+    following.context.task_id = next_task
+    assert list(map(LineBreaks().before, [unfinished, following, following])) == [b"", added, b""]
 
 
 @pytest.mark.parametrize(("part", "count"), [("x" * 8000, 140), ("\r10%" * 2000, 4)], ids=["text", "progress"])

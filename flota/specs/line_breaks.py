@@ -1,0 +1,19 @@
+"""Keeps the lines of several tasks apart in one stream of bytes. Pure."""
+
+from flota.v1.logs_pb2 import LogMessage
+
+
+class LineBreaks:
+    """Ends a running task's unfinished line only if another task's output follows. A single log stays unchanged."""
+
+    def __init__(self) -> None:
+        # The task whose unfinished line is the last output of each stream.
+        self._unfinished: dict[int, str] = {}
+
+    def before(self, message: LogMessage) -> bytes:
+        """Return the bytes to write before the message."""
+        task_id = message.context.task_id
+        previous = self._unfinished.pop(message.stream, task_id)
+        if message.unfinished:
+            self._unfinished[message.stream] = task_id
+        return b"" if previous == task_id else b"\n"
