@@ -11,8 +11,8 @@ from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.errors import OverlayError
 from flota.v1.dispatcher_pb2 import NetworkPeer
 
-# A node is lost after MISSES probes in a row, which outlasts a pause of ten seconds. Probes are counted instead of
-# seconds, so that a pause of this node does not count.
+# A task is lost when its node has missed MISSES probes in a row since the withdrawal, which outlasts a pause of ten
+# seconds. Probes are counted instead of seconds, so that a pause of this node does not count.
 MISSES = 13
 _INTERVAL = 1.0
 # The number of tasks that are probed at a time for each node.
@@ -31,6 +31,7 @@ class LostTasks:
         self._wanted = wanted
         self._reachable = reachable
         self._on_change = on_change
+        # By task ID. An earlier task of the same node may have missed probes only because it has no namespace yet.
         self._misses: dict[str, int] = {}
 
     async def run(self) -> None:
@@ -61,7 +62,7 @@ class LostTasks:
         # By network: the node of each address.
         targets: dict[str, dict[str, str]] = {}
         for node_id, peers in withdrawn.items():
-            start = self._misses.get(node_id, 0) * _SAMPLE % len(peers)
+            start = max(self._misses.get(peer.task_id, 0) for peer in peers) * _SAMPLE % len(peers)
             for peer in (peers[start:] + peers[:start])[:_SAMPLE]:
                 targets.setdefault(peer.network_id, {})[peer.addresses[0].partition("/")[0]] = node_id
         probed: set[str] = set()
@@ -76,7 +77,11 @@ class LostTasks:
             answered.update(nodes[address] for address in addresses)
 
         await asyncio.gather(*(probe(*target) for target in targets.items()))
-        self._misses = {node: self._misses.get(node, 0) + (node in probed) for node in withdrawn.keys() - answered}
-        lost = (peer.task_id for node, misses in self._misses.items() if misses >= MISSES for peer in withdrawn[node])
+        self._misses = {
+            peer.task_id: self._misses.get(peer.task_id, 0) + (node_id in probed)
+            for node_id in withdrawn.keys() - answered
+            for peer in withdrawn[node_id]
+        }
+        lost = (task_id for task_id, misses in self._misses.items() if misses >= MISSES)
         if self._wanted.set_lost(frozenset(lost)):
             self._on_change()

@@ -20,6 +20,7 @@ from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.probing.echo import ICMP_HEADER_SIZE, Echo, EchoBatch
 from flota.overlay.reconciliation.ingress_namespace import Ingress
+from flota.v1.network_policy import has_net_admin
 
 _log = structlog.get_logger("overlay")
 
@@ -94,7 +95,9 @@ class Probes:
                 return ingress.namespace
         # Use a task's namespace. The network's own has the same address on every node, so replies would not return.
         elif tasks := self._wanted.tasks_on(network_id):
-            return task_namespace(self._run_directory, tasks[0].id)
+            # A task's own firewall, such as a VPN client's, would make living tasks look lost.
+            source = min(tasks, key=lambda task: has_net_admin(task.spec.container))
+            return task_namespace(self._run_directory, source.id)
         raise OverlayError(f"network {network_id} is not on this node")
 
     async def mute(self) -> None:

@@ -45,3 +45,22 @@ def test_flows_end_if_the_task_stays_unreachable_and_another_is_ready(outage_sec
     run(story())
     assert all(has_path) is not ends
     assert has_path[-1]
+
+
+def test_the_misses_of_an_earlier_task_do_not_shorten_a_pause():
+    service = NetworkService(network_id="app", service_id="web", virtual_ip="10.0.1.2", answers_probes=True)
+    unstarted = a_peer("app", "unstarted", 2, "10.0.1.5/24", ready=False)
+    here = Here(a_network("app"), service, unstarted, a_peer("app", "new", 3, "10.0.1.7/24"))
+
+    async def reachable(network_id, addresses):
+        return set()
+
+    async def story():
+        probing = asyncio.create_task(LostTasks(here.wanted, reachable, lambda: None).run())
+        await asyncio.sleep(60)
+        here.told(a_peer("app", "paused", 2, "10.0.1.6/24", ready=False))
+        await asyncio.sleep(10)
+        await cancel(probing)
+
+    run(story())
+    assert here.wanted.paths(["app"])["10.0.1.2"] == {"10.0.1.6", "10.0.1.7"}
