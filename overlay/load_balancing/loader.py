@@ -64,10 +64,10 @@ class _Table:
                 )
         self.paths = dict.fromkeys(self.balance, frozenset())
 
-    def may_have_stale_flows(self, paths: Paths) -> bool:
+    def may_have_stale_flows(self, narrowed: Set[str]) -> bool:
         return self.destinations is None or any(
             packed_address(address) in self.destinations or not self.kernel.lacks(messages.call_record(address))
-            for address in flows.narrowed(self.paths, paths)
+            for address in narrowed
         )
 
     def sweep(self, paths: Paths) -> None:
@@ -115,12 +115,18 @@ class Balancer:
         callers: dict[str, _Table] = {}
 
         def load() -> None:
+            # Tasks on the same networks share their paths, so one comparison serves them all.
+            compared: tuple[Paths, Paths] = {}, {}
+            narrowed: set[str] = set()
             for task_id, (backends, paths) in wanted.items():
                 if (table := self._tables.get(task_id)) is None:
                     continue
+                if compared != (table.paths, paths):
+                    compared, narrowed = (table.paths, paths), flows.narrowed(table.paths, paths)
                 try:
-                    table.load(backends, self._random)
-                    if table.may_have_stale_flows(paths):
+                    if table.balance != backends:
+                        table.load(backends, self._random)
+                    if table.may_have_stale_flows(narrowed):
                         callers[task_id] = table
                     else:
                         table.paths = paths
