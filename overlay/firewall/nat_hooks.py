@@ -2,6 +2,8 @@
 
 The kernel stops NAT and connection tracking when their last chain is gone, and the node then resets every connection of
 a task that receives a packet. `flush ruleset` skips a table that a socket owns, so such a table keeps both running.
+
+nftables before 1.1 uses freed memory when it lists such a table as JSON, so list only chains or other tables that way.
 """
 
 import structlog

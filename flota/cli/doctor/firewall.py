@@ -55,24 +55,23 @@ def _forwarding(machine: Machine) -> Iterator[Finding]:
             )
 
 
-def _custom_nftables(machine: Machine) -> Iterator[Finding]:
-    """Report hand-written nftables chains that drop forwarded or tunnel packets and have no rule for flota."""
-    status, listing = machine.run(["nft", "-j", "list", "ruleset"])
-    items: list[dict[str, Any]] = []
+def _nft_objects(machine: Machine, kind: str, *what: str) -> list[dict[str, Any]]:
+    """The objects of one kind in `nft list WHAT`. Listing the ruleset may fail (overlay/firewall/nat_hooks.py)."""
+    status, listing = machine.run(["nft", "-j", "list", *what])
     if not status:
         with suppress(ValueError):
-            items = json.loads(listing).get("nftables", [])
+            return [item[kind] for item in json.loads(listing).get("nftables", []) if kind in item]
+    return []
+
+
+def _custom_nftables(machine: Machine) -> Iterator[Finding]:
+    """Report hand-written nftables chains that drop forwarded or tunnel packets and have no rule for flota."""
     hooks = ("forward", "input") if _has_tunnels(machine) else ("forward",)
-    for chain in (item["chain"] for item in items if "chain" in item):
+    for chain in _nft_objects(machine, "chain", "chains"):
         place = chain["family"], chain["table"]
         if chain.get("hook") not in hooks or place in _MANAGED or chain["table"].startswith("flota"):
             continue
-        rules = [
-            item["rule"]["expr"]
-            for item in items
-            if "rule" in item
-            and (item["rule"]["family"], item["rule"]["table"], item["rule"]["chain"]) == (*place, chain["name"])
-        ]
+        rules = [rule["expr"] for rule in _nft_objects(machine, "rule", "chain", *place, chain["name"])]
         # A final unconditional drop or reject works like a drop policy.
         last = {key for part in rules[-1] for key in part} if rules else set()
         drops = chain.get("policy") == "drop" or bool(
