@@ -38,7 +38,7 @@ _PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", Po
 
 # The hash seed is fixed, so that all nodes hash a client to the same bucket.
 _SEED = 1
-_HOLD = f"limit rate {MAX_HELD_RATE}/second burst {MAX_HELD_RATE} packets drop"
+_HOLD = f"tcp flags syn limit rate {MAX_HELD_RATE}/second burst {MAX_HELD_RATE} packets drop"
 # The chains of single ports come first: after a downgrade, a release without ranges adds one for each port.
 _RANGES_HOOK = "{ type nat hook prerouting priority dstnat + 1; policy accept; }"
 

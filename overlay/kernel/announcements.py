@@ -8,6 +8,8 @@ import socket
 import struct
 from ipaddress import IPv4Address, IPv6Address, ip_interface
 
+from flota.overlay.kernel.checksums import checksum
+
 _BROADCAST, _ALL_IPV6_NODES = b"\xff" * 6, bytes.fromhex("333300000001")
 _ALL_NODES = IPv6Address("ff02::1").packed
 _ETHERNET, _IPV4, _ARP, _IPV6 = 1, 0x0800, 0x0806, 0x86DD
@@ -36,15 +38,7 @@ def _advertisement(ip: IPv6Address, mac: bytes) -> bytes:
     content = struct.pack("!I", _OVERRIDE) + ip.packed + struct.pack("!BB", _LINK_ADDRESS, 1) + mac
     length = 4 + len(content)
     pseudo = ip.packed + _ALL_NODES + struct.pack("!II", length, _ICMPV6)
-    checksum = _checksum(pseudo + struct.pack("!BBH", _ADVERTISEMENT, 0, 0) + content)
+    total = checksum(pseudo + struct.pack("!BBH", _ADVERTISEMENT, 0, 0) + content)
     header = struct.pack("!IHBB", 6 << 28, length, _ICMPV6, _HOPS) + ip.packed + _ALL_NODES
-    message = struct.pack("!BBH", _ADVERTISEMENT, 0, checksum) + content
+    message = struct.pack("!BBH", _ADVERTISEMENT, 0, total) + content
     return _ALL_IPV6_NODES + mac + struct.pack("!H", _IPV6) + header + message
-
-
-def _checksum(data: bytes) -> int:
-    """Return the Internet checksum (RFC 1071). `data` must have an even length."""
-    total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
-    while total > 0xFFFF:
-        total = (total & 0xFFFF) + (total >> 16)
-    return ~total & 0xFFFF

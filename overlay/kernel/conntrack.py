@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from flota.overlay.errors import KernelRefused
+from flota.overlay.kernel import challenge_acks
 
 _NETLINK_NETFILTER = 12
 _GET, _DELETE = 0x101, 0x102  # the connection tracking subsystem's IPCTNL_MSG_CT_GET, IPCTNL_MSG_CT_DELETE
@@ -26,6 +27,8 @@ _KIND = 0x3FFF  # without the flags of nested attributes
 _ORIGINAL, _REPLY = 1, 2  # CTA_TUPLE_…
 _ID, _ZONE = 12, 18  # CTA_ID, CTA_ZONE
 _ADDRESSES, _PROTOCOL = 1, 2  # CTA_TUPLE_IP, CTA_TUPLE_PROTO
+_INFO, _TCP_INFO, _TCP_STATE = 4, 1, 1  # CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE
+_ESTABLISHED = 3  # TCP_CONNTRACK_ESTABLISHED
 _BUFFER = 256 * 1024
 # The number of conntrack entries in the reading thread's namespace.
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
@@ -51,6 +54,16 @@ class Flow(NamedTuple):
     original: Direction
     reply: Direction
     key: bytes = b""
+    protocol_info: bytes = b""
+
+    @property
+    def is_established_tcp(self) -> bool:
+        info = self.protocol_info
+        return any(
+            (protocol, kind) == (_TCP_INFO, _TCP_STATE) and info[value] == _ESTABLISHED
+            for protocol, start, end in _attributes(info, 0, len(info))
+            for kind, value, _ in _attributes(info, start, end)
+        )
 
     @property
     def has_dnat(self) -> bool:
@@ -84,6 +97,9 @@ def sweep(is_stale: Callable[[Flow], bool]) -> set[tuple[bytes, bytes]]:
             kernel.send(_request(_DELETE, _ACKNOWLEDGE, family, flow.key))
             # The entry may have expired in the meantime.
             _check(kernel.recv(_BUFFER), errno.ENOENT)
+            if flow.has_dnat and flow.is_established_tcp:
+                original = flow.original
+                challenge_acks.elicit(original.source, original.source_port, original.destination, original.port)
     return remaining
 
 
@@ -126,15 +142,17 @@ def _connections(kernel: socket.socket) -> Iterator[Flow]:
 
 def _connection(data: bytes, start: int, end: int) -> Flow | None:
     original = reply = None
-    key = b""
+    key = info = b""
     for kind, begin, stop in _attributes(data, start, end):
         if kind == _ORIGINAL:
             original = _direction(data, begin, stop)
         elif kind == _REPLY:
             reply = _direction(data, begin, stop)
+        elif kind == _INFO:
+            info = data[begin:stop]
         if kind in (_REPLY, _ZONE, _ID):
             key += data[begin - _ATTRIBUTE.size : (stop + 3) & ~3]
-    return Flow(original, reply, key) if original is not None and reply is not None else None
+    return Flow(original, reply, key, info) if original is not None and reply is not None else None
 
 
 def _direction(data: bytes, start: int, end: int) -> Direction:

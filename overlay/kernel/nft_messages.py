@@ -306,10 +306,11 @@ def in_turn(version: int, length: int, row: str, number: int = 0) -> bytes:
     return turn + task + _translate(version)
 
 
-def drop_tcp(rate: int) -> bytes:
-    """`meta l4proto tcp limit rate RATE/second burst RATE packets drop`"""
+def drop_syn(rate: int) -> bytes:
+    """`tcp flags syn limit rate RATE/second burst RATE packets drop`"""
     per_second = _attribute(1, struct.pack(">Q", rate)), _attribute(2, struct.pack(">Q", 1))
-    return _protocol_is(_TCP) + _expression("limit", *per_second, _number(3, rate)) + verdict(accept=False)
+    is_syn = _protocol_is(_TCP) + _field(_IN_TRANSPORT_HEADER, 13, 1) + _masked(b"\2") + _compare(_NOT_EQUAL, b"\0")
+    return is_syn + _expression("limit", *per_second, _number(3, rate)) + verdict(accept=False)
 
 
 def accept_established() -> bytes:

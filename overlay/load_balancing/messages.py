@@ -152,7 +152,7 @@ def _constant(do: Do, address: str, task: str, length: int) -> tuple[bytes, ...]
             rule = (nft.new_rule(version, chain, nft.in_turn(version, length, row)),) if length else ()
             return nft.flush_chain(version, chain), *rule
         case Do.HOLD:
-            return nft.flush_chain(version, chain), nft.new_rule(version, chain, nft.drop_tcp(MAX_HELD_RATE))
+            return nft.flush_chain(version, chain), nft.new_rule(version, chain, nft.drop_syn(MAX_HELD_RATE))
         case Do.ADD_ROW:
             return (nft.new_row(version, row),)
         case Do.CLEAR_ROW:

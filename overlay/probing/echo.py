@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from flota.overlay.addresses import version_of
-from flota.overlay.probing.packets import checksum
+from flota.overlay.kernel.checksums import checksum
 
 # By IP version: the size of the IP header, and the ICMP types.
 IP_HEADER_SIZE = {4: 20, 6: 40}

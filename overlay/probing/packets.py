@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 from flota.overlay.addresses import version_of
+from flota.overlay.kernel.checksums import checksum
 
 _PROBE = 3  # IP_PMTUDISC_PROBE: do not fragment, and ignore the cached path MTU
 # Seconds to wait for a reply, and the number of attempts.
@@ -175,13 +176,3 @@ def _echo(address: str, size: int) -> float | None:
             if answer[start] == family.answers and answer[start + 4 : start + 8] == token:
                 return time.monotonic() - begun
     return None
-
-
-def checksum(data: bytes) -> int:
-    """The Internet checksum (RFC 1071)."""
-    total: int = sum(struct.unpack(f"!{len(data) // 2}H", data[: len(data) & ~1])) + (
-        data[-1] << 8 if len(data) % 2 else 0
-    )
-    while total >> 16:
-        total = (total & 0xFFFF) + (total >> 16)
-    return ~total & 0xFFFF

@@ -36,7 +36,10 @@ def serve(port, peer=None):
 
     def answer_stream(connection):
         with connection, suppress(OSError):
-            while connection.recv(99):
+            while request := connection.recv(99):
+                while request == b"*":
+                    connection.sendall(f"{name} ".encode())
+                    time.sleep(_INTERVAL)
                 connection.sendall(name.encode())
 
     def accept():
@@ -59,6 +62,15 @@ def _pooled(host, port):
         connection.settimeout(None)
         while connection.send(b"?") and (answer := connection.recv(99)):
             yield answer.decode()
+
+
+def _subscribed(host, port):
+    """Like a subscriber, it sends one request and then only reads."""
+    with socket.create_connection((host, port), 3) as connection:
+        connection.settimeout(None)
+        connection.send(b"*")
+        while answers := connection.recv(1 << 16):
+            yield answers.split()[-1].decode()
 
 
 def _datagrams(host, port, *, waits=False):
@@ -87,7 +99,7 @@ def _lookups(host, port):
 
 def _follow(flow):
     kind, host, port = flow.split(":")
-    client = {"tcp": _pooled, "udp": _datagrams, "reply": _replies, "lookup": _lookups}[kind]
+    client = {"tcp": _pooled, "wait": _subscribed, "udp": _datagrams, "reply": _replies, "lookup": _lookups}[kind]
     while True:
         try:
             for answer in client(host, int(port)):

@@ -25,9 +25,9 @@ KEY_ROTATION = {
 _NODE, _NEIGHBOUR = "192.0.2.1", "192.0.2.2"
 _FAR, _NEAR, _HOST = 7001, 7002, 7003
 _LOOKUPS = "lookup:client:0"
-_INSIDE = (f"tcp:app_far:{_FAR}", f"udp:app_far:{_FAR}", _LOOKUPS)
+_INSIDE = (*(f"{kind}:app_far:{_FAR}" for kind in ("tcp", "wait", "udp")), _LOOKUPS)
 _OUTSIDE = (
-    *(f"{kind}:{_NODE}:{port}" for kind in ("tcp", "udp") for port in (_FAR, _NEAR, _HOST)),
+    *(f"{kind}:{_NODE}:{port}" for kind in ("tcp", "wait", "udp") for port in (_FAR, _NEAR, _HOST)),
     *(f"reply:{_NODE}:{port}" for port in (_NEAR, _HOST)),
 )
 _LINK_NEIGHBOUR = f"""
@@ -52,7 +52,6 @@ class FlowRecord(Record):
 
 class FlowStorm(Storm):
     record_kind = FlowRecord
-    # A client gets its reset with a retransmission, and TCP sends the eighth one after 51 s.
     timeout = 90.0
 
     def run(self, seconds, faults):
