@@ -460,8 +460,12 @@ async def _kept_current(session: Session) -> AsyncIterator[None]:
         await asyncio.gather(later, return_exceptions=True)
 
 
-def unreachable(host: str) -> ClientError | None:
-    """Return an error that explains why the daemon's socket is unreachable, or None if a process listens on it."""
+def unreachable(host: str, details: str = "") -> ClientError | None:
+    """Return an error that explains why the daemon's socket is unreachable, or None if a process listens on it.
+
+    `details` are those of a failed call. gRPC repeats a failure to connect until its next attempt, even if the daemon
+    has started meanwhile.
+    """
     import socket
 
     if host.startswith(SSH):
@@ -483,9 +487,14 @@ def unreachable(host: str) -> ClientError | None:
             why = str(error.strerror or error)
         finally:
             probe.close()
-    if not why:
+    if is_denied:
+        step = how_to_get_access()
+    elif why:
+        step = f"Is it running? ({how_to_start(host)}; another one: -H or FLOTA_HOST)"
+    elif f"unix:{path}: connect failed" in details:
+        why, step = "it was not listening a moment ago", "Try again"
+    else:
         return None
-    step = how_to_get_access() if is_denied else f"Is it running? ({how_to_start(host)}; another one: -H or FLOTA_HOST)"
     return Unavailable(f"Cannot connect to the flota daemon at unix://{path}: {why}. {step}")
 
 
@@ -510,7 +519,7 @@ def failure_of(error: grpc.aio.AioRpcError, host: str) -> ClientError:
             )
         if host.startswith(SSH):
             return Unavailable(f"Lost the connection to {host}")
-        reason = unreachable(host)
+        reason = unreachable(host, details)
         if reason is not None:
             return reason
     if error.code() == grpc.StatusCode.UNIMPLEMENTED and details.startswith("Method not found"):

@@ -1,9 +1,11 @@
 """A rolling upgrade of a simulated swarm in virtual time: node order, health waits, and stopping on faults."""
 
 import asyncio
+import socket
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import grpc.aio
 import pytest
 
 from flota.cli.session import Session
@@ -211,6 +213,10 @@ async def test_a_restarting_local_daemon_is_reported_as_not_started_yet(tmp_path
     session = Session(f"unix://{tmp_path}/flota.sock", "linearizable")
     try:
         assert (await RealSwarm(session).poll("")).trouble == "the daemon of this machine has not started again yet"
+        with pytest.raises(grpc.aio.AioRpcError) as failed:
+            await session.info()
+        with socket.create_server(f"{tmp_path}/flota.sock", family=socket.AF_UNIX):
+            assert str(session.failure(failed.value)).endswith("it was not listening a moment ago. Try again")
     finally:
         await session.close()
 
