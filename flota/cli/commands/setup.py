@@ -53,6 +53,10 @@ def setup(
             raise BadFlag("--force goes with --init or --uninstall only")
         _set_up_units(remove)
         return
+    settings = click.get_current_context().find_root().obj
+    if settings.host or settings.context:
+        other = "flota node add --init USER@HOST" if init else "flota node rm --uninstall NODE"
+        raise BadFlag(f"setup changes only this machine, and takes no --host or --context: for another, use {other}")
     if sys.platform != "linux":
         raise CommandFailed("a node needs Linux: set up another machine with flota node add --init USER@HOST")
 

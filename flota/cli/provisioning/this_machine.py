@@ -26,8 +26,10 @@ from flota.cli.provisioning import adding, checks, removing
 from flota.cli.provisioning.facts import Facts, gather_facts
 from flota.cli.provisioning.packages import Packages
 from flota.cli.provisioning.ssh import LocalMachine, Machine, MachineFailed
+from flota.cli.session import warn
 from flota.cli.upgrade.packages import PackageFile, package_folder
 from flota.client.daemon_advice import own_program
+from flota.client.target_selection import DEFAULT_HOST, choose
 
 _UNCHANGED = "nothing was changed"
 _VOLUMES = "/var/lib/flota/volumes"
@@ -55,6 +57,7 @@ def init(files: Mapping[str, PackageFile], advertise_address: str, force: bool) 
         wanted = adding.Wanted([machine.destination], files=files, advertise_address=advertise_address)
         candidate, user = adding.Candidate(machine, is_manager=True, facts=facts), _invoking_user()
         asyncio.run(adding.check([candidate], Packages(files, None, [], Path(folder)), None, [], wanted))
+        _warn_of_other_swarm()
         _confirm(list(_init_changes(candidate.file, user)), force)
         if user:
             asyncio.run(machine.run("sh", "-ec", _ADD_TO_GROUP, GROUP, user))
@@ -93,6 +96,7 @@ def uninstall(force: bool) -> None:
         if obstacle := _uninstall_obstacle(facts):
             raise MachineFailed(f"{obstacle}; {_UNCHANGED}")
         dependencies = asyncio.run(_own_dependencies(machine)) if facts.installed else []
+        _warn_of_other_swarm()
         _confirm(list(_uninstall_changes(facts, dependencies)), force)
         if facts.node_id:
             echo(f"{machine.destination}: leaving the swarm")
@@ -152,6 +156,13 @@ def _opened() -> Iterator[tuple[Machine, Facts]]:
         yield machine, asyncio.run(gather_facts(machine))
     except MachineFailed as error:
         raise CommandFailed(f"{machine.destination}: {error}") from None
+
+
+def _warn_of_other_swarm() -> None:
+    host, context, _ = choose()
+    if host != DEFAULT_HOST:
+        target = f"the context {context}" if context else host or "the swarm of FLOTA_CREDENTIALS"
+        warn(f"setup changes this machine, but your other commands go to {target}, unless you give --context default")
 
 
 def _confirm(changes: Sequence[str], force: bool) -> None:

@@ -61,6 +61,14 @@ def test_changes_are_listed_and_need_consent(run_setup, facts: Facts, flag: str,
     assert "a change was attempted" in run_setup(facts, flag, "--force").err
 
 
+@pytest.mark.parametrize(("facts", "flag"), [(FRESH, "--init"), (ALONE, "--uninstall")])
+def test_this_machine_is_not_mistaken_for_another(run_setup, flota: Flota, monkeypatch, facts, flag) -> None:
+    monkeypatch.setenv("FLOTA_HOST", "ssh://w1")
+    assert "other commands go to ssh://w1" in run_setup(facts, flag).err
+    for target in ("--host=ssh://w1", "--context=staging"):
+        assert "changes only this machine" in flota(target, "setup", flag, "--force").err
+
+
 def test_init_leaves_a_node_and_an_unsuitable_machine_unchanged(run_setup) -> None:
     assert run_setup(ALONE, "--init", "--force").status == 0
     assert "it does not run systemd" in run_setup(replace(FRESH, has_systemd=False), "--init", "--force").err
