@@ -4,6 +4,7 @@ import asyncio
 import datetime
 import errno
 import re
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -360,6 +361,18 @@ def test_flota_credentials_alone_authenticates_a_ci_job(flota: Flota, port: Port
     monkeypatch.setenv("FLOTA_CREDENTIALS", value[:-20])
     cut = flota("whoami")
     assert (cut.status, value[20:40] in cut.err) == (125, False)
+
+
+def test_credentials_that_name_only_former_managers_say_so(flota: Flota, port: Port, monkeypatch) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        former = f"127.0.0.1:{closed.getsockname()[1]}"
+        [value] = flota("user", "create", "ci", "--role", "viewer", "--ci", "--manager", former).lines
+        monkeypatch.delenv("FLOTA_HOST")
+        monkeypatch.setenv("FLOTA_CREDENTIALS", value)
+        assert "names only former managers" in flota("whoami").err
+    monkeypatch.setenv("FLOTA_HOST", f"tcp://{port.address}")
+    assert flota("whoami", "--format", "{{.User}}").lines == ["ci"]
 
 
 def test_commands_work_remotely_or_explain_that_they_need_a_node(flota: Flota, port: Port, tmp_path: Path) -> None:

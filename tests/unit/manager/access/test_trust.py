@@ -1,5 +1,6 @@
 """The store decides a node's role. Certificates issued for an earlier role do not override it."""
 
+import copy
 import datetime
 
 import pytest
@@ -100,6 +101,20 @@ async def test_a_node_that_withdraws_is_refused(swarm: Swarm) -> None:
         swarm.who(shown)
     with pytest.raises(NotFound):
         await swarm.certificate(Caller(Kind.CALLER_MANAGER, node_id))
+
+
+async def test_a_withdrawn_node_keeps_the_labels_of_the_node_that_it_has_replaced(swarm: Swarm) -> None:
+    node_id, shown = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=MANAGER))
+    node = copy.deepcopy(swarm.store.nodes.get(node_id))
+    node.replaced_node_id, node.spec.annotations.labels["disk"] = "former", "ssd"
+    await swarm.store.update(lambda tx: tx.update(node))
+    set_caller(swarm.who(shown))
+    await swarm.ca.WithdrawNode(WithdrawNodeRequest(), None)
+    kept = swarm.store.nodes.get(node_id)
+    # The next join replaces only a worker.
+    assert (kept.role, kept.spec.desired_role, dict(kept.spec.annotations.labels)) == (WORKER, WORKER, {"disk": "ssd"})
+    with pytest.raises(PermissionDenied):
+        swarm.who(shown)
 
 
 async def test_an_open_connection_with_an_expired_certificate_works_only_for_a_known_node(swarm: Swarm) -> None:
