@@ -54,7 +54,7 @@ from flota.manager.raft.interface import MemberStatus, RaftConfig, RaftError
 from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.node import RaftNode
-from flota.manager.raft.rejoin import until_rejoined
+from flota.manager.raft.rejoin import report_conflicting_logs, until_rejoined
 from flota.manager.raft.transport import RaftTransport
 from flota.manager.recovery.calls import RecoveryCalls
 from flota.manager.routing import LeaderRouter
@@ -268,6 +268,7 @@ class Manager:
                 group.create_task(self._trees.run()),
                 group.create_task(self._follow_cluster(raft)),
                 group.create_task(self._follow_group(raft)),
+                group.create_task(report_conflicting_logs(Path(self.config.raft_directory))),
                 group.create_task(Autolock(self.store, raft, self._here).run()),
                 group.create_task(LeaderSupervisor(raft, self._loops, self._loop_health, clock_steps).run()),
             ]

@@ -47,6 +47,7 @@ class Code(StrEnum):
     IMAGE_TRANSFER_STALLED = "image-transfer-stalled"
     BUILD_STALLED = "build-stalled"
     TASK_STUCK = "task-stuck"
+    LOG_SET_ASIDE = "manager-log-set-aside"
     CLOCK_SKEW = "clock-skew"
     LOGS_NOT_SHIPPED = "logs-not-shipped"
     PATH_LOSS = "data-path-loss"

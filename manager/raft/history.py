@@ -59,13 +59,14 @@ def is_outgrown(own: MemberHistory, other: MemberHistory) -> bool:
     return _precedes(own.conf_state, other.conf_state) and not has_quorum(other.conf_state, voters)
 
 
-def must_rejoin(own: MemberHistory, other: MemberHistory, has_leader: bool) -> bool:
+def must_rejoin(own: MemberHistory, other: MemberHistory, has_leader: bool, is_removed: bool) -> bool:
     """Whether this member must give up its log, and join the group that the other member leads."""
     if not other.leads or is_outgrown(other, own):
         return False
     if has_leader:
         return conflict(own, other) and _precedes(own.conf_state, other.conf_state)
-    return conflict(own, other) or own.raft_id not in membership.member_ids(other.conf_state)
+    # The leader may still list a member that stopped because a manager with an outdated state called it removed.
+    return is_removed or conflict(own, other) or own.raft_id not in membership.member_ids(other.conf_state)
 
 
 class HistoryWatch:

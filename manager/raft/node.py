@@ -46,7 +46,6 @@ from flota.manager.raft.proposals import Proposals
 from flota.manager.raft.quorum_watch import QuorumWatch
 from flota.manager.raft.read_barrier import ReadBarrier
 from flota.manager.raft.sender import Sender
-from flota.manager.raft.set_aside import SUCCESSOR
 from flota.manager.raft.snapshotter import Snapshotter
 from flota.manager.raft.state_check import StateCheck
 from flota.manager.raft.storage import Storage
@@ -234,11 +233,11 @@ class RaftNode:
         self._storage.close()
         self._notify()
 
-    async def retire(self, successor_id: int) -> None:
+    async def retire(self, successor_id: int, has_conflict: bool) -> None:
         """Take no further part, and make the next start that of a new member with an empty log."""
         self.mark_removed("it has joined again as a new member")
         successor = Member(raft_id=successor_id, node_id=self.member.node_id, address=self.member.address)
-        await self._disk.retry_until_written(lambda: self._storage.save_member(successor, SUCCESSOR))
+        await self._disk.retry_until_written(lambda: self._storage.save_successor(successor, has_conflict))
 
     async def _run(self) -> None:
         try:
@@ -725,6 +724,8 @@ class RaftNode:
         self._snapshots.take_if_due()
 
     def _apply(self, entries: list[Entry]) -> None:
+        # A replayed log can hold thousands of checks, and each capture visits every object.
+        last_check = next((entry.index for entry in reversed(entries) if entry.checks_state), 0)
         for entry in entries:
             result: object = None
             if entry.type == Entry.TYPE_CONF_CHANGE:
@@ -737,7 +738,7 @@ class RaftNode:
             elif entry.data:
                 result = self._state_machine.apply(entry.index, entry.data)
                 self._snapshots.bytes_since += len(entry.data)
-            elif entry.checks_state:
+            elif entry.index == last_check:
                 self._state_check.capture(entry.index)
             self._proposals.applied(entry, result)
         if entries:

@@ -7,13 +7,18 @@ other side has a quorum and wants this node as a manager. The next start sets th
 import asyncio
 import itertools
 from collections.abc import Collection
+from pathlib import Path
 
 import structlog
 
+from flota.base import conditions
+from flota.base.conditions import Code
 from flota.manager.raft.core import NO_MEMBER
-from flota.manager.raft.history import must_rejoin
+from flota.manager.raft.history import conflict, must_rejoin
 from flota.manager.raft.node import RaftNode
+from flota.manager.raft.set_aside import conflicting_logs
 from flota.rpc.errors import FlotaError, PermissionDenied
+from flota.v1.raft_pb2 import MemberHistory
 
 _log = structlog.get_logger("raft")
 # Seconds between two checks. An election or a demotion normally ends within one interval.
@@ -36,30 +41,48 @@ async def until_rejoined(node: RaftNode, named: Collection[str] = ()) -> None:
         if node.disk_problem or (is_led and not is_asked and not node.history.opponents):
             continue
         addresses = sorted(set(node.finder.addresses) - {node.member.address})
-        verdicts = await asyncio.gather(*(_should_join(node, address, is_led, named) for address in addresses))
-        for address in itertools.compress(addresses, verdicts):
+        histories = await asyncio.gather(*(_history_to_join(node, address, is_led, named) for address in addresses))
+        for address, history in zip(addresses, histories, strict=True):
+            if history is None:
+                continue
             try:
                 answer = await node.transport.join(address, node.member.address)
             except FlotaError as error:
                 _log.info("cannot join the managers again yet", manager=address, reason=str(error))
                 continue
-            await node.retire(successor_id=answer.raft_id)
+            await node.retire(answer.raft_id, has_conflict=conflict(node.history.current(), history))
             return
 
 
-async def _should_join(node: RaftNode, address: str, has_leader: bool, named: Collection[str]) -> bool:
+async def report_conflicting_logs(directory: Path) -> None:
+    """Report each conflicting log that was set aside, and return once a user has removed them all."""
+    while True:
+        paths = list(map(str, await asyncio.to_thread(conflicting_logs, directory)))
+        conditions.retain(Code.LOG_SET_ASIDE, paths)
+        if not paths:
+            return
+        for path in paths:
+            conditions.report(Code.LOG_SET_ASIDE, path, "it conflicted with the other managers' log", after=0)
+        await asyncio.sleep(_INTERVAL)
+
+
+async def _history_to_join(
+    node: RaftNode, address: str, has_leader: bool, named: Collection[str]
+) -> MemberHistory | None:
+    """The history of the manager at `address`, if this member must join its group."""
     try:
         answer = await node.transport.identify(address)
     except PermissionDenied as refusal:
         # Any other address may now belong to a copy of the swarm, such as a recovery drill.
         if address in named or address in node.transport.addresses():
             node.mark_removed(str(refusal))
-        return False
+        return None
     except FlotaError:
-        return False
+        return None
     if answer.node_id == node.member.node_id:
-        return False
+        return None
     if not answer.HasField("history"):
-        return node.removed.is_set() and not has_leader
+        return answer.history if node.removed.is_set() and not has_leader else None
     node.finder.hint(answer.other_addresses)
-    return must_rejoin(node.history.current(), answer.history, has_leader)
+    must_join = must_rejoin(node.history.current(), answer.history, has_leader, node.removed.is_set())
+    return answer.history if must_join else None

@@ -16,6 +16,18 @@ from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 _log = structlog.get_logger("raft")
 MEMBER, SUCCESSOR = "member.json", "successor.json"
 _PREFIX, _UNFINISHED = "set-aside-", "setting-aside"
+# An empty file that marks a log with changes that the group's log lacks.
+_CONFLICTING = "conflicting"
+
+
+def mark_conflicting(directory: Path) -> None:
+    """Record that the log, which is about to be set aside, conflicts with the group's. Raises OSError."""
+    write_durably(directory / _CONFLICTING, b"")
+
+
+def conflicting_logs(directory: Path) -> list[Path]:
+    """The logs that were set aside because of a conflict."""
+    return [marker.parent for marker in directory.glob(f"{_PREFIX}*/{_CONFLICTING}")]
 
 
 def finish(directory: Path) -> None:
@@ -29,6 +41,8 @@ def finish(directory: Path) -> None:
         for name in ("log", "snapshots"):
             if not (unfinished / name).exists():
                 (directory / name).rename(unfinished / name)
+        with suppress(FileNotFoundError):
+            (directory / _CONFLICTING).rename(unfinished / _CONFLICTING)
         sync_directory(unfinished)
         sync_directory(directory)
         (directory / SUCCESSOR).replace(directory / MEMBER)

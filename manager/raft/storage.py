@@ -120,6 +120,12 @@ class Storage:
         document = {"raft_id": str(member.raft_id), "node_id": member.node_id, "address": member.address}
         write_durably(path, json_text(document, before=existing(path)))
 
+    def save_successor(self, successor: Member, has_conflict: bool) -> None:
+        """Make the next `open` set the log aside, and continue as `successor`."""
+        if has_conflict:
+            set_aside.mark_conflicting(self._directory)
+        self.save_member(successor, set_aside.SUCCESSOR)
+
     # Reading.
 
     def _load(self) -> Loaded:

@@ -70,6 +70,14 @@ IMAGE_TRANSFER_STALLED = Code(
     remedy="Check the registry and its mirrors. For an image that only nodes have, check that they reach each other on "
     "TCP port 7946. The node keeps trying, and continues where it stopped.",
 )
+LOG_SET_ASIDE = Code(
+    conditions.Code.LOG_SET_ASIDE.value,
+    "node",
+    WARNING,
+    meaning="A manager has replaced its log with the others' after a conflict, usually because a disk snapshot was "
+    "restored. The swarm lacks the changes that only the former log holds.",
+    remedy="Check services, secrets and users, and repeat the missing changes. Then remove the former log.",
+)
 CLOCK_SKEW = Code(
     conditions.Code.CLOCK_SKEW.value,
     "node",
@@ -163,6 +171,11 @@ _WORDINGS = {
             "the transfer of image {subject} is stalled: {cause}",
             "check TCP port 7946 between the nodes, and the image's registry; to try it on {node}: "
             "flota image pull {subject}",
+        ),
+        _Wording(
+            LOG_SET_ASIDE,
+            "the swarm may lack changes from its former log {subject}: {cause}",
+            "repeat any missing changes; then on {node}: rm -r {subject}",
         ),
         _Wording(CLOCK_SKEW, "its clock is {cause} the leader's", "on {node} and the leader: timedatectl set-ntp true"),
         _Wording(

@@ -4,8 +4,11 @@ import asyncio
 
 import pytest
 
+from flota.manager.raft.core import Config
 from flota.manager.raft.interface import MembershipRefused, RaftError
+from flota.manager.raft.set_aside import conflicting_logs
 from tests.examples import EXPLORED, slow, soak
+from tests.simulation.raft.members import State
 from tests.simulation.raft.restores import run_restores
 
 # A seed with three managers.
@@ -46,6 +49,7 @@ async def restore_majority(world):
     missing = world.rows - set(world.states["m3"].values)
     assert missing
     assert missing <= world.rows_on_disks(), "rows are on no disk"
+    assert [name for name in world.names if conflicting_logs(world.directory / name)] == ["m3"]
 
 
 def test_a_restored_majority_wins_and_the_third_keeps_its_log(play_restore):
@@ -88,6 +92,35 @@ def test_a_member_that_missed_its_removal_rejoins_only_once_it_is_promoted(play_
             await leader.changes.join("m3", "m3", 0)
         leader.changes.may_join = lambda node_id: True
         assert await world.converges()
+
+    play_restore(story)
+
+
+def test_a_member_that_an_outdated_manager_calls_removed_returns_without_a_warning(play_restore):
+    async def story(world):
+        world.nodes["m3"].mark_removed("node m3 is none of the swarm's managers")
+        assert await world.converges()
+        assert not conflicting_logs(world.directory / "m3")
+
+    play_restore(story)
+
+
+def test_a_replayed_log_does_not_repeat_its_state_checks(play_restore, monkeypatch):
+    monkeypatch.setattr("flota.manager.raft.state_check.CHECK_INTERVAL", 0.3)
+    captured, hasher = [], State.hasher
+    monkeypatch.setattr(State, "hasher", lambda state: captured.append(state) or hasher(state))
+
+    async def story(world):
+        await world.wait(3)
+        assert captured.count(world.states["m3"]) > 4
+        for name in world.names:
+            await world.crash(name)
+        # This seed would apply one entry at a time.
+        with monkeypatch.context() as patch:
+            patch.setattr("flota.manager.raft.node.Config", Config)
+            await world.start("m3")
+        await world.wait(1)
+        assert captured.count(world.states["m3"]) == 1
 
     play_restore(story)
 

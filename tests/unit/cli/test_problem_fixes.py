@@ -3,8 +3,11 @@
 The commands and the leader's loops are real. The agents are simulated.
 """
 
+import asyncio
+import copy
 import json
 import shlex
+import subprocess
 from contextlib import nullcontext
 from dataclasses import replace
 from subprocess import CompletedProcess
@@ -12,11 +15,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from flota.base import conditions
 from flota.manager.controllers.notifications.loop import Notifications
 from flota.manager.controllers.roles import RoleManager
 from flota.manager.operations.notifiers import create_notifier
 from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.metrics import ProblemMetrics
+from flota.manager.raft.rejoin import report_conflicting_logs
+from flota.manager.raft.set_aside import mark_conflicting
 from flota.rpc.auth.callers import current_caller
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER
 from tests.cluster.problems.frame import IN_PROCESS, Scene, all_rows
@@ -45,8 +51,30 @@ class SceneInProcess(Scene):
 
         self._daemon.begin_soon(RoleManager(cluster.store, SimpleNamespace(remove_member=remove_member), "").run())
 
+    def add_node_with_conflicting_log(self, name):
+        store, node = self._daemon.cluster.store, self._daemon.run(self._daemon.cluster.add_node(name))
+        self.nodes.append(name)
+        (self.folder / "set-aside-1").mkdir()
+        mark_conflicting(self.folder / "set-aside-1")
+
+        def describe(tx):
+            changed = copy.deepcopy(tx.nodes.get(node.id))
+            del changed.description.conditions[:]
+            changed.description.conditions.extend(found for found in conditions.listed() if "set-aside" in found.code)
+            tx.update(changed)
+
+        async def report():
+            reporting = asyncio.create_task(report_conflicting_logs(self.folder))
+            while not reporting.done():
+                await asyncio.wait([reporting], timeout=0.5)
+                await store.update(describe)
+
+        self._daemon.begin_soon(report())
+
     def execute(self, node_name, line, input):
         program, *words = shlex.split(line)
+        if program == "rm" and words[-1].startswith(f"{self.folder}/"):
+            return subprocess.run([program, *words], capture_output=True, text=True, check=False)
         assert program == "flota"
         done = self._run(*words)
         return CompletedProcess(line, done.status, done.out, done.err)

@@ -129,6 +129,12 @@ def diverged_manager(scene):
     yield
 
 
+@row("manager-log-set-aside", IN_PROCESS, "m3", "may lack changes from its former log")
+def log_set_aside(scene):
+    scene.add_node_with_conflicting_log("m3")
+    yield
+
+
 @row("manager-disk-slow", "managers", "m2", "manager m2 has a slow disk", stage=2, shows="the disk is slow")
 def slow_disk(scene):
     scene.fault("m2", "disk-is-slow").touch()
