@@ -305,11 +305,11 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
 
 def _way_forward(task: Task, plan: Plan, world: World) -> str:
     """A task that needs an old task's lock, or a peer of its own version, looks like a hung one. The user can tell."""
-    serving = list(filter(is_in_service, world.tables.tasks.by("service", task.service_id)))
-    slots = len(set(map(place_of, (task, *serving))))
+    tasks = list(filter(is_wanted, world.tables.tasks.by("service", task.service_id)))
+    slots = len(set(map(place_of, filter(is_replica, tasks))))
     flags = "--update-order stop-first " * plan.start_first
     flags += f"--update-parallelism {slots} " * (slots > 1)
-    if not (serving and flags and plan.action == UpdateConfig.FAILURE_ACTION_PAUSE):
+    if not (any(map(is_in_service, tasks)) and flags and plan.action == UpdateConfig.FAILURE_ACTION_PAUSE):
         return ""
     command = f"flota service update {flags}{task.service_annotations.name}"
     return f" (if it cannot listen until the old tasks have stopped, to go on: {command})"
