@@ -190,7 +190,7 @@ class Assignments:
         return [task for task in tasks if task is not None and self._may_drain(task)]
 
     def _may_drain(self, task: Task) -> bool:
-        """Whether the task is a running replica that must stop, and no replacement is about to start beside it."""
+        """Whether the task is a running replica that must stop, and its replacement is not starting beside it."""
         running = TaskState.TASK_STATE_RUNNING
         had_traffic = task.status.state == running or awaits_ports(task)
         if not had_traffic or classify(task, self._tables.nodes.get(task.node_id)) is not Phase.STOPPING:
@@ -198,10 +198,8 @@ class Assignments:
         if not is_replica(task) or task.HasField("job_iteration") or self._tables.services.get(task.service_id) is None:
             return False
         slot = self._tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
-        # If the slot has a ready task, a starting one replaces that task, and not this one.
-        return any(map(is_ready, slot)) or not any(
-            other.status.state < running == other.desired_state for other in slot
-        )
+        replacements = (other for other in slot if other.replaces == task.id and _is_assigned(other))
+        return not any(other.status.state < running == other.desired_state for other in replacements)
 
     def _task_change(self, task: Task) -> AssignmentChange:
         node = self._tables.nodes.get(task.node_id)

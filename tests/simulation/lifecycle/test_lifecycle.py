@@ -32,6 +32,7 @@ HISTORIES = [
     "create helper-first --replicas=2 --route; power-off n2 20 &; sleep 8; scale 4",
     "create slow --global --route --health --start-first; disconnect n1 60 &; sleep 0.1; update slow &; sleep 1",
     "create very-slow --replicas=2 --dnsrr --start-first; update quick; failover; drain n1",
+    "create quick --replicas=2 --autoscale --start-first; failover; scale 1; scale 5; update quick",
     "create quick --publish --health --volume --on-failure=continue; scale 5; update crashes &; sleep 0.1",
     "create quick --publish; update never-listens &; sleep 7; power-off n1 20 &; sleep 1; scale 4 &; sleep 0.1",
     """create ignores-sigterm --replicas=2 --publish; drain n3; update crashes-late; update ignores-sigterm &; sleep 7
@@ -68,6 +69,12 @@ def test_the_printed_remedy_deploys_a_version_that_cannot_listen_beside_the_old_
     assert (update.status, remedy.status) == (1, 0), record.timeline()
     assert all(run.signalled > update.end for run in record.runs if run.slot != "1" or "start_first" in record.flags)
     assert {run.image for run in record.runs if run.answers(record.end)} == {f"{new}:2"}
+
+
+def test_the_printed_remedy_stops_all_old_tasks_when_several_new_ones_wait():
+    script = "create quick --unusual --publish --replicas=3 --parallelism=2; update never-listens &; sleep 155"
+    record = play(parse(f"{script}; remedy 0 &; sleep 5"))
+    assert {run.image for run in record.runs if run.is_alive(record.end)} == {"never-listens:2"}, record.timeline()
 
 
 @pytest.mark.parametrize("first", [*range(0, SEEDS, BATCH_SIZE), *soak(range(SEEDS, EXPLORED, BATCH_SIZE))])
