@@ -78,13 +78,13 @@ BUGS = {
             tuple(some), promotion._copy(some, tables, node_id), promotion._writers(some, tables))),
     ]),
     "StatesTooYoungAnAge": (0, "older state", [(plan, "record", _record_its_end)]),
-    "PromotesAnOlderCopy": (1, "older copy", [(promotion, "_copy", _the_oldest_copy)]),
+    "PromotesAnOlderCopy": (8, "older copy", [(promotion, "_copy", _the_oldest_copy)]),
     "AppliesEachVolumeByItself": (15, "different moments", _passes_with(held=False)),
-    "StartsEmptyOnALostDisk": (8, "older state", [
+    "StartsEmptyOnALostDisk": (10, "older state", [
         (homes, "_is_insured", lambda home, tables: False), (homes, "_has_data", lambda home: False),
     ]),
-    "DeletesAFormerHome": (2, "on no disk", [(Copies, "_set_aside", _delete)]),
-    "MovesWithoutAStop": (1, "older state", [
+    "DeletesAFormerHome": (4, "on no disk", [(Copies, "_set_aside", _delete)]),
+    "MovesWithoutAStop": (2, "older state", [
         (Runner, "_step", _never_waits_for_the_stop), (writes, "decide", _changes_the_home_anyway),
         (Copies, "unused", _in_use_or_not),
     ]),
