@@ -34,14 +34,18 @@ _CLEAN_UP = 40.0
 _POLL_INTERVAL = 0.05
 _ATTEMPTS = 5
 
-# Docker's error messages.
+# Docker's error messages, with the safe way added.
 _MANAGER = "You are attempting to leave the swarm on a node that is participating as a manager. "
-_LAST = "Removing the last manager erases all current state of a swarm. Use `--force` to ignore this message."
+_LAST = (
+    "Removing the last manager erases all current state of a swarm. "
+    "To keep the swarm, promote another node and drain this one first. Use `--force` to ignore this message."
+)
 _QUORUM = (
     "Removing this node leaves {left} managers out of {all}. Without a Raft quorum your swarm will be inaccessible. "
 )
 _UNSURE = "Doing so may lose the consensus of your cluster ({reason}). "
 _FORCE = (
+    "Start the managers that are down, and drain this node first. "
     "The only way to restore a swarm that has lost consensus is to reinitialize it with `--force-new-cluster`. "
     "Use `--force` to suppress this message."
 )

@@ -187,9 +187,7 @@ async def test_managers_leave_one_by_one_until_the_last(daemons: list[Daemon]) -
 
     code, details = await refusal(second.leave())
     assert code == grpc.StatusCode.FAILED_PRECONDITION
-    assert details.endswith(
-        "Removing the last manager erases all current state of a swarm. Use `--force` to ignore this message."
-    )
+    assert "Removing the last manager erases all current state of a swarm." in details
     assert len(await second.nodes()) == 3
     await second.leave(force=True)
     assert not second.left()

@@ -78,7 +78,8 @@ def test_the_last_manager_or_one_needed_for_the_quorum_may_not_leave() -> None:
     last = check_departure("m1", [manager("m1"), Node(id="w1")])
     assert last == (
         "You are attempting to leave the swarm on a node that is participating as a manager. Removing the last manager "
-        "erases all current state of a swarm. Use `--force` to ignore this message."
+        "erases all current state of a swarm. To keep the swarm, promote another node and drain this one first. "
+        "Use `--force` to ignore this message."
     )
     needed = check_departure("m1", [manager("m1"), manager("m2"), manager("m3", False)])
     assert "Removing this node leaves 1 managers out of 3. Without a Raft quorum your swarm will be inacc" in needed
