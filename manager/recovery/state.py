@@ -46,6 +46,9 @@ def prepare_state(data: bytes, recovery: Recovery, now: float) -> bytes:
                 _hold(one.service, tasks[one.service.id])
             case "volume_home":
                 _forget_copies(one.volume_home)
+            case "backup_status":
+                # A user has chosen this backup, so later ones may expire.
+                one.backup_status.ClearField("history")
         prepared.objects.append(one)
     return prepared.SerializeToString()
 

@@ -56,6 +56,8 @@ class Copies:
         self.volumes = volumes
         self._only_reads = only_reads
         self._receivers: dict[str, sessions.Receiver] = {}
+        # The marks of `mark_as_sent` that a read-only disk has refused: each volume's record, and the move's epoch.
+        self._unwritten_marks: dict[str, tuple[Volume | None, int]] = {}
 
     def obstacle(self, volume: Volume, as_copy: bool = False) -> str:
         """Return why a volume can be neither moved nor replaced; empty if it can."""
@@ -74,7 +76,8 @@ class Copies:
         use = MeasureVolumesResponse.Use(created=volume.created, epoch=volume.epoch, serial=volume.serial)
         # Other storage may hang, and is never copied.
         if not self.obstacle(volume, bool(volume.copy_of)):
-            use.history.CopyFrom(histories.read(self.volumes.mountpoint(volume.name)))
+            held = journal.held_attribute(self.volumes.directory / volume.name, histories.attribute())
+            use.history.CopyFrom(histories.read(self.volumes.mountpoint(volume.name), held))
         return use
 
     def source(self, name: str, epoch: int) -> Path:
@@ -93,9 +96,14 @@ class Copies:
         After the move, `retire` turns only a marked volume into a copy. That protects a newer volume of the same name.
         """
         async with self.volumes.lock(name):
-            await asyncio.to_thread(write_durably, self.volumes.directory / name / _SENT, str(epoch).encode())
+            if await asyncio.to_thread(self.volumes.is_read_only):
+                self._unwritten_marks[name] = await asyncio.to_thread(self.volumes.get, name), epoch
+            else:
+                await asyncio.to_thread(write_durably, self.volumes.directory / name / _SENT, str(epoch).encode())
 
     def _was_sent(self, name: str, epoch: int) -> bool:
+        if self._unwritten_marks.get(name) == (self.volumes.get(name), epoch):
+            return True
         with suppress(FileNotFoundError):
             return (self.volumes.directory / name / _SENT).read_text() == str(epoch)
         return False
@@ -159,7 +167,9 @@ class Copies:
             self.volumes.changed()
 
     async def _keep_as_diverged(self, copy: Volume, name: str) -> None:
-        await sessions.replay(self.volumes.directory / copy.name)
+        directory = self.volumes.directory / copy.name
+        await self._release(copy.name, await asyncio.to_thread(journal.held_serial, directory))
+        await sessions.replay(directory)
         await self._rename(copy, await asyncio.to_thread(self._free_name, name, copy.epoch), copy_of="")
 
     def _refuse_if_later(self, name: str, request: ReceiveVolumeRequest) -> None:

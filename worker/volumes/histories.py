@@ -21,9 +21,10 @@ def attribute() -> str:
     return storage_markers.ATTRIBUTE.replace(".mark", ".history")
 
 
-def read(data: Path) -> VolumeHistory:
+def read(data: Path, pending: bytes = b"") -> VolumeHistory:
+    """`pending` is a later value of the attribute, which was received but is not applied yet."""
     with suppress(OSError, DecodeError):
-        return VolumeHistory.FromString(os.getxattr(data, attribute()))
+        return VolumeHistory.FromString(pending or os.getxattr(data, attribute()))
     return VolumeHistory()
 
 

@@ -71,6 +71,8 @@ class Volumes:
         self.identities = Identities(directory)
         self.branches = histories.Branches()
         self._was_read_only = False
+        # Former users whose files in `users` could not be deleted, as on a read-only disk.
+        self._released: set[str] = set()
         self._stamp: tuple[int, int, int] | None = None
         # A lock exists as long as a task holds it or waits for it.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -230,7 +232,11 @@ class Volumes:
         """Release all volumes of `user`, and unmount the ones that have no users left. Raises OSError."""
         for held in await asyncio.to_thread(self._used_by, user):
             async with self.lock(held.name):
-                await in_thread((held / "users" / user).unlink, missing_ok=True)
+                try:
+                    await in_thread((held / "users" / user).unlink, missing_ok=True)
+                except OSError:
+                    self._released.add(user)
+                    raise
                 volume = await asyncio.to_thread(self.get, held.name)
                 # Do not unmount a disk that an operator has mounted at a volume without driver options.
                 if volume is not None and volume.options and not await asyncio.to_thread(self.users, held.name):
@@ -286,7 +292,7 @@ class Volumes:
     def users(self, name: str) -> set[str]:
         """The containers that use a volume."""
         with suppress(FileNotFoundError):
-            return set(os.listdir(self.directory / name / "users"))
+            return set(os.listdir(self.directory / name / "users")) - self._released
         return set()
 
     async def remove(self, name: str) -> None:
@@ -376,6 +382,7 @@ class Volumes:
         users = self.directory / name / "users"
         users.mkdir(exist_ok=True)
         (users / user).touch()
+        self._released.discard(user)
 
     def _used_by(self, user: str) -> list[Path]:
         return [file.parent.parent for file in self.directory.glob(f"*/users/{user}")]

@@ -204,7 +204,7 @@ class Repository:
 
         Records the outcome in `made`. Retention applies only to backups of the same swarm and service, and of
         the new backup's origin or `former_origins`. It keeps the backups whose ids are `protected`, and those
-        that have diverged from the volume.
+        that have diverged from the volume or swarm.
         """
         counts = {period: count for period in _PERIODS if (count := getattr(plan, f"keep_{period}"))}
         among = ["--host", made.snapshot.cluster_id]
@@ -248,9 +248,8 @@ class Repository:
         times = {one["id"]: datetime.fromisoformat(one["time"]) for one in _parsed(listed) or ()}
         if diverged := [backup.id for backup in map(_snapshot, _parsed(listed) or ()) if has_diverged(backup)]:
             protected = [*protected, *diverged]
-            note = (
-                f"retention keeps backups with writes that the volume lacks: {len(diverged)}, up to {diverged[-1][:8]}"
-            )
+            lacking = "writes that the volume lacks" if self._access.volume else "a state that the managers lack"
+            note = f"retention keeps backups with {lacking}: {len(diverged)}, up to {diverged[-1][:8]}"
             made.warning = "; ".join(filter(None, [made.warning, note]))
         # If the clock was set back, older backups have later dates, and restic would remove the new backup first. The
         # retention counts are therefore raised by the number of such backups.

@@ -99,7 +99,7 @@ DISK_READ_ONLY = Code(
     CRITICAL,
     meaning="A file system that flota writes to is read-only. The kernel does that after an I/O error.",
     remedy="Read `dmesg` on the node. After an I/O error, promote the copies of its volumes, drain it and check the "
-    "disk. A volume without a copy stays until the disk is repaired. Otherwise mount the file system writable again.",
+    "disk. The drain moves the volumes that have no copy. Otherwise mount the file system writable again.",
 )
 FIREWALL_DROPS = Code(
     conditions.Code.FIREWALL_DROPS.value,

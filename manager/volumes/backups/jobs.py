@@ -23,18 +23,19 @@ from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations.backup_targets import find_target, repository_of
 from flota.manager.store import Store, StoreError, Transaction, WatchClosed
 from flota.manager.volumes import lineages
-from flota.manager.volumes.backups import statuses, verification
+from flota.manager.volumes.backups import statuses, swarm_history, verification
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.series import Series, planned, running_task, same_set
 from flota.manager.volumes.backups.state_digest import StateDigest
 from flota.manager.volumes.users import services_naming
 from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.specs.volumes.history import head
 from flota.v1 import features
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupUsers, SaveVolumeRequest
 from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.specs_pb2 import BackupPlan
-from flota.v1.types_pb2 import NodeState
+from flota.v1.types_pb2 import NodeState, VolumeHistory
 
 NODE_SERVICE = "/flota.v1.NodeBackups/"
 _HANDOVER = (VolumeMove.PHASE_STOPPING, VolumeMove.PHASE_ARRIVED)
@@ -72,6 +73,7 @@ class BackupJobs:
         self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
         self._running: Counter[str] = Counter()
         self._digest = StateDigest(store)
+        self._branches = swarm_history.SwarmBranches()
         # The ids of the backups whose restore tests are running. Retention keeps them, since they may pass.
         self.under_test: list[str] = []
 
@@ -118,7 +120,9 @@ class BackupJobs:
                 requests = [self._request(one, cause, new_repository) for one in members]
                 # Read these first: the backup may lack a change that is made while it runs.
                 changes = [await self._latest_change(one) for one in members]
-                made = await self._save(node_id, requests)
+                if not series.volume and lineages.compares_histories(self.store):
+                    await self.note(series, self._branches.advance)
+                made = await self._save(node_id, requests, self._status(series).history)
                 if missing := [one.volume for one in members[1:] if one.volume not in made.others]:
                     raise FailedPrecondition(f"the node cannot back up {missing[0]} under the same freeze: upgrade it")
                 for one, request, change in zip(members, requests, changes, strict=True):
@@ -263,17 +267,17 @@ class BackupJobs:
         alive = {node.description.hostname for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN}
         return sorted(known - alive - {""})
 
-    async def _save(self, node_id: str, requests: list[SaveVolumeRequest]) -> BackUpResponse:
+    async def _save(self, node_id: str, requests: list[SaveVolumeRequest], history: VolumeHistory) -> BackUpResponse:
         request, *others = requests
         if request.repository.volume:
             request.others.extend(others)
             return await self.nodes.ask(node_id, f"{NODE_SERVICE}SaveVolume", request, BackUpResponse)
         try:
-            return await self._save_swarm(request)
+            return await self._save_swarm(request, history)
         except (ResticError, OSError) as error:
             raise FailedPrecondition(str(error)) from None
 
-    async def _save_swarm(self, request: SaveVolumeRequest) -> BackUpResponse:
+    async def _save_swarm(self, request: SaveVolumeRequest, history: VolumeHistory) -> BackUpResponse:
         repository, own = Repository(request.repository), self.store.nodes.get(self.own_node_id)
         made = BackUpResponse(repository_id=await repository.prepare(request.expected.ids, request.lost_hosts))
         snapshot = made.snapshot
@@ -282,6 +286,7 @@ class BackupJobs:
         # restored from an older backup does not know the later ones.
         earlier = (one.last.generation + 1 for one in self.store.backup_statuses if not one.volume)
         snapshot.generation = max([snapshot.time.seconds, *earlier])
+        snapshot.branch_id, snapshot.branch_count = head(history).id, head(history).count
         snapshot.cluster_id = snapshot.origin = request.cluster_id
         snapshot.node = own.description.hostname if own is not None else ""
         # Buffer the whole file first, because restic would store a broken pipe's data as a complete file.
@@ -292,7 +297,8 @@ class BackupJobs:
             if self._images is not None:
                 await self._images.save(request, made)
             await repository.save(file.fileno(), snapshot, request.scheduled_by)
-        await repository.tend(request.plan, made, request.scheduled_by, request.check, request.full_check)
+        is_later = partial(swarm_history.lacks, history)
+        await repository.tend(request.plan, made, request.scheduled_by, request.check, request.full_check, (), is_later)
         if self._images is not None:
             await self._images.tend(request, made)
         return made

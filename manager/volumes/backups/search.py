@@ -13,12 +13,12 @@ from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations.backup_targets import find_target, repository_of
+from flota.manager.scheduler.eligibility import why_excluded
 from flota.manager.store import Event, ReadTables, Store, Transaction
 from flota.manager.volumes import homes
 from flota.manager.volumes.backups.jobs import NODE_SERVICE
 from flota.manager.volumes.copies.plan import is_ready
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
-from flota.specs.constraints import task_fits
 from flota.specs.node_names import node_name
 from flota.specs.ownership import queue_owner
 from flota.specs.rollout.lifecycle import is_live
@@ -164,7 +164,7 @@ def _searchers(task: Task, target: BackupTarget, tables: ReadTables) -> list[Nod
 
     def rank(node: Node) -> tuple[bool, bool, str]:
         is_active = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-        return not task_fits(task, node), not is_active, node.id
+        return bool(why_excluded(task, node, tables)), not is_active, node.id
 
     limit = _MAX_NODES_FOR_DIRECTORY if _is_directory(target) else _MAX_NODES_FOR_SERVER
     return sorted(filter(is_ready, tables.nodes), key=rank)[:limit]

@@ -114,6 +114,7 @@ class BackupStatus(_message.Message):
     UNSAVED_RESTORE_FIELD_NUMBER: _builtins.int
     FAILED_AFTER_CHANGE_FIELD_NUMBER: _builtins.int
     BY_DEFAULT_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     RESTORE_TEST_FIELD_NUMBER: _builtins.int
     TEST_RESULTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -172,6 +173,10 @@ class BackupStatus(_message.Message):
         """The last backup before scheduled backups became empty or far smaller. Unset once they have grown again."""
 
     @_builtins.property
+    def history(self) -> _types_pb2.VolumeHistory:
+        """For the swarm: one state for each backup, stored before the backup is made. Feature level 8."""
+
+    @_builtins.property
     def restore_test(self) -> _objects_pb2.RestoreTest: ...
     @_builtins.property
     def test_results(self) -> _containers.RepeatedCompositeFieldContainer[Global___RestoreTestResult]:
@@ -207,12 +212,13 @@ class BackupStatus(_message.Message):
         unsaved_restore: _builtins.str = ...,
         failed_after_change: _builtins.bool = ...,
         by_default: _builtins.bool = ...,
+        history: _types_pb2.VolumeHistory | None = ...,
         restore_test: _objects_pb2.RestoreTest | None = ...,
         test_results: _abc.Iterable[Global___RestoreTestResult] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "checked_at", b"checked_at", "damaged_at", b"damaged_at", "due_at", b"due_at", "failed_at", b"failed_at", "last", b"last", "meta", b"meta", "overdue_at", b"overdue_at", "restore_test", b"restore_test"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "checked_at", b"checked_at", "damaged_at", b"damaged_at", "due_at", b"due_at", "failed_at", b"failed_at", "history", b"history", "last", b"last", "meta", b"meta", "overdue_at", b"overdue_at", "restore_test", b"restore_test"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "by_default", b"by_default", "checked_at", b"checked_at", "damage", b"damage", "damaged_at", b"damaged_at", "due_at", b"due_at", "error", b"error", "failed_after_change", b"failed_after_change", "failed_at", b"failed_at", "failures", b"failures", "id", b"id", "last", b"last", "meta", b"meta", "node_id", b"node_id", "only_node_id", b"only_node_id", "overdue", b"overdue", "overdue_at", b"overdue_at", "repository_id", b"repository_id", "repository_url", b"repository_url", "restore_test", b"restore_test", "running", b"running", "schedule", b"schedule", "service", b"service", "state_digest", b"state_digest", "target", b"target", "test_results", b"test_results", "unsaved_restore", b"unsaved_restore", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "by_default", b"by_default", "checked_at", b"checked_at", "damage", b"damage", "damaged_at", b"damaged_at", "due_at", b"due_at", "error", b"error", "failed_after_change", b"failed_after_change", "failed_at", b"failed_at", "failures", b"failures", "history", b"history", "id", b"id", "last", b"last", "meta", b"meta", "node_id", b"node_id", "only_node_id", b"only_node_id", "overdue", b"overdue", "overdue_at", b"overdue_at", "repository_id", b"repository_id", "repository_url", b"repository_url", "restore_test", b"restore_test", "running", b"running", "schedule", b"schedule", "service", b"service", "state_digest", b"state_digest", "target", b"target", "test_results", b"test_results", "unsaved_restore", b"unsaved_restore", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,6 +9,7 @@ import pytest
 from flota.base.restic.repository import Repository, choose
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.v1.backups_pb2 import BackupRepository, BackupStatus, SaveVolumeRequest
+from flota.v1.types_pb2 import VolumeHistory
 from tests.unit.manager.control.cluster import Cluster
 
 pytestmark = pytest.mark.needs("restic")
@@ -28,6 +29,6 @@ async def test_the_last_backup_is_chosen_after_the_clock_was_set_back(tmp_path, 
         wrapper.write_text(f'#!/bin/sh\n{dated}\nexec {restic} "$@"\n')
         clock = SimpleNamespace(now=lambda year=year: (year - 1970) * 365.25 * 86400)
         jobs = BackupJobs(cluster.store, clock, None, "", swarm_file)
-        made = await jobs._save_swarm(SaveVolumeRequest(repository=access, cluster_id="ours"))
+        made = await jobs._save_swarm(SaveVolumeRequest(repository=access, cluster_id="ours"), VolumeHistory())
         await cluster.put(BackupStatus(id=str(year), last=made.snapshot))
     assert choose(await Repository(access).snapshots(), "").time.ToDatetime().year == 2030

@@ -14,6 +14,7 @@ import shutil
 from collections import defaultdict
 from contextlib import asynccontextmanager
 
+from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.features import LEVEL
 from flota.worker.volumes.store import Volumes
 from tests.simulation.orchestration.homes import set_swarm
@@ -108,6 +109,9 @@ class Machine(disasters.Machine):
 
 class World(disasters.World):
     machine_kind, promises_kind = Machine, Promises
+
+    async def swarm_file(self):
+        yield CreateBackupMessage(data=b"state")
 
     @asynccontextmanager
     async def alive(self, nodes=3):

@@ -1,6 +1,7 @@
 """Restored machines, failed disks and stopped daemons. restores.py has the guarantees."""
 
 import asyncio
+import copy
 from contextlib import asynccontextmanager
 
 import pytest
@@ -8,11 +9,11 @@ import pytest
 from flota.specs.volumes import history
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds
-from tests.simulation.scenes import in_scene
+from tests.simulation.scenes import in_scene, on_virtual_time
 from tests.simulation.virtual_time import run
 from tests.simulation.volumes.record import rows_in
 from tests.simulation.volumes.restores import World
-from tests.simulation.volumes.stories import begin_move
+from tests.simulation.volumes.stories import begin_move, deploy
 
 SERVICES = {"auto": "copies=2,every=8s,on-loss=copy,lease=8s", "manual": "copies=2,every=8s,lease=8s"}
 _MAX_COMMANDS = 20
@@ -77,6 +78,56 @@ async def test_retention_keeps_the_backups_that_a_restored_volume_lacks(world, h
     assert last in world.restic.kept["db"]
     assert world.restic.made["db"][world.restic.made["db"].index(last) + 1] not in world.restic.kept["db"]
     assert any(last.id[:8] in status.warning for status in world.store.backup_statuses)
+
+
+@on_virtual_time
+async def test_retention_keeps_the_backups_that_restored_managers_lack():
+    async with World(1).alive(1) as world:
+        target = copy.deepcopy(world.store.backup_targets.get("nas"))
+        target.swarm.schedule, target.swarm.keep_last = "@every 10s", 1
+        await world.store.update(lambda tx: tx.update(target))
+        await asyncio.sleep(28)
+        snapshots = world.take_snapshots()
+        await asyncio.sleep(20)
+        [[last]] = world.restic.kept.values()
+        await world.restore(snapshots, [], managers=True)
+        await asyncio.sleep(48)
+        [kept], [made] = world.restic.kept.values(), world.restic.made.values()
+        assert last in kept
+        assert made[made.index(last) + 1] not in kept
+        assert any(last.id[:8] in status.warning for status in world.store.backup_statuses)
+
+
+@pytest.mark.parametrize("choice", ["promote", "--accept"])
+@on_virtual_time
+async def test_the_unapplied_sync_cycle_of_volumes_that_are_copied_together_is_kept(choice):
+    async with World(1).alive(2) as world:
+        await deploy(world, "db", [f"source={name},copies=2,every=30s" for name in ("db", "wal")])
+        await asyncio.sleep(20)
+        snapshots, home = world.take_snapshots(), world.home_of("db")
+        await asyncio.sleep(5)
+        later = rows(home)
+        await asyncio.sleep(25)
+        await world.restore(snapshots, [home], managers=True)
+        await asyncio.sleep(15)
+        for name in ["db"] if choice == "promote" else ["db", "wal"]:
+            [command] = (command for command in await world.choices(name) if choice in command)
+            await world.run_command(command)
+        await asyncio.sleep(45)
+        assert world.runs_now("db")
+        assert later <= (rows(world.home_of("db")) if choice == "promote" else world.promises.on_disks("db.diverged"))
+
+
+@with_database("")
+async def test_a_volume_without_a_copy_moves_off_a_read_only_disk(world, home, other):
+    home.set_read_only(True)
+    await begin_move(world, "db", other.id)
+    await asyncio.sleep(30)
+    assert rows(home) < rows(other)
+    assert not (home.volumes.directory / "db/sent").exists()
+    home.set_read_only(False)
+    await asyncio.sleep(10)
+    assert home.volumes.get("db") is None
 
 
 @pytest.mark.parametrize("seconds", [12, 35])

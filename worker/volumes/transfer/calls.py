@@ -108,7 +108,9 @@ class TransferCalls:
                         await stack.enter_async_context(self._copies.unused(first.name))
                         receivers = frozenset([first.peer.node_id])
                         await to_the_end(asyncio.to_thread(self._volumes.branches.advance, source, receivers))
-                    async for progress in sender.send_pass(first.epoch, request.serial, settle=not request.serial):
+                    # A file system that has failed refuses to sync.
+                    settle = not request.serial and not await asyncio.to_thread(self._volumes.is_read_only)
+                    async for progress in sender.send_pass(first.epoch, request.serial, settle=settle):
                         if progress.done:
                             progress.users.extend(sorted(await asyncio.to_thread(self._volumes.users, first.name)))
                         yield progress

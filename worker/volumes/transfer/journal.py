@@ -9,17 +9,17 @@ of its sync cycle have arrived too.
 
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 from flota.base.durable_files import sync_directory, write_durably
 from flota.base.format_versions import json_text, read_json
 from flota.worker.volumes import space, storage_markers
-from flota.worker.volumes.transfer import frames
+from flota.worker.volumes.transfer import attributes, frames
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.index import Index
-from flota.worker.volumes.transfer.tree import TransferError
+from flota.worker.volumes.transfer.tree import ROOT, TransferError
 
 JOURNAL = "journal"
 
@@ -75,6 +75,16 @@ def stage(directory: Path, epoch: int, changes: Iterable[Change], held: bool = F
 def held_serial(directory: Path) -> int:
     """The serial of the held pass; 0 if there is none."""
     return max((int(held.name.removeprefix("held-")) for held in directory.glob("held-*")), default=0)
+
+
+def held_attribute(directory: Path, name: str) -> bytes:
+    """Return an extended attribute that the held pass gives to `_data`; empty if there is none."""
+    with suppress(OSError, EOFError, TransferError), (directory / f"held-{held_serial(directory)}").open("rb") as file:
+        # A pass visits the root first.
+        _begin, first = frames.read(file), frames.read(file)
+        if (first.kind, first.path) == (frames.PUT, ROOT):
+            return attributes.unpack(first.data).extended.get(name, b"")
+    return b""
 
 
 def release(directory: Path, serial: int) -> bool:

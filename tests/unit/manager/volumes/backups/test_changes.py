@@ -19,7 +19,7 @@ IN_PLACE = RestoreVolumeRequest(location={"volume": "data"}, name="data", in_pla
 
 
 async def plan_swarm_backup(swarm):
-    async def save(request):
+    async def save(request, history):
         began = timestamp(swarm.clock.now())
         made = await swarm.ask("", "", request, BackUpResponse)
         made.snapshot.time.CopyFrom(began)
