@@ -6,6 +6,7 @@ import socket
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -118,7 +119,12 @@ async def test_a_manager_that_reaches_no_leader_leaves_only_when_forced(monkeypa
     async def without_leader(node) -> None:
         raise Unavailable("the swarm has no leader")
 
+    async def still_a_member(node) -> SimpleNamespace:
+        return SimpleNamespace(removed=False)
+
+    node = SimpleNamespace(manager_removed=False)
+    monkeypatch.setattr(leave, "worker_status", still_a_member)
     monkeypatch.setattr(leave, "_demote", without_leader)
     with pytest.raises(FailedPrecondition, match=r"may lose the consensus of your cluster \(the swarm has no leader"):
-        await leave._demote_or_fail(None, force=False)
-    await leave._demote_or_fail(None, force=True)
+        await leave._demote_or_fail(node, force=False)
+    await leave._demote_or_fail(node, force=True)
