@@ -20,7 +20,7 @@ from flota.overlay.dns.upstream import HostConfiguration, Upstream
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
 from flota.worker.saved_networks import SavedNetworks
-from tests.unit.overlay.dns.test_dns import a_model, ask, serving
+from tests.unit.overlay.dns.support import a_model, ask, serving
 
 
 @asynccontextmanager
