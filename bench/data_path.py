@@ -2,6 +2,8 @@
 
 Three nodes probe a fourth node at the same time. The first prober is configured with a small swarm. The other two are
 configured with 1,000 nodes and 5,000 tasks, whose addresses all point to the fourth node. The third loses every probe.
+
+Each prober has ten dual-stack networks.
 """
 
 import tempfile

@@ -3,6 +3,14 @@
 Both sides run bench/workload.py through their APIs, on three managers and two workers in network namespaces. Needs
 root, and Debian's docker.io (installed when missing). Cleans up after itself. The column "limit" is the lower bound for
 a row's container operations, measured in the same lab by bench/container_baseline.py.
+
+A task counts as running from the time that the managers store, because polling would slow down what is measured. Memory
+is read after 12 seconds without work: shared pages count by their proportional share (Pss_Anon), and mapped files once.
+flota starts and removes the containers three times in each run.
+
+The rolling update keeps two cores busy: the workers take half of its processor time, the managers a third (about 70
+Raft entries), and crun the rest. Three quarters of an idle leader's time go to the manager process, which sends and
+receives 13 Raft messages a second.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Failure detection that works without managers: the worker keeps connections away from dead tasks.
 
-The worker sees its own tasks exit or become unhealthy, and probes the tasks of other nodes (overlay/liveness). For a
+The worker sees its own tasks exit or become unhealthy, and probes the tasks of other nodes (probing/liveness). For a
 crashed task, it determines whether a manager will replace the task or its controller must restart it
 (tasks/restarting.py).
 """

@@ -2,6 +2,9 @@
 
 Tasks in a single-node lab write an access log and are then removed, which archives their logs. Each row shows the wall
 time and the CPU time of node and command, as medians of five runs with the files in the page cache. Needs root.
+
+Each of the 20 logs has one match. About half of the node's time goes to two scans of each file: for the text, and for
+lines that conmon has split.
 """
 
 import argparse

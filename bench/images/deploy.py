@@ -7,6 +7,11 @@ application files. Each round changes one line, deploys, and ends when every rep
 Docker use the same files and update all replicas at once. Docker builds with BuildKit and pushes to a registry on a
 fourth machine. The last rows repeat the push after the repository has grown by a second service, which does not change.
 Needs root, git, docker-registry, and Debian's docker.io (installed when missing).
+
+flota deploys with `stack deploy --build`, and from `git push` with a webhook. The latter includes `git add`, `commit`
+and `push`, and the git server shares the cores. The manual's figures for it are from `--only flota --rounds 5
+--dependencies 1000`. A changed file costs the leader about 340 µs, and a file of an unchanged context 24 µs, mostly in
+git.
 """
 
 import argparse

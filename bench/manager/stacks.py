@@ -7,6 +7,10 @@ and two services. Only the first `--running` stacks have tasks; the other stacks
 
 At each size, additional stacks are deployed sequentially and removed afterwards. A deploy is timed until the stack has
 converged and every node serves its route. Needs root and haproxy.
+
+Plans and admission use the store's indices. What grows with the swarm is one pass over the networks to choose a subnet,
+the leader's periodic pass over all routes, and each node's pass over them for a new route or certificate (about 40 ms
+at 1,000 routes).
 """
 
 import argparse

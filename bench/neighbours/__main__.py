@@ -1,7 +1,31 @@
 """One stack under steady load while another misbehaves: `python -m bench.neighbours [--only NAME…] [--seconds 15]`.
 
-Needs root, haproxy, git and loop devices. docs/internals/benchmarks.md describes the method. Exits with status 1 if a
+Needs root, haproxy, git and loop devices. Takes about three minutes. Exits with status 1 if a
 misbehaviour did not take place, because that row is then meaningless.
+
+The lab has a manager and a worker, each with 1 GiB of memory and an ext4 disk of 1 GiB. Nodes in a lab report the
+memory of the whole machine, so the benchmark itself limits their containers to what the system reserve would leave of 1
+GiB. On cgroup v1 it also moves each node's daemon into one CPU group, as systemd does.
+
+The stack `bank` has two web servers behind a route and PostgreSQL on the worker, all with memory reservations. Each
+request commits one update. The load is open-loop: 100 requests a second go to the manager on a fixed schedule. Latency
+counts from the time a request was due, and a request fails after 10 seconds.
+
+A quiet phase comes first. Each further phase runs from the operator's first command until its services are removed. It
+lasts at least 15 seconds, and until there is evidence of the misbehaviour. In each phase, the operator:
+
+- `passwords`: has six clients send ever new wrong passwords to a route with bcrypt at cost 12. Evidence: answers with
+  status 401.
+- `builds`: has three stacks follow a repository whose build never ends. Evidence: the builds' processes.
+- `log`: writes log lines as fast as each node takes them. Evidence: the number of the last line.
+- `memory`: leaks 150 MiB a second on each node, in small processes. Evidence: the kernel's count of OOM kills.
+- `disk`: writes up to 100 MiB a second into a writable layer on each node. Evidence: an eviction, or a disk that is
+  over 90 % full.
+- `cpu`: runs 40 replicas of a busy loop. Evidence: running replicas.
+- `replicas`: asks for 10,000 replicas. Evidence: running replicas.
+
+Both nodes and the load share the machine's processors. "Stalled" is the share of the time in which some process of the
+machine waited, from the kernel's pressure stall information.
 """
 
 import argparse

@@ -18,6 +18,11 @@ A table has the figures of traffic.py on these paths between two nodes:
 
 GOALS lists the goals. Throughput goals are ratios within one run, because absolute figures mean little on a busy
 machine.
+
+The table has the medians of 21 rounds, each of which measures all paths, one connection at a time. Ratios are taken
+within a round. Processor time includes the client and the server, and is precise to about 5 %. Docker runs only the
+measured services; flota's additional services have endpoints, but no containers. In `perf record -a -g`, connection
+tracking, rules and route lookups take 16 % of the time between tasks, and 27 % through another node's published port.
 """
 
 import argparse

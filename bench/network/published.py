@@ -6,6 +6,10 @@ A client outside the cluster measures the figures of traffic.py on these paths:
 - "limit_there", "limit_across": plain routing to the tasks of a hand-made VXLAN, without any address translation.
 - "forwarded": a machine that forwards the port to another machine with two nftables rules.
 - "host_mode", "docker_host_mode": a port in host mode, of flota and of Docker Swarm.
+
+Of the 1,000 services, 100 have an `allow` list, which adds a chain for every packet; the single service has none. A
+port in host mode passes the network's namespace, which is one more hop than in Docker. Flowtables are not measured: the
+benchmark's kernel lacks them.
 """
 
 import os

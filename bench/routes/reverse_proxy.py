@@ -15,6 +15,9 @@ requests. `same` adds the features that flota gives every service: client addres
 requests. The goals are relative to `same`.
 
 `--costs` measures the CPU cost of each per-request feature by removing it from flota's configuration.
+
+A run has 15 rounds with 64 connections, and ratios vary by about 0.1 between runs. For retries, HAProxy copies its
+buffer of 16 kB for each GET, HEAD and OPTIONS request; version 2.6 has no cheaper way.
 """
 
 import argparse

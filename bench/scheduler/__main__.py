@@ -11,6 +11,9 @@
 
 The snapshot of the nodes is built before the measurement, and garbage collection stays on. Times are the CPU time of
 the single-threaded process, so background load does not affect them. Each result is the median of several runs.
+
+Half of the time goes into one pass over the nodes for each service, which filters them and computes their loads. In
+`bench.manager.control_plane`, choosing nodes takes 3 % of the manager's time.
 """
 
 import argparse

@@ -8,6 +8,10 @@ has flota's figure, that of SwarmKit's rule, and a lower bound. The first three 
     fullest_%    the memory in use on the fullest node; the bound is that of divisible, evenly spread tasks
     exposed      how often a planned change left all replicas of a service on one node or in one zone
     moved        tasks that were replaced on another node
+
+The year has 156 steps (deploys, updates, scaling, two rolling reboots, four lost nodes) on nodes of 4 to 16 GiB. flota
+stays above the bound for memory because one task can take a quarter of a node, the size of a new service is unknown,
+and nothing moves back to a node that was lost.
 """
 
 import argparse

@@ -4,6 +4,8 @@ Each trial boots three managers with default settings, starts a service, and slo
 command line meanwhile changes a label and lists the nodes, in turns. A system *breaks* if a command fails, or if a task
 on a live machine is stopped. A row's threshold is the first of its levels at which that happens. The time in
 parentheses is that of the slowest command. Needs root, and Debian's docker.io (installed when missing).
+
+The systems run one after the other. Slowness lasts 40 seconds, and delays syncs on tmpfs too.
 """
 
 import argparse

@@ -5,6 +5,9 @@ file, from that file to a draft file on another member, and from there into that
 synced before it is reported, and remains a draft until the core accepts or rejects the snapshot.
 
 Renewing the keys starts a new segment at once, and takes a snapshot that replaces all files that use the old keys.
+
+A leader that cannot read the file that it wants to send writes a new one from memory. Entries after a snapshot stay in
+the log until the snapshot has arrived.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """Adds a PROXY protocol header to the connections of published ports, and relays them to the task's program.
 
-Both sockets are in the task's namespace, where the client's address is known (published-ports.md). The proxy connects
+Both sockets are in the task's namespace, where the client's address is known. The proxy connects
 to the program at the address that the client used. The worker relays the data on a separate thread with its own event
 loop, so that a busy port does not delay other work. These connections close when the worker exits.
 """

@@ -2,6 +2,8 @@
 
 Spare namespaces are held only by file descriptors, so none is left behind when this process exits. Each takes about 0.1
 MiB of kernel memory. Blocking: call it on the overlay's kernel thread.
+
+The node counts as idle when no task has started for a second, and keeps up to eight namespaces.
 """
 
 import os

@@ -1,6 +1,50 @@
 """The checks, one per row of the report. Each is a pure function of the record, and yields (time, what happened).
 
 To add a row, add a function and its line in ROWS, and a seeded bug that it catches (bugs.py).
+
+Every count must be 0, and a storm without database rows, jobs, requests or updates fails too. The rows count:
+
+- containers stopped without need: a stop or kill while no other container served in its place; drains and updates
+  excuse it only for stop-first services; an update that was under way when a node became unreachable also excuses the
+  stop at its return.
+- moments with two writers: two containers of a single replica at once: on one node always, on two unless the first was
+  unreachable for about 15 s.
+- acknowledged writes lost: rows missing in the end, and configs acknowledged just before all managers lost power.
+- scheduled runs lost or doubled: a scheduled time with two runs, or with none although no fault was near and no earlier
+  run was late.
+- notifications repeated: a problem reported twice, or resolved without a report; a storm without any notification
+  fails.
+- features that failed or gave a wrong result: a wrong result at any time, or a feature that does not work after the
+  faults.
+- jobs run twice: a second run while the first ran or had succeeded, unless its node lost power or was unreachable for
+  about 15 s.
+- release commands doubled or bypassed: a version whose command ran twice, or that started before its command had
+  succeeded.
+- canaries misjudged: a replica of a version that answers 500; a working version rolled back without a fault; no
+  verdict.
+- replicas that did not follow the load: more than the maximum, or a number that did not follow a step in requests
+  within two minutes.
+- commits deployed twice: two revisions of one commit of a followed stack, or a deploy of the commit that already runs;
+  that the last commit and the last digest of a followed image run counts as recovery.
+- requests failed outside the seconds of a fault: failures later than 6 s after a fault began or ended, at nodes that it
+  did not hit, unless it cut off all replicas or killed them with the managers; updates, drains and planned reboots
+  excuse none.
+- failures of over a minute that status missed: requests to a node, or writes to the database, that kept failing for
+  over 60 s while `flota status` (read every 5 s) named no problem of the swarm, a node or that service; a rolled-back
+  update is no excuse.
+- outages of over a minute without an alarm: the same for all load generators, where a pending problem is no excuse; 10
+  s are allowed for noticing and reading.
+- alarms without an outage or a fault: an alarm that began without a fault, a broken version of its service, or a failed
+  request to it in the two minutes before; the followed stack and image are exempt.
+- problems listed two minutes after all was well: what `flota status` still names 120 s after the last recovery, except
+  a service's last update if that failed; the storm waits until the list has cleared, or that long.
+- updates without a true verdict: not ended, a working version not completed, a broken one not rolled back.
+- services and nodes that did not recover: anything that took more than two minutes after a fault, and any change that
+  failed while machines were only slow or paused.
+- internal errors in the nodes' logs: logged exceptions and tracebacks.
+- anything left over: after all services were removed: containers, tasks and their directories; more mounts, cgroups, or
+  links and firewall rules of a node's own namespace than before; growth of a process's descriptors, threads or memory
+  beyond a limit.
 """
 
 import itertools

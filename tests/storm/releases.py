@@ -3,6 +3,9 @@
 The service `gated` is updated repeatedly. Each version either works, responds with 500, or fails its release command.
 The containers log their starts to a file. The service `elastic` gets requests until it has scaled up, and then none
 until it has scaled down.
+
+After the last fault, the storm continues until every kind of canary and both directions of autoscaling have been judged
+without a fault.
 """
 
 import http.client

@@ -3,6 +3,21 @@
 Each step is half a month, which is less than the last fifth of a certificate's life, so every node sees its renewal
 become due. The root is rotated only at the start of a quarter. A component that never reloads its certificate therefore
 has an expired one by the end of the quarter.
+
+- after each step: A daily job must have run once, a new month must have its backup, and a user's certificate must still
+  work. A stack is deployed, answers a request and is removed, beside the use of one feature. Nodes must renew the
+  certificates that are due.
+- at the start of each quarter: The root is rotated three times, and unused images are removed. The certificates of that
+  day expire before the quarter ends.
+- at the end: Every connection to a manager is broken. A worker leaves, is refused with the first day's token, and joins
+  again. Every feature is used again, and all services are removed.
+
+The histories of tasks and events and the Raft log have lower limits than usual, so that they are full after the first
+quarter. Two rows are added to the report:
+
+- daemons that restarted: a daemon, worker or manager with a new process id.
+- growth that does not level off: a count whose minimum rises from the second quarter to the third, and again to the
+  fourth, by more than 3 MiB of memory, 2 descriptors, 4 threads, 2 processes or 10 files.
 """
 
 import itertools

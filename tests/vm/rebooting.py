@@ -1,4 +1,8 @@
-"""The vm-test scenario in which the leader reboots five machines in turn, through their own `systemctl reboot`."""
+"""The vm-test scenario in which the leader reboots five machines in turn, through their own `systemctl reboot`.
+
+One client sends about 40 requests a second to a published port. As a load balancer would, it skips the machine that is
+rebooting, and the next one. The leader's process is killed in each step of a worker and of a manager.
+"""
 
 import re
 import subprocess

@@ -10,7 +10,7 @@ Two kinds of full-size probes together cover the path of a request, for both IP 
 
 Only kernels answer: programs see no probe, and the reverse proxy sees no request. A sample of constant size is probed
 every INTERVAL (sampling.py). A path or balancer that loses a probe becomes a suspect, and gets bursts of probes until
-it recovers (loss.py). This module never reroutes traffic; overlay/liveness does.
+it recovers (loss.py). This module never reroutes traffic; probing/liveness does.
 """
 
 import asyncio
