@@ -21,7 +21,7 @@ from flota.base.conditions import PERSISTENCE, RETRY_TTL, Code
 from flota.manager.ca.certificates import BACKDATE
 from flota.manager.ca.join import renew_certificate
 from flota.manager.ca.service import wants_new_certificate
-from flota.node import clone
+from flota.node import clone, kept_logs
 from flota.node.certificate import is_good
 from flota.node.certificate import now as _now
 from flota.node.expired_certificate import after_refusal
@@ -49,7 +49,7 @@ _MAX_RETRY = 60.0
 # Seconds between checks of the wall clock, which jumps when it is corrected or the machine is suspended.
 _MAX_WAIT = 10.0
 # Seconds for which a manager ignores a leader that does not know of its promotion. Such a leader was restored from a
-# disk snapshot, and stops once the other managers reach it. Becoming a worker would delete the newer log.
+# disk snapshot, and stops once the other managers reach it. A restored majority goes on (kept_logs.py).
 _OUTDATED_LEADER_WAIT = 30.0
 
 
@@ -67,6 +67,8 @@ class ClusterSync:
         # consider the certificate delivered.
         self._failed_to_store = False
         self._outdated_since: float | None = None
+        # An earlier process may have marked the log too.
+        self._log_may_be_marked = True
         self._due: tuple[x509.Certificate, datetime.datetime] | None = None
 
     async def run(self) -> None:
@@ -176,6 +178,7 @@ class ClusterSync:
             session, identity, record = node.session, node.identity, node.record
             if identity is None or record is None:
                 return True
+            await self._unmark_log_if_manager(session)
             if self._waits_for_newer_leader(session, identity):
                 return True
             asked = (
@@ -190,6 +193,7 @@ class ClusterSync:
                 return True
             managers = [*node.other_managers(), record.advertise_address] if node.is_manager else node.other_managers()
             try:
+                await self._mark_log_if_newer(session, identity)
                 issued = await renew_certificate(identity, managers)
                 if asked and session is not None and issued.role != session.node.role:
                     raise Unavailable("the manager does not know this node's new role yet")
@@ -205,6 +209,18 @@ class ClusterSync:
             if asked:
                 self._answered = session
             return True
+
+    async def _mark_log_if_newer(self, session: SessionMessage | None, identity: Identity) -> None:
+        if session is not None and predates_promotion(session.node.certificate, identity):
+            self._log_may_be_marked = True
+            await asyncio.to_thread(kept_logs.mark, self._node.paths.raft)
+
+    async def _unmark_log_if_manager(self, session: SessionMessage | None) -> None:
+        """Once a leader knows this node as a manager, a later demotion is an ordinary one."""
+        if self._log_may_be_marked and session is not None and session.node.role == NodeRole.NODE_ROLE_MANAGER:
+            with suppress(OSError):
+                await asyncio.to_thread(kept_logs.unmark, self._node.paths.raft)
+                self._log_may_be_marked = False
 
     def _waits_for_newer_leader(self, session: SessionMessage | None, identity: Identity) -> bool:
         if session is None or not predates_promotion(session.node.certificate, identity) or not self._seconds_left():

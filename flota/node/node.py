@@ -25,7 +25,7 @@ from flota.manager.ca.self_renewal import sign_for_itself
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 from flota.manager.raft.storage import Storage
-from flota.node import addresses, certificate, child_config, clone
+from flota.node import addresses, certificate, child_config, clone, kept_logs
 from flota.node import record as records
 from flota.node.autolock import LOCKED, Keys, is_sealed
 from flota.node.child_config import BootstrapOptions
@@ -169,6 +169,8 @@ class Node:
             await self.forget_files()
             await self.run_outside_cluster()
             return
+        for kept in kept_logs.find(self.paths.raft):
+            self.begin(kept_logs.report(kept))
         if KeyRing.is_locked(self.paths.raft):
             # Do not start the worker either: it would assume that the node has left, and remove its containers.
             self.record, self.trouble, self.locked = None, LOCKED, True
@@ -461,6 +463,11 @@ class Node:
             await self.manager.stop()
             await self.manager.discard_spare()
             # If the node is promoted again, it joins as a new Raft member.
+            if kept := await asyncio.to_thread(kept_logs.keep_if_marked, self.paths.raft):
+                self.begin(kept_logs.report(kept))
+            elif self.paths.raft.exists():
+                # This is an ordinary demotion, not the restart of a worker.
+                await self._remove_kept_logs()
             await asyncio.to_thread(_remove_tree, self.paths.raft)
             await _remove_checkouts(self.paths)
             self.keys, self.manager_problem = Keys(), ""
@@ -491,7 +498,12 @@ class Node:
         """Remove the membership's files, except for the record."""
         for directory in (self.paths.identity, self.paths.open_identity, self.paths.raft):
             await asyncio.to_thread(_remove_tree, directory)
+        await self._remove_kept_logs()
         await _remove_checkouts(self.paths)
+
+    async def _remove_kept_logs(self) -> None:
+        for kept in kept_logs.find(self.paths.raft):
+            await asyncio.to_thread(_remove_tree, kept)
 
     # The worker's session.
 

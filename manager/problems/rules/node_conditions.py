@@ -74,9 +74,9 @@ LOG_SET_ASIDE = Code(
     conditions.Code.LOG_SET_ASIDE.value,
     "node",
     WARNING,
-    meaning="A manager has replaced its log with the others' after a conflict, usually because a disk snapshot was "
+    meaning="A manager has given up a log that conflicts with the others', usually because a disk snapshot was "
     "restored. The swarm lacks the changes that only the former log holds.",
-    remedy="Check services, secrets and users, and repeat the missing changes. Then remove the former log.",
+    remedy="Check services, secrets and users, and repeat the missing changes by hand. Then remove the former log.",
 )
 CLOCK_SKEW = Code(
     conditions.Code.CLOCK_SKEW.value,
