@@ -21,8 +21,8 @@ from tests.runner import summary
 
 # Characters of a parameter in a test's id. pytest-xdist sends all ids between its processes, several times each.
 _MAX_ID_LENGTH = 60
-# Seconds after which a short unit test hangs. The longest takes a third of that.
-_UNIT_TIMEOUT = 30
+# Seconds after which a short unit test hangs. Beside busy labs, a test of two seconds can take thirty.
+_UNIT_TIMEOUT = 60
 # The speed of generating examples depends on the machine's load, and must not fail a test.
 _IGNORED_CHECKS = [HealthCheck.too_slow, HealthCheck.filter_too_much]
 
