@@ -27,6 +27,8 @@ _RECOVERY_TIME = 8.0
 # A replica that answers within these seconds is coming back soon.
 _SOON = 25.0
 _DNS_TTL = 2.0
+# Seconds after which a program may exit by design.
+_LONG_RUN = 10.0
 _OUTAGES = ("disconnect", "power-off")
 _FAULTS = (*_OUTAGES, "delay", "failover")
 _SPEC_CHANGES = ("update", "restart", "rollback", "resume", "stop", "start", "scale", "configure", "remove")
@@ -160,9 +162,9 @@ def stop_first_never_runs_twice(record: Record) -> Violations:
 
 def failed_tasks_fail_the_update(record: Record) -> Violations:
     for claim in _transitions(record, "completed"):
-        began = max(command.start for command in record.during(0, claim.start, "create", *_SPEC_CHANGES[:6]))
+        began, usual = _last_change(record, claim.start, *_SPEC_CHANGES[:6]), _usual_crashes(record, claim.start)
         new = (run for run in record.runs if run.image == claim.image and run.created >= began)
-        failed = {run.slot: run for run in new if run.failed < claim.start - _LATENCY}
+        failed = {run.slot: run for run in new if run.failed < claim.start - _LATENCY and run not in usual}
         known = [run for run in failed.values() if not _is_disturbed(record, run.failed)]
         if len(known) > _admitted_failures(record, claim):
             yield claim.start, f"the update is completed although {known[0]} has failed"
@@ -210,7 +212,10 @@ def success_is_true(record: Record) -> Violations:
             continue
         image = record.claim_at(time).image
         ready = {run.slot for run in record.runs if run.image == image and _seems_ready(record, run, time)}
-        admitted = _admitted_failures(record, record.claim_at(time)) if success == completed else 0
+        admitted = 0
+        if success == completed:
+            restarting = {run.slot for run in _usual_crashes(record, time)} - ready
+            admitted = _admitted_failures(record, record.claim_at(time)) + len(restarting)
         if len(ready) + admitted < _placeable(record, time):
             yield time, f"{success}, but {len(ready)} replicas of {image} are ready"
 
@@ -397,6 +402,19 @@ def _admitted_failures(record: Record, claim: Claim) -> int:
     """As in Swarm, the failure action `continue` completes an update with failed slots. It has to say how many."""
     remark = re.search(r"(\d+) of \d+ new tasks failed", claim.update_message)
     return int(remark[1]) if remark and record.flags.get("on_failure") == "continue" else 0
+
+
+def _last_change(record: Record, time: float, *verbs: str) -> float:
+    """Return the moment just before the last of these commands, because a task's time of creation is rounded."""
+    return max(command.start for command in record.during(0, time, "create", *verbs)) - 0.001
+
+
+def _usual_crashes(record: Record, time: float) -> list[Run]:
+    """Return the new version's crashes after a long run, if an earlier version had one too. They fail no update."""
+    began, image = _last_change(record, time, "update", "restart"), record.claim_at(time).image
+    late = [run for run in record.runs if run.started + _LONG_RUN < run.failed < time and not run.behaviour.is_good]
+    new = [run for run in late if run.image == image and run.created >= began]
+    return new if new != late else []
 
 
 def _can_know_readiness(record: Record, run: Run) -> bool:

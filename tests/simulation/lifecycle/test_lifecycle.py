@@ -40,6 +40,7 @@ HISTORIES = [
     "create helper-first --replicas=3 --route; drain n3; power-off n1 60 &; sleep 1; update very-slow; rollback",
     "create helper-first --publish; update very-slow; crash 1 &; sleep 0.1; rollback",
     "create helper-first; update quick; rollback",
+    "create very-slow --replicas=2 --route; update crashes-late; restart",
     "create crashes; update quick; rollback",
     "create crashes --on-failure=rollback; stop; start; update exits",
     "create debug-port --unusual --publish; update quick",
