@@ -90,7 +90,7 @@ BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
 RARE: dict[str, Callable[[], list[Replacement]]] = {
     "ForgetsWhatConsensusRefused": lambda: [(loop, "commit", _commit_and_forget)],
     "AnUpdateForgetsTheOneBefore": lambda: [
-        (updater, "_serves", lambda slot: True),
+        (updater, "_has_healthy_task", lambda slot: True),
         (updater.Budget, "_awaited_until", lambda *_: 0.0),
     ],
 }
