@@ -99,7 +99,8 @@ async def join(node: Node, request: JoinRequest) -> JoinResponse:
         # Finish even if the caller cancels, so that the enrolment can be undone.
         issued = await to_the_end(_enrol(node, request, record))
         if issued.role == NodeRole.NODE_ROLE_MANAGER:
-            await node.manager.start(node.manager_config)
+            # The manager votes before it is ready, and the rollback may need that vote to remove it.
+            await node.manager.start(node.manager_config, stop_if_cancelled=False)
         # The session comes last, because with it the node gets tasks and replaces the machine's former node.
         await enter_session(node)
         await asyncio.to_thread(records.adopt_joining, node.paths.record)

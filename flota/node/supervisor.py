@@ -99,14 +99,15 @@ class Child:
             raise Unavailable(f"this node's {self.name} is not running: {self.error or 'it is starting'}")
         return self._channel
 
-    async def start(self, configuration: Configuration) -> None:
+    async def start(self, configuration: Configuration, *, stop_if_cancelled: bool = True) -> None:
         """Start the child, and wait until it is ready. Raises ChildFailed, in which case the child is stopped."""
         first: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         await self.ensure_running(configuration, first)
         try:
             await first
-        except BaseException:
-            await self.stop()
+        except BaseException as failure:
+            if stop_if_cancelled or not isinstance(failure, asyncio.CancelledError):
+                await self.stop()
             raise
 
     async def ensure_running(self, configuration: Configuration, first: asyncio.Future[None] | None = None) -> None:

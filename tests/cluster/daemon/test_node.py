@@ -135,6 +135,22 @@ async def test_a_join_without_a_session_times_out_and_leaves_no_state(
         await node.stop()
 
 
+async def test_a_join_that_is_cancelled_while_its_voter_starts_keeps_the_quorum(
+    one: Daemon, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begun = await one.init()
+
+    async def cancel_before_ready() -> None:
+        attempt.cancel()
+        await asyncio.Future()
+
+    monkeypatch.setattr(node.manager, "_open_channel", cancel_before_ready)
+    attempt = asyncio.create_task(join.join(node, joining(begun, begun.tokens.manager, begun.address)))
+    with pytest.raises(asyncio.CancelledError):
+        await attempt
+    assert (await one.nodes()).keys() == {begun.node_id}
+
+
 async def test_a_concurrent_join_is_refused(one: Daemon, node: Node) -> None:
     begun = await one.init()
     first = asyncio.create_task(join.join(node, joining(begun, begun.tokens.worker, begun.address)))
