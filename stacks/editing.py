@@ -16,7 +16,7 @@ from flota.stacks.compose.files import without_files
 from flota.stacks.compose.interpolation import unset_except, variables_in
 from flota.stacks.compose.loading import PROJECT_NAME, Source, documents_of, load
 from flota.stacks.compose.reading import read_document
-from flota.stacks.compose.tree import Items, Map, Spot
+from flota.stacks.compose.tree import Items, Map, SourceLocation
 from flota.stacks.errors import ComposeError
 from flota.stacks.model import Stack, StackState
 from flota.stacks.source import HIDDEN, source_of
@@ -93,11 +93,11 @@ def _keep_digest(spec: ServiceSpec, running: ServiceSpec) -> None:
             spec.task.placement.platforms.extend(running.task.placement.platforms)
 
 
-def _entries(tree: Map, section: str) -> Iterator[tuple[str, Map, Spot]]:
+def _entries(tree: Map, section: str) -> Iterator[tuple[str, Map, SourceLocation]]:
     """Yield a section's entries. Skips malformed ones, which the later validation reports."""
     if isinstance(entries := tree.get(section), Map):
-        spot = Spot(tree.place, ()).of(tree, section)
-        yield from ((key, entry, spot.of(entries, key)) for key, entry in entries.items() if isinstance(entry, Map))
+        location = SourceLocation(tree.place, ()).of(tree, section)
+        yield from ((key, entry, location.of(entries, key)) for key, entry in entries.items() if isinstance(entry, Map))
 
 
 def _environment(service: Map) -> Map | None:
@@ -132,24 +132,24 @@ def _written(text: str) -> _Written:
     return dict(found)
 
 
-def _texts(value: object, spot: Spot) -> Iterator[tuple[str, Spot]]:
+def _texts(value: object, location: SourceLocation) -> Iterator[tuple[str, SourceLocation]]:
     if isinstance(value, str):
-        yield value, spot
+        yield value, location
     elif isinstance(value, Map):
         for key, each in value.items():
-            yield from _texts(each, spot.of(value, key))
+            yield from _texts(each, location.of(value, key))
     elif isinstance(value, Items):
         for index, each in enumerate(value):
-            yield from _texts(each, spot.of(value, index))
+            yield from _texts(each, location.of(value, index))
 
 
-def _check_hooks(service: Map, spot: Spot) -> None:
+def _check_hooks(service: Map, location: SourceLocation) -> None:
     """Refuse hook variables without a value, which would come from the deploying shell. Raises ComposeError."""
     for kind in HOOKS:
         for hook in hooks if isinstance(hooks := service.get(kind), Items) else ():
             for name, value in (_environment(hook) or {}).items() if isinstance(hook, Map) else ():
                 if value is None:
-                    spot.of(service, kind).fail(_without_value(name))
+                    location.of(service, kind).fail(_without_value(name))
 
 
 def _without_value(variable: str) -> str:
@@ -176,22 +176,22 @@ class _Completer:
 
     def complete(self, tree: Map) -> None:
         """Fill in the deployed values in one document. Raises ComposeError."""
-        for key, service, spot in list(_entries(tree, "services")):
+        for key, service, location in list(_entries(tree, "services")):
             if key in self._left_out:
                 tree["services"].drop(key)
                 continue
-            self._check_paths(service, spot)
-            _check_hooks(service, spot)
+            self._check_paths(service, location)
+            _check_hooks(service, location)
             if (spec := self._specs.get(scoped(self._name, key))) is not None:
-                self._keep_image(key, service, spot, spec)
+                self._keep_image(key, service, location, spec)
                 self._keep_environment(key, service, spec)
         for section in ("secrets", "configs"):
-            for key, entry, spot in _entries(tree, section):
-                self._keep_content(section, key, entry, spot)
+            for key, entry, location in _entries(tree, section):
+                self._keep_content(section, key, entry, location)
         for section in (key for key in tree if not key.startswith("x-")):
-            for text, spot in _texts(tree[section], Spot(tree.place, ()).of(tree, section)):
+            for text, location in _texts(tree[section], SourceLocation(tree.place, ()).of(tree, section)):
                 if why := self._lack(text):
-                    spot.fail(f"{why}: write the value, {_USE_THE_COMMAND}")
+                    location.fail(f"{why}: write the value, {_USE_THE_COMMAND}")
 
     def _lack(self, value: object) -> str:
         """Return the reason why a value cannot be resolved in an edit, or "" if it can."""
@@ -207,17 +207,17 @@ class _Completer:
     def _stays_disabled(self, key: str) -> bool:
         return scoped(self._name, key) not in self._specs and self._is_unchanged("services", key, "profiles")
 
-    def _check_paths(self, service: Map, spot: Spot) -> None:
+    def _check_paths(self, service: Map, location: SourceLocation) -> None:
         unknown = ("~",) if self._deployed.source.folder else ("~", ".")
-        for text, here in _texts(service.get("volumes"), spot.of(service, "volumes")):
+        for text, here in _texts(service.get("volumes"), location.of(service, "volumes")):
             if text.startswith(unknown) and (isinstance(here.path[-1], int) or here.path[-1] == "source"):
                 here.fail(f"{text!r} starts at a folder that is unknown here: write an absolute path")
 
-    def _keep_image(self, key: str, service: Map, spot: Spot, spec: ServiceSpec) -> None:
+    def _keep_image(self, key: str, service: Map, location: SourceLocation, spec: ServiceSpec) -> None:
         image = _literal(spec.annotations.labels.get(IMAGE, ""))
         if "build" in service and ("services", key, "build") in self._old:
             if not self._is_unchanged("services", key, "build"):
-                spot.of(service, "build").fail("no image is built here: use flota stack deploy --build")
+                location.of(service, "build").fail("no image is built here: use flota stack deploy --build")
             service.drop("build")
             if not any(("services", key, "image") in written for written in (self._old, self._new)):
                 service.put("image", image)
@@ -245,7 +245,7 @@ class _Completer:
         if variables:
             service.put("environment", variables)
 
-    def _keep_content(self, section: str, key: str, entry: Map, spot: Spot) -> None:
+    def _keep_content(self, section: str, key: str, entry: Map, location: SourceLocation) -> None:
         """Make an unchanged secret or config with unknown content an external reference to its deployed version."""
         is_unknown = "file" in entry or "environment" in entry or self._lack(entry.get("content"))
         if not is_unknown or entry.get("external") or not self._is_unchanged(section, key):
@@ -254,7 +254,7 @@ class _Completer:
         there, word = self._deployed.there, section.removesuffix("s")
         versions = [each.spec.annotations.name for each in family(name, getattr(there, section).values())]
         if not versions:
-            spot.fail(f"its content is not stored, and no {word} is called {name}: use flota stack deploy")
+            location.fail(f"its content is not stored, and no {word} is called {name}: use flota stack deploy")
         references = (one for each in there.services.values() for one in getattr(each.spec.task.container, section))
         used = {getattr(one, f"{word}_name") for one in references}
         entry.clear()

@@ -13,7 +13,7 @@ from flota.specs.rules.templates import check_template
 from flota.specs.services.hooks import HOOKS
 from flota.specs.services.secret_variables import reference
 from flota.stacks.compose.confidential import Confidential
-from flota.stacks.compose.tree import Items, Map, Place, Spot, map_of
+from flota.stacks.compose.tree import Items, Map, Place, SourceLocation, map_of
 from flota.stacks.translation.names import scoped
 from flota.stacks.versions import FROM_VARIABLE
 
@@ -58,12 +58,12 @@ def hide_variables(tree: Map, stack: str) -> list[str]:
     for service, owner, environment, name in found:
         value, place = environment[name], environment.place_of(name)
         if owner[1:2] in (("post_start",), ("pre_stop",)):
-            warnings.append(str(Spot(place, ("services", *owner, "environment", name)).error(_IN_A_COMMAND)))
+            warnings.append(str(SourceLocation(place, ("services", *owner, "environment", name)).error(_IN_A_COMMAND)))
             continue
         key = _key(stack, f"env.{name}" if len(values[name]) == 1 else f"env.{'.'.join(map(str, owner))}.{name}")
         if key in written:
-            spot = Spot(tree["secrets"].place_of(key), ("secrets", key))
-            spot.fail(f"the encrypted variable {name} needs this name: rename the secret")
+            location = SourceLocation(tree["secrets"].place_of(key), ("secrets", key))
+            location.fail(f"the encrypted variable {name} needs this name: rename the secret")
         if "secrets" not in tree:
             tree.put("secrets", Map(place))
         if "secrets" not in service:

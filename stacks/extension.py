@@ -12,7 +12,7 @@ from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.routes import parse_route, route_text
 from flota.specs.syntax.traefik import routes_of_labels
 from flota.specs.volumes.backup_syntax import plan_of, plan_tree
-from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.fields import EXTENSION, keys_of
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -21,16 +21,16 @@ _SETTINGS = [each for each in SERVICE_SETTINGS if each.key.startswith(EXTENSION)
 LABELS = "@labels"
 
 
-def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
+def set_extension(spec: ServiceSpec, service: Map, location: SourceLocation) -> None:
     """Apply the `x-flota` keys to `spec`, and refuse keys that conflict with its mode or health check.
 
     `spec` must already have its mode and health check. Raises ComposeError.
     """
-    deploy: Map = service.get("deploy", Map(spot.place))
+    deploy: Map = service.get("deploy", Map(location.place))
     if EXTENSION in deploy:
-        spot.of(service, "deploy").of(deploy, EXTENSION).fail("it belongs in the service, next to deploy:")
-    said: Map = service.get(EXTENSION, Map(spot.place))
-    here = spot.of(service, EXTENSION)
+        location.of(service, "deploy").of(deploy, EXTENSION).fail("it belongs in the service, next to deploy:")
+    said: Map = service.get(EXTENSION, Map(location.place))
+    here = location.of(service, EXTENSION)
     for index, text in enumerate(said.get("routes", ())):
         try:
             spec.routes.extend([] if text == LABELS else [parse_route(text)])

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 
 from flota.specs.services.secret_variables import secrets_in
 from flota.stacks.compose.loading import Project
-from flota.stacks.compose.tree import Items, Map, Spot, WrittenInt, key_path, text_of
+from flota.stacks.compose.tree import Items, Map, SourceLocation, WrittenInt, key_path, text_of
 from flota.stacks.errors import one_line
 from flota.v1.image_references import ImageReference
 
-Rule = Callable[[Map], Iterator[tuple[Spot, str]]]
+Rule = Callable[[Map], Iterator[tuple[SourceLocation, str]]]
 
 # Paths that exist on every machine.
 _ON_EVERY_NODE = ("/proc", "/sys", "/dev", "/run", "/var/run", "/var/log", "/etc")
@@ -46,40 +46,40 @@ class Finding:
 
 def find_all(project: Project, documents: list[Map]) -> list[Finding]:
     """All findings of a finished project; `documents` are its parsed files."""
-    found = [_finding(name, spot, text) for name, rule in RULES.items() for spot, text in rule(project.tree)]
-    found += [_finding("decimal-mode", spot, text) for tree in documents for spot, text in _modes(tree)]
+    found = [_finding(name, location, text) for name, rule in RULES.items() for location, text in rule(project.tree)]
+    found += [_finding("decimal-mode", location, text) for tree in documents for location, text in _modes(tree)]
     return sorted(set(found))
 
 
-def _finding(rule: str, spot: Spot, text: str) -> Finding:
-    return Finding(spot.place.file, spot.place.line, key_path(spot.path), rule, text)
+def _finding(rule: str, location: SourceLocation, text: str) -> Finding:
+    return Finding(location.place.file, location.place.line, key_path(location.path), rule, text)
 
 
-def _services(tree: Map) -> Iterator[tuple[str, Map, Spot]]:
-    spot = Spot(tree.place, ()).of(tree, "services")
+def _services(tree: Map) -> Iterator[tuple[str, Map, SourceLocation]]:
+    location = SourceLocation(tree.place, ()).of(tree, "services")
     for name, service in tree["services"].items():
-        yield name, service, spot.of(tree["services"], name)
+        yield name, service, location.of(tree["services"], name)
 
 
-def _moving_images(tree: Map) -> Iterator[tuple[Spot, str]]:
-    for _, service, spot in _services(tree):
+def _moving_images(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
+    for _, service, location in _services(tree):
         if not service.get("image"):
             continue
         image = ImageReference.parse(service["image"])
         if not image.digest and image.tag in ("", "latest"):
             yield (
-                spot.of(service, "image"),
+                location.of(service, "image"),
                 f"{service['image']} can change over time and differ between nodes: name a version",
             )
 
 
-def _open_secrets(tree: Map) -> Iterator[tuple[Spot, str]]:
-    for _, service, spot in _services(tree):
-        environment = service.get("environment", Map(spot.place))
+def _open_secrets(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
+    for _, service, location in _services(tree):
+        environment = service.get("environment", Map(location.place))
         for key, value in environment.items():
             if advice := _advice_on_password(key, value):
                 yield (
-                    spot.of(service, "environment").of(environment, key),
+                    location.of(service, "environment").of(environment, key),
                     f"everyone who may inspect the service can read it: {advice}, and list NAME under secrets: "
                     "(`x-generate: true` creates a random one)",
                 )
@@ -94,7 +94,7 @@ def _advice_on_password(key: str, value: str) -> str:
     return ""
 
 
-def _unused(tree: Map) -> Iterator[tuple[Spot, str]]:
+def _unused(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
     services = tree["services"].values()
     builds = [service["build"] for service in services if service.get("build")]
     used = {
@@ -107,35 +107,35 @@ def _unused(tree: Map) -> Iterator[tuple[Spot, str]]:
         entries = tree.get(section, Map(tree.place))
         for name in entries:
             if name not in names:
-                yield Spot(entries.place_of(name), (section, name)), "no service uses it"
+                yield SourceLocation(entries.place_of(name), (section, name)), "no service uses it"
 
 
-def _local_data(tree: Map) -> Iterator[tuple[Spot, str]]:
+def _local_data(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
     """Flag replicas that share a named volume. Without shared storage such as NFS, each node has its own copy."""
     volumes = tree.get("volumes", {})
-    for _, service, spot in _services(tree):
+    for _, service, location in _services(tree):
         deploy = service.get("deploy", {})
-        mounts: Items = service.get("volumes", Items(spot.place))
+        mounts: Items = service.get("volumes", Items(location.place))
         for index, mount in enumerate(mounts):
             entry = volumes.get(mount.get("source"), {})
             if mount["type"] != "volume" or not mount.get("source") or entry.get("driver_opts"):
                 continue
-            here = spot.of(service, "volumes").of(mounts, index)
+            here = location.of(service, "volumes").of(mounts, index)
             if deploy.get("mode", "replicated") != "replicated" or "{{" in entry.get("name", ""):
                 continue
             if deploy.get("replicas", 1) > 1:
                 yield here, f"volume {mount['source']} is a separate volume on each node: the tasks do not share it"
 
 
-def _local_paths(tree: Map) -> Iterator[tuple[Spot, str]]:
-    for _, service, spot in _services(tree):
+def _local_paths(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
+    for _, service, location in _services(tree):
         constraints = service.get("deploy", {}).get("placement", {}).get("constraints", ())
         one_node = any(map(_ONE_NODE.fullmatch, constraints))
-        mounts: Items = service.get("volumes", Items(spot.place))
+        mounts: Items = service.get("volumes", Items(location.place))
         for index, mount in enumerate(mounts):
             source = mount.get("source", "")
             everywhere = source == "/" or any(f"{source}/".startswith(f"{path}/") for path in _ON_EVERY_NODE)
-            here = spot.of(service, "volumes").of(mounts, index)
+            here = location.of(service, "volumes").of(mounts, index)
             if mount["type"] != "bind" or source.startswith("{{"):
                 continue
             if not everywhere and not one_node:
@@ -145,36 +145,36 @@ def _local_paths(tree: Map) -> Iterator[tuple[Spot, str]]:
                 )
 
 
-def _health(tree: Map) -> Iterator[tuple[Spot, str]]:
-    for _, service, spot in _services(tree):
-        wanted = service.get("depends_on", Map(spot.place))
+def _health(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
+    for _, service, location in _services(tree):
+        wanted = service.get("depends_on", Map(location.place))
         for other, entry in wanted.items():
             keys = {*tree["services"][other], *tree["services"][other].get("x-flota", ())}
             if entry["condition"] == "service_healthy" and not keys & {"healthcheck", "health_http", "health_tcp"}:
                 yield (
-                    spot.of(service, "depends_on").of(wanted, other),
+                    location.of(service, "depends_on").of(wanted, other),
                     f"{other} has no healthcheck: unless its image has one, healthy only means that it runs",
                 )
 
 
-def _apart(tree: Map) -> Iterator[tuple[Spot, str]]:
-    for _, service, spot in _services(tree):
-        wanted = service.get("depends_on", Map(spot.place))
+def _apart(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
+    for _, service, location in _services(tree):
+        wanted = service.get("depends_on", Map(location.place))
         for other in wanted:
             if not set(service["networks"]) & set(tree["services"][other]["networks"]):
                 yield (
-                    spot.of(service, "depends_on").of(wanted, other),
+                    location.of(service, "depends_on").of(wanted, other),
                     f"it shares no network with {other}, so it cannot reach it",
                 )
 
 
-def _ports(tree: Map) -> Iterator[tuple[Spot, str]]:
+def _ports(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
     taken: dict[tuple[str, str], str] = {}
-    for name, service, spot in _services(tree):
-        ports: Items = service.get("ports", Items(spot.place))
+    for name, service, location in _services(tree):
+        ports: Items = service.get("ports", Items(location.place))
         start_first = service.get("deploy", {}).get("update_config", {}).get("order") == "start-first"
         for index, port in enumerate(ports):
-            here = spot.of(service, "ports").of(ports, index)
+            here = location.of(service, "ports").of(ports, index)
             published = port.get("published")
             if not published:
                 continue
@@ -187,17 +187,17 @@ def _ports(tree: Map) -> Iterator[tuple[Spot, str]]:
                 yield here, f"port {published}/{port['protocol']} is published by {other}, too"
 
 
-def _modes(tree: Map) -> Iterator[tuple[Spot, str]]:
+def _modes(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
     """Flag file modes without a leading zero, which YAML reads as decimal."""
     services = tree.get("services", {})
-    spot = Spot(tree.place, ()).of(tree, "services")
+    location = SourceLocation(tree.place, ()).of(tree, "services")
     for name, service in services.items():
         for section in ("secrets", "configs"):
-            entries = service.get(section, Items(spot.place))
+            entries = service.get(section, Items(location.place))
             for index, entry in enumerate(entries):
                 mode = entry.get("mode") if isinstance(entry, Map) else None
                 if isinstance(mode, WrittenInt) and not text_of(mode).startswith("0"):
-                    here = spot.of(services, name).of(service, section).of(entries, index).of(entry, "mode")
+                    here = location.of(services, name).of(service, section).of(entries, index).of(entry, "mode")
                     yield here, f"{text_of(mode)} is decimal: it means {int(mode):04o}; write 0{text_of(mode)}"
 
 

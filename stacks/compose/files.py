@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from flota.stacks.compose.confidential import Confidential
-from flota.stacks.compose.tree import Spot
+from flota.stacks.compose.tree import SourceLocation
 from flota.stacks.encodings import decoded
 from flota.stacks.errors import ComposeError
 
@@ -57,12 +57,12 @@ def is_to_be_read(path: str, test: Callable[[str], bool] = os.path.exists) -> bo
         return True
 
 
-def read_bytes(path: str, asked_at: Spot | None = None) -> bytes:
+def read_bytes(path: str, asked_at: SourceLocation | None = None) -> bytes:
     """Read a file. Errors are reported at `asked_at`, the Compose key that refers to the file."""
     return _read(path, asked_at)[0]
 
 
-def _read(path: str, asked_at: Spot | None) -> tuple[bytes, bool]:
+def _read(path: str, asked_at: SourceLocation | None) -> tuple[bytes, bool]:
     """A file's content, and whether it was decrypted."""
     try:
         if _refused.get():
@@ -81,7 +81,7 @@ def _read(path: str, asked_at: Spot | None) -> tuple[bytes, bool]:
     return data, data != stored
 
 
-def read_text(path: str, asked_at: Spot | None = None, shown: str = "") -> str:
+def read_text(path: str, asked_at: SourceLocation | None = None, shown: str = "") -> str:
     """A file's content as text. `shown` is the file's name in errors about its content."""
     data, was_encrypted = _read(path, asked_at)
     try:

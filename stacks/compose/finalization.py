@@ -14,7 +14,7 @@ from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.dotenv import read_raw, read_variables
 from flota.stacks.compose.files import is_to_be_read, read_text
 from flota.stacks.compose.swarm_values import note_interpreted
-from flota.stacks.compose.tree import Items, Map, Place, Spot
+from flota.stacks.compose.tree import Items, Map, Place, SourceLocation
 from flota.stacks.compose.value_warnings import finding_at
 from flota.stacks.fields import GENERATE
 
@@ -42,7 +42,7 @@ def finish(
 
     Returns a warning for each ignored item. Raises ComposeError.
     """
-    top = Spot(tree.place, ())
+    top = SourceLocation(tree.place, ())
     services = tree.get("services")
     if not isinstance(services, Map) or not services:
         top.fail("there are no services: a file needs services: with at least one service")
@@ -53,12 +53,12 @@ def finish(
         top.fail(
             f"no service is enabled: all have profiles ({', '.join(sorted(disabled))}); choose some with --profile"
         )
-    spot = top.of(tree, "services")
+    location = top.of(tree, "services")
     for name, service in services.items():
         _finish_service(
-            service, spot.of(services, name), environment, unset if unset is not None else {}, additions or {}
+            service, location.of(services, name), environment, unset if unset is not None else {}, additions or {}
         )
-        warnings += _check_dependencies(service, services, written, disabled, spot.of(services, name))
+        warnings += _check_dependencies(service, services, written, disabled, location.of(services, name))
     _check_references(tree, top)
     for section in ("networks", "volumes", "secrets", "configs"):
         for name, entry in tree.get(section, {}).items():
@@ -91,38 +91,46 @@ def _select(services: Map, profiles: Sequence[str]) -> set[str]:
 
 
 def _finish_service(
-    service: Map, spot: Spot, environment: Mapping[str, str], unset: dict[str, Place], additions: Additions
+    service: Map,
+    location: SourceLocation,
+    environment: Mapping[str, str],
+    unset: dict[str, Place],
+    additions: Additions,
 ) -> None:
     if not service.get("image") and "build" not in service:
         if "provider" in service:
-            spot.of(service, "provider").fail("providers are not supported; name an image:")
-        spot.fail("image: is missing")
+            location.of(service, "provider").fail("providers are not supported; name an image:")
+        location.fail("image: is missing")
     for key in ("volumes_from", "volume_driver"):
         if key in service:
-            spot.of(service, key).fail("it is not supported; name the volumes under volumes:")
-    _read_env_files(service, spot, environment, unset, additions)
+            location.of(service, key).fail("it is not supported; name the volumes under volumes:")
+    _read_env_files(service, location, environment, unset, additions)
     for hook in (hook for kind in HOOKS for hook in service.get(kind, ())):
-        _read_env_files(hook, spot, environment, unset, additions)
-    _fold(service, spot)
+        _read_env_files(hook, location, environment, unset, additions)
+    _fold(service, location)
     health = service.get("healthcheck", {})
     if health.get("disable"):
         for key in [key for key in health if key != "disable"]:
             health.drop(key)
     if not service.get("networks"):
-        networks = Map(spot.place)
-        networks.put("default", Map(spot.place))
+        networks = Map(location.place)
+        networks.put("default", Map(location.place))
         service.put("networks", networks)
 
 
 def _read_env_files(
-    service: Map, spot: Spot, environment: Mapping[str, str], unset: dict[str, Place], additions: Additions
+    service: Map,
+    location: SourceLocation,
+    environment: Mapping[str, str],
+    unset: dict[str, Place],
+    additions: Additions,
 ) -> None:
     """Merge env files into `environment` and label files into `labels`, and resolve names without a value.
 
     Inline values take precedence. A file may refer to the service's own variables, and to earlier files.
     """
     for key, section in (("env_file", "environment"), ("label_file", "labels")):
-        files = service.get(key, Items(spot.place))
+        files = service.get(key, Items(location.place))
         own: Map | None = service.get(section)
         if not files and own is None:
             service.drop(key)
@@ -130,7 +138,7 @@ def _read_env_files(
         made = Map(service.place_of(key) if own is None else own.place)
         said = {name: value for name, value in (own or {}).items() if value is not None}
         for index, file in enumerate(files):
-            here = spot.of(service, key).of(files, index)
+            here = location.of(service, key).of(files, index)
             added = additions.get(file["path"], {}) if key == "env_file" else {}
             is_read = (file["required"] and not added) or is_to_be_read(file["path"])
             read = _variables_of(file, here, {**said, **environment}, made, unset) if is_read else {}
@@ -150,36 +158,36 @@ def _read_env_files(
 
 
 def _variables_of(
-    file: Map, spot: Spot, environment: Mapping[str, str], before: Map, unset: dict[str, Place]
+    file: Map, location: SourceLocation, environment: Mapping[str, str], before: Map, unset: dict[str, Place]
 ) -> dict[str, str | None]:
     path = file["path"]
-    text = read_text(path, spot)
+    text = read_text(path, location)
     if file.get("format") == "raw":
         return read_raw(text, path)
     values = read_variables(text, path, environment, before, unset)
-    if "env_file" in spot.path:
+    if "env_file" in location.path:
         note_interpreted(text, path, values)
     return values
 
 
-def _fold(service: Map, spot: Spot) -> None:
+def _fold(service: Map, location: SourceLocation) -> None:
     """Move equivalent keys to deploy:."""
     for key, path in _UNDER_DEPLOY.items():
         if key not in service:
             continue
-        here = spot.of(service, key)
+        here = location.of(service, key)
         value = service.drop(key)
         said = _value_at(service.get("deploy", {}), path)
         if said is not None and said != value:
             here.fail(f"it says {value} and deploy.{'.'.join(path)} says {said}: leave one of them out")
         _set_at(service, ("deploy", *path), value, here)
-    _fold_restart(service, spot)
+    _fold_restart(service, location)
 
 
-def _fold_restart(service: Map, spot: Spot) -> None:
+def _fold_restart(service: Map, location: SourceLocation) -> None:
     if "restart" not in service:
         return
-    here = spot.of(service, "restart")
+    here = location.of(service, "restart")
     kind, _, most = service.drop("restart").partition(":")
     if "restart_policy" in service.get("deploy", {}):
         return  # The Compose Specification says that `restart` applies only without a restart_policy.
@@ -197,29 +205,29 @@ def _value_at(tree: object, path: Iterable[str]) -> object:
     return tree
 
 
-def _set_at(tree: Map, path: Sequence[str], value: object, spot: Spot) -> None:
+def _set_at(tree: Map, path: Sequence[str], value: object, location: SourceLocation) -> None:
     for key in path[:-1]:
         if not isinstance(tree.get(key), Map):
-            tree.put(key, Map(spot.place), spot.place)
+            tree.put(key, Map(location.place), location.place)
         tree = tree[key]
-    tree.put(path[-1], value, spot.place)
+    tree.put(path[-1], value, location.place)
 
 
 # --- references ---------------------------------------------------------------------------------------------------
 
 
 def _check_dependencies(
-    service: Map, services: Map, written: set[str], disabled: set[str], spot: Spot
+    service: Map, services: Map, written: set[str], disabled: set[str], location: SourceLocation
 ) -> Iterator[str]:
     """Check `depends_on`. As in Docker, an unknown service only causes a warning: it may be in another stack."""
-    wanted: Map = service.get("depends_on", Map(spot.place))
+    wanted: Map = service.get("depends_on", Map(location.place))
     for name in list(wanted):
         if name in services:
             continue
         if not wanted[name]["required"]:
             wanted.drop(name)
             continue
-        here = spot.of(service, "depends_on").of(wanted, name)
+        here = location.of(service, "depends_on").of(wanted, name)
         if name in written:
             here.fail(f"no profile enables {name!r}: choose one with --profile ({', '.join(sorted(disabled))})")
         hint = did_you_mean(name, services)
@@ -229,10 +237,10 @@ def _check_dependencies(
         service.drop("depends_on")
 
 
-def _check_references(tree: Map, top: Spot) -> None:
-    services, spot = tree["services"], top.of(tree, "services")
+def _check_references(tree: Map, top: SourceLocation) -> None:
+    services, location = tree["services"], top.of(tree, "services")
     for name, service in services.items():
-        here = spot.of(services, name)
+        here = location.of(services, name)
         for network in service["networks"]:
             if network == "default" and network not in tree.get("networks", {}):
                 if "networks" not in tree:
@@ -244,18 +252,18 @@ def _check_references(tree: Map, top: Spot) -> None:
                 _check_defined(tree, section, entry["source"], here.of(service, section).of(service[section], index))
         for index, mount in enumerate(service.get("volumes", ())):
             if mount["type"] == "volume" and mount.get("source"):
-                entry_spot = here.of(service, "volumes").of(service["volumes"], index)
-                _check_defined(tree, "volumes", mount["source"], entry_spot)
+                entry_location = here.of(service, "volumes").of(service["volumes"], index)
+                _check_defined(tree, "volumes", mount["source"], entry_location)
 
 
-def _check_defined(tree: Map, section: str, name: str, spot: Spot) -> None:
+def _check_defined(tree: Map, section: str, name: str, location: SourceLocation) -> None:
     known = tree.get(section, {})
     if name not in known:
         hint = did_you_mean(name, known) or f"; define it: {section}: {{{name}: …}} at the top of the file"
-        spot.fail(f"{section.removesuffix('s')} {name!r} is not defined{hint}")
+        location.fail(f"{section.removesuffix('s')} {name!r} is not defined{hint}")
 
 
-def _check_object(section: str, entry: Map, spot: Spot) -> Iterator[str]:
+def _check_object(section: str, entry: Map, location: SourceLocation) -> Iterator[str]:
     """Check a network, volume, secret or config. Like Docker's tools, ignore an external object's extra keys.
 
     Yields a warning for each ignored key.
@@ -263,7 +271,7 @@ def _check_object(section: str, entry: Map, spot: Spot) -> Iterator[str]:
     if entry.get("external"):
         unknown = [key for key in entry if key.startswith("x-") and key != GENERATE]
         for key in [key for key in entry if key not in ("external", "name", *unknown)]:
-            here = spot.of(entry, key)
+            here = location.of(entry, key)
             yield finding_at(
                 here, f"it is ignored: an external {section.removesuffix('s')} is made elsewhere", Severity.HINT
             )
@@ -274,8 +282,10 @@ def _check_object(section: str, entry: Map, spot: Spot) -> Iterator[str]:
     sources = [key for key in _CONTENT if key in entry and (key != GENERATE or section == "secrets")]
     if not sources:
         hint = f" (or {GENERATE}: true)" if section == "secrets" else ""
-        spot.fail(f"where does its content come from? file:, environment:, content: or external: true is needed{hint}")
+        location.fail(
+            f"where does its content come from? file:, environment:, content: or external: true is needed{hint}"
+        )
     if len(sources) > 1:
-        spot.of(entry, sources[1]).fail(f"{sources[0]}: and {sources[1]}: cannot both give the content")
+        location.of(entry, sources[1]).fail(f"{sources[0]}: and {sources[1]}: cannot both give the content")
     if sources[0] == "driver":
-        spot.of(entry, "driver").fail("drivers for secrets are not supported; use file:, environment: or content:")
+        location.of(entry, "driver").fail("drivers for secrets are not supported; use file:, environment: or content:")

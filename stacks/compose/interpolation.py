@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from flota.specs.findings import Finding
 from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.confidential import Confidential, derived
-from flota.stacks.compose.tree import Items, Map, Place, Spot, key_path
+from flota.stacks.compose.tree import Items, Map, Place, SourceLocation, key_path
 from flota.stacks.compose.value_warnings import note
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -204,34 +204,36 @@ def interpolate(tree: Map, variables: Variables) -> None:
     """Substitute the variables in all values of a file. Raises ComposeError."""
     for key in tree:
         if not key.startswith("x-"):
-            spot = Spot(tree.place, ())
-            tree[key] = _filled(tree[key], variables, spot.of(tree, key))
+            location = SourceLocation(tree.place, ())
+            tree[key] = _filled(tree[key], variables, location.of(tree, key))
 
 
-def _filled(value: object, variables: Variables, spot: Spot) -> object:
+def _filled(value: object, variables: Variables, location: SourceLocation) -> object:
     if isinstance(value, str):
         try:
-            is_private = "environment" in spot.path or spot.path[0] == "secrets"
-            filled = variables.expand(value, spot.place, _key_of(value, spot), is_private=is_private)
+            is_private = "environment" in location.path or location.path[0] == "secrets"
+            filled = variables.expand(value, location.place, _key_of(value, location), is_private=is_private)
         except BadTemplate as error:
-            raise spot.error(str(error)) from None
-        if isinstance(filled, Confidential) and not _stays_hidden(spot.path):
-            note(spot, "viewers can read this value of an encrypted file: only those in environment: become secrets")
+            raise location.error(str(error)) from None
+        if isinstance(filled, Confidential) and not _stays_hidden(location.path):
+            note(
+                location, "viewers can read this value of an encrypted file: only those in environment: become secrets"
+            )
         return filled
     if isinstance(value, Map):
         for key in value:
-            value[key] = _filled(value[key], variables, spot.of(value, key))
+            value[key] = _filled(value[key], variables, location.of(value, key))
     elif isinstance(value, Items):
         for index, each in enumerate(value):
-            value[index] = _filled(each, variables, spot.of(value, index))
+            value[index] = _filled(each, variables, location.of(value, index))
     return value
 
 
-def _key_of(value: str, spot: Spot) -> str:
+def _key_of(value: str, location: SourceLocation) -> str:
     name, equals, _ = value.partition("=")
-    if isinstance(spot.path[-1], int) and spot.path[-2] == "environment" and equals:
-        return key_path((*spot.path[:-1], name))
-    return key_path(spot.path)
+    if isinstance(location.path[-1], int) and location.path[-2] == "environment" and equals:
+        return key_path((*location.path[:-1], name))
+    return key_path(location.path)
 
 
 def _stays_hidden(path: tuple[str | int, ...]) -> bool:

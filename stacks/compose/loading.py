@@ -25,7 +25,7 @@ from flota.stacks.compose.interpolation import CutValue, Variables, interpolate,
 from flota.stacks.compose.merging import merge
 from flota.stacks.compose.reading import read_document
 from flota.stacks.compose.swarm_values import DotenvUse
-from flota.stacks.compose.tree import Items, Map, Place, Spot, copy
+from flota.stacks.compose.tree import Items, Map, Place, SourceLocation, copy
 from flota.stacks.compose.validation import validate
 from flota.stacks.compose.value_warnings import collecting
 from flota.stacks.errors import ComposeError
@@ -149,7 +149,7 @@ def with_env_files(
     environment: Mapping[str, str],
     folder: str,
     env_files: Sequence[str],
-    asked_at: Spot | None = None,
+    asked_at: SourceLocation | None = None,
     unset: dict[str, Place] | None = None,
 ) -> dict[str, str]:
     """Merge the env files (default: .env in `folder`, if it exists) with `environment`, which takes precedence.
@@ -227,21 +227,23 @@ class _Loader:
 
     def _include(self, tree: Map, shown: str, folder: str, environment: Mapping[str, str]) -> None:
         """Merge the files under `include:`."""
-        spot = Spot(tree.place, ()).of(tree, "include")
+        location = SourceLocation(tree.place, ()).of(tree, "include")
         entries = tree.drop("include") or Items(tree.place)
         written = {section: frozenset(tree.get(section, ())) for section in _SECTIONS}
         for index, entry in enumerate(entries):
-            included = self._included(entry, spot.of(entries, index), shown, folder, environment)
+            included = self._included(entry, location.of(entries, index), shown, folder, environment)
             self._take_over(tree, included, written)
 
-    def _included(self, entry: object, spot: Spot, shown: str, folder: str, environment: Mapping[str, str]) -> Map:
+    def _included(
+        self, entry: object, location: SourceLocation, shown: str, folder: str, environment: Mapping[str, str]
+    ) -> Map:
         options: Mapping[str, Any] = entry if isinstance(entry, Map) else {"path": entry}
         paths = _listed(options["path"])
         if not paths or not all(paths):
-            spot.fail("a file's path is needed")
+            location.fail("a file's path is needed")
         for path in paths:
             if "://" in path or path.startswith("git@"):
-                spot.fail(f"{path!r} is not a file: only local files can be included")
+                location.fail(f"{path!r} is not a file: only local files can be included")
         first = absolute(paths[0], folder)
         own = (
             absolute(options["project_directory"], folder) if "project_directory" in options else os.path.dirname(first)
@@ -249,14 +251,14 @@ class _Loader:
         env_files = [absolute(path, folder) for path in _listed(options.get("env_file", []))]
         if first in self._including:
             chain = " → ".join([*self._including[self._including.index(first) :], first])
-            spot.fail(f"the files include each other: {chain}")
+            location.fail(f"the files include each other: {chain}")
         self._including.append(first)
         try:
             sources = [
-                Source(_shown_path(shown, path), read_text(absolute(path, folder), spot, _shown_path(shown, path)))
+                Source(_shown_path(shown, path), read_text(absolute(path, folder), location, _shown_path(shown, path)))
                 for path in paths
             ]
-            return self.model(sources, own, with_env_files(environment, own, env_files, spot, self.unset))
+            return self.model(sources, own, with_env_files(environment, own, env_files, location, self.unset))
         finally:
             self._including.pop()
 
@@ -275,7 +277,7 @@ class _Loader:
                     value = own[name] if name in own.overrides else merge(value, own[name], (section, name))
                     place = own.place_of(name)
                 elif name in own and own[name] != value:
-                    raise Spot(own.place_of(name), (section, name)).error(
+                    raise SourceLocation(own.place_of(name), (section, name)).error(
                         f"another included file defines it, too ({place.file}:{place.line}), and says something else"
                     )
                 own.put(name, value, place)
@@ -287,20 +289,22 @@ class _Loader:
         services = tree.get("services", Map(tree.place))
         origin = _Origin(services, below.get("services", {}) if below is not None else {}, shown, folder, environment)
         for name in list(services):
-            services[name] = self._extended(origin, name, Spot(services.place_of(name), ("services", name)), [])
+            services[name] = self._extended(
+                origin, name, SourceLocation(services.place_of(name), ("services", name)), []
+            )
 
-    def _extended(self, origin: _Origin, name: str, spot: Spot, chain: list[tuple[str, str]]) -> Map:
+    def _extended(self, origin: _Origin, name: str, location: SourceLocation, chain: list[tuple[str, str]]) -> Map:
         service: Map | None = origin.services.get(name, origin.below.get(name))
         if service is None:
             known = ", ".join([*origin.services, *origin.below]) or "no services"
-            spot.fail(f"there is no service {name!r} to extend in {origin.shown}; it has {known}")
+            location.fail(f"there is no service {name!r} to extend in {origin.shown}; it has {known}")
         if "extends" not in service:
             return service
         here = (origin.shown, name)
         if here in chain:
-            spot.fail(f"services extend each other: {' → '.join(each for _, each in [*chain, here])}")
+            location.fail(f"services extend each other: {' → '.join(each for _, each in [*chain, here])}")
         extends = service["extends"]
-        at = Spot(service.place_of("extends"), ("services", name, "extends"))
+        at = SourceLocation(service.place_of("extends"), ("services", name, "extends"))
         wanted = extends["service"] if isinstance(extends, Map) else extends
         other = origin
         if isinstance(extends, Map) and extends.get("file"):
@@ -310,7 +314,7 @@ class _Loader:
         own.drop("extends")
         return merge(base, own, ("services", name))
 
-    def _origin_of(self, path: str, origin: _Origin, at: Spot) -> _Origin:
+    def _origin_of(self, path: str, origin: _Origin, at: SourceLocation) -> _Origin:
         if "://" in path:
             at.fail(f"{path!r} is not a file: only services of local files can be extended")
         shown, file = _shown_path(origin.shown, path), absolute(path, origin.folder)

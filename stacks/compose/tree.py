@@ -141,16 +141,16 @@ def place_at(tree: Any, path: Iterable[str | int]) -> Place:
 
 
 @dataclass(frozen=True, slots=True)
-class Spot:
+class SourceLocation:
     """The place of a value for error messages: file, line, and the path of keys."""
 
     place: Place
     path: tuple[str | int, ...]
 
-    def of(self, tree: Map | Items, key: str | int) -> Spot:
-        """Return the spot of a key or item in `tree`, where `tree` is the value at this spot."""
+    def of(self, tree: Map | Items, key: str | int) -> SourceLocation:
+        """Return the location of a key or item in `tree`, where `tree` is the value at this location."""
         place = tree.place_of(key)  # type: ignore[arg-type]
-        return Spot(place, (*self.path, key))
+        return SourceLocation(place, (*self.path, key))
 
     def error(self, message: str) -> ComposeError:
         """An error about the value."""

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from flota.specs.findings import Finding, Severity
-from flota.stacks.compose.tree import Place, Spot
+from flota.stacks.compose.tree import Place, SourceLocation
 from flota.stacks.errors import ComposeError, one_line
 
 # Unicode spaces in text copied from web pages, which YAML and shells do not treat as spaces.
@@ -33,16 +33,18 @@ def collecting() -> Iterator[dict[str, None]]:
         _collected.reset(token)
 
 
-def note(at: Place | Spot, text: str, severity: Severity = Severity.WARNING, remedy: str = "") -> None:
+def note(at: Place | SourceLocation, text: str, severity: Severity = Severity.WARNING, remedy: str = "") -> None:
     """Add a warning about the value at this place."""
     notes = _collected.get()
     if notes is not None:
         notes[finding_at(at, text, severity, remedy)] = None
 
 
-def finding_at(at: Place | Spot, text: str, severity: Severity = Severity.WARNING, remedy: str = "") -> Finding:
+def finding_at(
+    at: Place | SourceLocation, text: str, severity: Severity = Severity.WARNING, remedy: str = ""
+) -> Finding:
     """Return a finding about the value at this place."""
-    error = at.error(text) if isinstance(at, Spot) else ComposeError(text, at.file, at.line)
+    error = at.error(text) if isinstance(at, SourceLocation) else ComposeError(text, at.file, at.line)
     text = f"{error.key}: {error.message}" if error.key else error.message
     finding = Finding(text, severity, remedy=remedy, file=error.file, line=error.line)
     return finding.but(summary=error.message, item=error.key).edited(one_line)

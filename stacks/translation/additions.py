@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from flota.specs.errors import SpecError
 from flota.specs.findings import Severity
 from flota.specs.rules.names import check_alias
-from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.model import Stack
 from flota.stacks.translation.host_network import conflicts
@@ -24,7 +24,7 @@ def additions_for(stack: Stack, service_name: str, key: str) -> StackSpec.Additi
     return additions
 
 
-def collect_additions(stack: Stack, services: Map, spot: Spot) -> None:
+def collect_additions(stack: Stack, services: Map, location: SourceLocation) -> None:
     """Set the additions of a stack whose services and networks are translated."""
     by_name = {spec.annotations.name: spec for spec in stack.services}
     specs = {key: by_name[scoped(stack.name, key)] for key in services}
@@ -32,14 +32,14 @@ def collect_additions(stack: Stack, services: Map, spot: Spot) -> None:
         _move_tmpfs_options(stack, spec)
         if services[key].get("network_mode") == HOST:
             conflict = next(conflicts(key, specs, services), "")
-            _use_host_network(stack, spec, services[key], spot.of(services, key), conflict)
+            _use_host_network(stack, spec, services[key], location.of(services, key), conflict)
     aliases = _Aliases(stack, specs)
     for key, service in services.items():
         if name := service.get("container_name"):
-            aliases.add(key, name, aliases.networks_of(key), spot.of(services, key).of(service, "container_name"))
+            aliases.add(key, name, aliases.networks_of(key), location.of(services, key).of(service, "container_name"))
     for key, service in services.items():
         for link in service.get("links", ()):
-            aliases.link(key, link, spot.of(services, key).of(service, "links"))
+            aliases.link(key, link, location.of(services, key).of(service, "links"))
 
 
 def _move_tmpfs_options(stack: Stack, spec: ServiceSpec) -> None:
@@ -50,10 +50,10 @@ def _move_tmpfs_options(stack: Stack, spec: ServiceSpec) -> None:
             mount.ClearField("tmpfs_options")
 
 
-def _use_host_network(stack: Stack, spec: ServiceSpec, service: Map, spot: Spot, conflict: str) -> None:
+def _use_host_network(stack: Stack, spec: ServiceSpec, service: Map, location: SourceLocation, conflict: str) -> None:
     if any(network.target == HOST for network in spec.task.networks):
         return
-    here = spot.of(service, "network_mode")
+    here = location.of(service, "network_mode")
     has_policy = spec.allow_from or any(port.allow for port in spec.endpoint.ports)
     if service["networks"] != {"default": {}} or spec.routes or has_policy:
         note(here, "host is ignored, because the service has networks, routes or a network policy", remedy="remove one")
@@ -89,31 +89,31 @@ class _Aliases:
             return set()
         return {network.target for network in spec.task.networks}.difference(PREDEFINED)
 
-    def link(self, key: str, link: str, spot: Spot) -> None:
+    def link(self, key: str, link: str, location: SourceLocation) -> None:
         target, _, alias = link.partition(":")
         if alias in ("", target):
             return
         # On an external network, the alias would also answer the queries of other stacks.
         own = {network.annotations.name for network in self._stack.networks}
         if shared := own & self.networks_of(key) & self.networks_of(target):
-            self.add(target, alias, shared, spot)
+            self.add(target, alias, shared, location)
         else:
             text = f"{alias} does not resolve: {key} and {target} share none of the stack's own networks"
-            note(spot, text, remedy=f"add it to networks.NAME.aliases of {target}")
+            note(location, text, remedy=f"add it to networks.NAME.aliases of {target}")
 
-    def add(self, key: str, alias: str, networks: Iterable[str], spot: Spot) -> None:
+    def add(self, key: str, alias: str, networks: Iterable[str], location: SourceLocation) -> None:
         remedy = f"connect to {key} instead"
         try:
             check_alias("alias", alias)
         except SpecError:
-            note(spot, f"{alias} is not a valid DNS name", Severity.NOTE, remedy)
+            note(location, f"{alias} is not a valid DNS name", Severity.NOTE, remedy)
             return
         for target in sorted(networks):
             owners = self._owners[target, alias.lower()]
             if not owners:
                 owners.add(key)
-                added = additions_for(self._stack, self._specs[key].annotations.name, str(spot.path[-1])).networks
+                added = additions_for(self._stack, self._specs[key].annotations.name, str(location.path[-1])).networks
                 attachment = next((network for network in added if network.target == target), None)
                 (attachment or added.add(target=target)).aliases.append(alias)
             elif key not in owners:
-                note(spot, f"{alias} resolves to the service {min(owners)}, not to {key}", remedy=remedy)
+                note(location, f"{alias} resolves to the service {min(owners)}, not to {key}", remedy=remedy)

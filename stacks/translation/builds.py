@@ -12,7 +12,7 @@ from flota.specs.errors import did_you_mean
 from flota.stacks.compose.canonical.builds import SERVICE_CONTEXT, is_remote
 from flota.stacks.compose.finalization import name_built_images
 from flota.stacks.compose.loading import Project
-from flota.stacks.compose.tree import Map, Spot, copy
+from flota.stacks.compose.tree import Map, SourceLocation, copy
 from flota.stacks.translation.objects import data_of
 from flota.v1.platforms import architecture_in
 
@@ -85,10 +85,10 @@ def take_builds(project: Project, stack: str, *, building: bool, preview: bool) 
         return project, []
     project = replace(project, tree=copy(project.tree))
     services = project.tree["services"]
-    spot = Spot(project.tree.place, ()).of(project.tree, "services")
+    location = SourceLocation(project.tree.place, ()).of(project.tree, "services")
     used = [name for name, one in services.items() if "build" in one and (building or not one.get("image"))]
     if used and not building and not preview:
-        spot.of(services, used[0]).of(services[used[0]], "build").fail(
+        location.of(services, used[0]).of(services[used[0]], "build").fail(
             "its image is built with flota stack deploy --build; or name an existing image with image:"
         )
     bases = _add_disabled_bases(services, used, project.disabled)
@@ -96,7 +96,8 @@ def take_builds(project: Project, stack: str, *, building: bool, preview: bool) 
     groups = _groups(services, used + bases)
     built = {name for group in groups for name in group}
     builds = [
-        _build(group, spot.of(services, group[0]).of(services[group[0]], "build"), project, built) for group in groups
+        _build(group, location.of(services, group[0]).of(services[group[0]], "build"), project, built)
+        for group in groups
     ]
     for name in used:
         services[name].drop("build")
@@ -140,25 +141,27 @@ def _groups(services: Map, used: list[str]) -> list[list[str]]:
     return list(groups.values())
 
 
-def _build(group: list[str], spot: Spot, project: Project, built: set[str]) -> Build:
+def _build(group: list[str], location: SourceLocation, project: Project, built: set[str]) -> Build:
     services = project.tree["services"]
     image, given = services[group[0]]["image"], services[group[0]]["build"]
     for key, value in given.items():
         if key in _CACHES or key.startswith("x-") or key in _KNOWN or value in _HARMLESS.get(key, ()):
             continue
-        spot.of(given, key).fail(f"builds have no {key}: leave it out")
+        location.of(given, key).fail(f"builds have no {key}: leave it out")
     if is_remote(given["context"]):
-        spot.of(given, "context").fail("only a folder of this machine can be built")
+        location.of(given, "context").fail("only a folder of this machine can be built")
     if (network := given.get("network")) and network not in _NETWORKS:
-        spot.of(given, "network").fail(f"{network!r} is not allowed; one of {', '.join(_NETWORKS)} is needed")
+        location.of(given, "network").fail(f"{network!r} is not allowed; one of {', '.join(_NETWORKS)} is needed")
     if given.get("dockerfile") and given.get("dockerfile_inline"):
-        spot.of(given, "dockerfile_inline").fail("dockerfile: and dockerfile_inline: cannot both be given")
+        location.of(given, "dockerfile_inline").fail("dockerfile: and dockerfile_inline: cannot both be given")
     contexts, service_contexts = dict(given.get("additional_contexts", {})), {}
     for name, value in list(contexts.items()):
         if (other := value.removeprefix(SERVICE_CONTEXT)) == value:
             continue
         if other not in services:
-            spot.of(given, "additional_contexts").fail(f"there is no service {other!r}{did_you_mean(other, services)}")
+            location.of(given, "additional_contexts").fail(
+                f"there is no service {other!r}{did_you_mean(other, services)}"
+            )
         if other in built:
             service_contexts[name] = other
             del contexts[name]
@@ -180,7 +183,7 @@ def _build(group: list[str], spot: Spot, project: Project, built: set[str]) -> B
         given.get("no_cache", False),
         {key: value for key, value in arguments.items() if value is not None},
         given.get("labels", {}),
-        dict(_secret(entry, spot.of(given, "secrets"), project) for entry in given.get("secrets", ())),
+        dict(_secret(entry, location.of(given, "secrets"), project) for entry in given.get("secrets", ())),
         given.get("network", ""),
         contexts,
         given.get("ssh", {}),
@@ -209,13 +212,13 @@ def _dependencies(services: Map, name: str) -> set[str]:
     return found
 
 
-def _secret(entry: Map, spot: Spot, project: Project) -> tuple[str, bytes]:
+def _secret(entry: Map, location: SourceLocation, project: Project) -> tuple[str, bytes]:
     secrets = project.tree.get("secrets", {})
     source = entry["source"]
     if source not in secrets:
-        spot.fail(f"secret {source!r} is not defined; define it: secrets: {{{source}: …}} at the top of the file")
+        location.fail(f"secret {source!r} is not defined; define it: secrets: {{{source}: …}} at the top of the file")
     defined = secrets[source]
     if defined.get("external"):
-        spot.fail(f"secret {source!r} is external: its content is known to the swarm only")
-    top = Spot(project.tree.place, ()).of(project.tree, "secrets").of(secrets, source)
+        location.fail(f"secret {source!r} is external: its content is known to the swarm only")
+    top = SourceLocation(project.tree.place, ()).of(project.tree, "secrets").of(secrets, source)
     return entry.get("target", source), data_of(defined, top, project.environment)

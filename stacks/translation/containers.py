@@ -14,7 +14,7 @@ from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
 from flota.specs.volumes.writers import bound_device, holds_dependencies
 from flota.stacks.compose.canonical.mounts import mount_of
-from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.translation.names import NAMESPACE, labels, object_name
 from flota.v1.specs_pb2 import ContainerSpec, Hook
@@ -32,7 +32,7 @@ class Containers:
         self._tree = tree
         self._warnings = warnings
 
-    def container(self, name: str, service: Map, spot: Spot) -> ContainerSpec:
+    def container(self, name: str, service: Map, location: SourceLocation) -> ContainerSpec:
         """The container of a service. Raises ComposeError."""
         container = ContainerSpec(
             image=service["image"],
@@ -45,8 +45,8 @@ class Containers:
         security_options(service.get("security_opt", ())).apply(container)
         _set_ulimits(container, service.get("ulimits", {}))
         container.devices.extend(map(parse_device, service.get("devices", ())))
-        self._set_mounts(container, name, service, spot)
-        _drop_hidden_tmpfs(container, service, spot)
+        self._set_mounts(container, name, service, location)
+        _drop_hidden_tmpfs(container, service, location)
         self._set_files(container, service)
         for kind in HOOKS:
             getattr(container, kind).extend(map(_hook, service.get(kind, ())))
@@ -60,10 +60,10 @@ class Containers:
             value = escaped(value)
         return f"{key}={value}"
 
-    def _set_mounts(self, container: ContainerSpec, name: str, service: Map, spot: Spot) -> None:
+    def _set_mounts(self, container: ContainerSpec, name: str, service: Map, location: SourceLocation) -> None:
         volumes = service.get("volumes", [])
         for index, entry in enumerate(volumes):
-            here = spot.of(service, "volumes").of(volumes, index)
+            here = location.of(service, "volumes").of(volumes, index)
             mount = mount_of(entry)
             if mount.type == Mount.TYPE_VOLUME and mount.source in self._tree.get("volumes", {}):
                 self._set_volume(mount, here)
@@ -85,10 +85,10 @@ class Containers:
                 )
             container.mounts.append(mount)
 
-    def _set_volume(self, mount: Mount, spot: Spot) -> None:
+    def _set_volume(self, mount: Mount, location: SourceLocation) -> None:
         volumes = self._tree["volumes"]
         entry: Map = volumes[mount.source]
-        here = Spot(volumes.place_of(mount.source), ("volumes", mount.source))
+        here = SourceLocation(volumes.place_of(mount.source), ("volumes", mount.source))
         mount.source = object_name(self._stack, mount.source, entry, here)
         if entry.get("external"):
             return
@@ -117,7 +117,7 @@ class Containers:
         """A secret's or config's name in the cluster, and its target in the container."""
         source = entry["source"]
         thing: Map = self._tree[section][source]
-        here = Spot(self._tree[section].place_of(source), (section, source))
+        here = SourceLocation(self._tree[section].place_of(source), (section, source))
         target = entry.get("target") or (source if section == "secrets" else f"/{source}")
         file = FileTarget(
             name=target, uid=entry.get("uid", "0"), gid=entry.get("gid", "0"), mode=int(entry.get("mode", "0444"), 8)
@@ -148,13 +148,13 @@ def _host_line(text: str) -> str:
     return f"{address} {host}"
 
 
-def _drop_hidden_tmpfs(container: ContainerSpec, service: Map, spot: Spot) -> None:
+def _drop_hidden_tmpfs(container: ContainerSpec, service: Map, location: SourceLocation) -> None:
     # The mounts of `tmpfs` follow those of `volumes`.
     targets = [posixpath.normpath(mount.target) for mount in container.mounts]
     for index in reversed(range(len(service.get("volumes", ())), len(targets))):
         if targets[index] in targets[:index]:
             del container.mounts[index]
-            note(spot.of(service, "tmpfs"), f"{targets[index]} is ignored: another mount has the same target")
+            note(location.of(service, "tmpfs"), f"{targets[index]} is ignored: another mount has the same target")
 
 
 def _set_ulimits(container: ContainerSpec, ulimits: Mapping[str, Any]) -> None:

@@ -8,15 +8,15 @@ from typing import Any
 from flota.specs.errors import BadValue
 from flota.specs.limits import ALL_OF_NODE
 from flota.specs.syntax.devices import GPU, parse_gpus
-from flota.stacks.compose.tree import Items, Map, Spot
+from flota.stacks.compose.tree import Items, Map, SourceLocation
 
 
-def gpu_count(service: Map, deploy: Map, spot: Spot) -> int:
+def gpu_count(service: Map, deploy: Map, location: SourceLocation) -> int:
     """Return the number of GPUs per task: 0 for none, ALL_OF_NODE for all. Raises ComposeError.
 
     Files may request GPUs in several ways, for different tools. Generic resources take precedence, then `deploy:`.
     """
-    counts = _in_devices(deploy, spot.of(service, "deploy")) or _in_gpus(service, spot)
+    counts = _in_devices(deploy, location.of(service, "deploy")) or _in_gpus(service, location)
     return ALL_OF_NODE if ALL_OF_NODE in counts else sum(counts)
 
 
@@ -35,25 +35,27 @@ def is_gpu(request: Any) -> bool:
     return isinstance(request, Mapping) and GPU in (request.get("capabilities") or ())
 
 
-def _in_gpus(service: Map, spot: Spot) -> list[int]:
+def _in_gpus(service: Map, location: SourceLocation) -> list[int]:
     said: Any = service.get("gpus") or []
-    here = spot.of(service, "gpus")
+    here = location.of(service, "gpus")
     if isinstance(said, str):
         return [_parsed(said, here)]
     return [_of_request(request, here.of(said, index)) for index, request in enumerate(said)]
 
 
-def _in_devices(deploy: Map, spot: Spot) -> list[int]:
+def _in_devices(deploy: Map, location: SourceLocation) -> list[int]:
     said: Any = deploy
     for key in ("resources", "reservations", "devices"):
         if not said.get(key):
             return []
-        said, spot = said[key], spot.of(said, key)
+        said, location = said[key], location.of(said, key)
     requests: Items = said
-    return [_of_request(request, spot.of(requests, index)) for index, request in enumerate(requests) if is_gpu(request)]
+    return [
+        _of_request(request, location.of(requests, index)) for index, request in enumerate(requests) if is_gpu(request)
+    ]
 
 
-def _of_request(request: Any, here: Spot) -> int:
+def _of_request(request: Any, here: SourceLocation) -> int:
     if not isinstance(request, Map):
         here.fail("a mapping with count: is needed")
     if request.get("device_ids"):
@@ -61,7 +63,7 @@ def _of_request(request: Any, here: Spot) -> int:
     return _parsed(str(request.get("count", "all")), here)
 
 
-def _parsed(text: str, here: Spot) -> int:
+def _parsed(text: str, here: SourceLocation) -> int:
     try:
         return parse_gpus(text)
     except BadValue as error:

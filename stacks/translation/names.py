@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from flota.specs.errors import BadValue
 from flota.specs.ownership import STACK
-from flota.stacks.compose.tree import Spot
+from flota.stacks.compose.tree import SourceLocation
 from flota.stacks.compose.value_warnings import note
 
 NAMESPACE = STACK
@@ -35,11 +35,11 @@ def scoped(stack: str, name: str) -> str:
     return f"{stack}_{name}"
 
 
-def object_name(stack: str, name: str, entry: Mapping[str, object], spot: Spot) -> str:
+def object_name(stack: str, name: str, entry: Mapping[str, object], location: SourceLocation) -> str:
     """The name of a network, volume, secret or config in the cluster."""
     own = entry.get("name")
     if own == "":
-        note(spot, "name: is empty, so the default name is used")
+        note(location, "name: is empty, so the default name is used")
     return str(own or (name if entry.get("external") else scoped(stack, name)))
 
 

@@ -9,7 +9,7 @@ from flota.specs.ineffective import clean_overlay
 from flota.specs.rules.files import DEFAULT_GENERATED, check_file_head, check_file_spec
 from flota.specs.rules.network import check_network
 from flota.stacks.compose.files import read_bytes
-from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.encodings import warning_of_mark
 from flota.stacks.fields import GENERATE
@@ -29,10 +29,12 @@ _BRIDGE_DEFAULTS = {
 }
 
 
-def network_spec(stack: str, name: str, entry: Map, spot: Spot) -> NetworkSpec:
+def network_spec(stack: str, name: str, entry: Map, location: SourceLocation) -> NetworkSpec:
     """A network to create. Raises ComposeError."""
     spec = NetworkSpec(
-        annotations=Annotations(name=object_name(stack, name, entry, spot), labels=labels(stack, entry.get("labels"))),
+        annotations=Annotations(
+            name=object_name(stack, name, entry, location), labels=labels(stack, entry.get("labels"))
+        ),
         ipv6_enabled=entry.get("enable_ipv6", False),
         internal=entry.get("internal", False),
         attachable=entry.get("attachable", False),
@@ -40,10 +42,10 @@ def network_spec(stack: str, name: str, entry: Map, spot: Spot) -> NetworkSpec:
     spec.driver.name = entry.get("driver") or "overlay"
     spec.driver.options.update(entry.get("driver_opts", {}))
     if spec.driver.name == "bridge":
-        _replace_bridge(spec, entry, spot)
+        _replace_bridge(spec, entry, location)
     ipam = entry.get("ipam", {})
     if ipam.get("driver", "") not in ("", "default"):
-        spot.of(entry, "ipam").of(ipam, "driver").fail(f"the driver {ipam['driver']!r} is not known; default is")
+        location.of(entry, "ipam").of(ipam, "driver").fail(f"the driver {ipam['driver']!r} is not known; default is")
     for config in ipam.get("config", ()):
         spec.ipam.append(
             IpamConfig(
@@ -55,73 +57,81 @@ def network_spec(stack: str, name: str, entry: Map, spot: Spot) -> NetworkSpec:
         )
     if spec.driver.name == "overlay":
         for finding in clean_overlay(spec):
-            note(spot.of(entry, finding.key), finding)
-    with refusing(entry, spot, NETWORK):
+            note(location.of(entry, finding.key), finding)
+    with refusing(entry, location, NETWORK):
         check_network(spec)
     return spec
 
 
-def _replace_bridge(spec: NetworkSpec, entry: Map, spot: Spot) -> None:
+def _replace_bridge(spec: NetworkSpec, entry: Map, location: SourceLocation) -> None:
     """Replace the bridge driver of a single-host file with overlay. Fails if an option needs a bridge."""
     for option, value in list(spec.driver.options.items()):
         if _BRIDGE_DEFAULTS.get(option) == value.lower():
             del spec.driver.options[option]
         elif option != MTU_OPTION:
-            spot.of(entry, "driver_opts").of(entry["driver_opts"], option).fail(
+            location.of(entry, "driver_opts").of(entry["driver_opts"], option).fail(
                 "this option needs a bridge on one machine: leave it out to get an overlay network"
             )
     spec.driver.name = "overlay"
     note(
-        spot.of(entry, "driver"),
+        location.of(entry, "driver"),
         "a bridge is limited to one machine, so an overlay network is created instead",
         Severity.HINT,
     )
 
 
-def secret_spec(stack: str, name: str, entry: Map, spot: Spot, environment: Mapping[str, str]) -> SecretSpec:
+def secret_spec(
+    stack: str, name: str, entry: Map, location: SourceLocation, environment: Mapping[str, str]
+) -> SecretSpec:
     """A secret to create, with its data. Raises ComposeError."""
     spec = SecretSpec(
-        annotations=Annotations(name=object_name(stack, name, entry, spot), labels=labels(stack, entry.get("labels"))),
+        annotations=Annotations(
+            name=object_name(stack, name, entry, location), labels=labels(stack, entry.get("labels"))
+        ),
         template_driver=entry.get("template_driver", ""),
     )
     if GENERATE in entry:
         spec.generate_length = entry[GENERATE].get("length", DEFAULT_GENERATED)
         spec.annotations.labels[GENERATED] = "true"
     else:
-        spec.data = data_of(entry, spot, environment)
-    _check("secret", spec, entry, spot)
+        spec.data = data_of(entry, location, environment)
+    _check("secret", spec, entry, location)
     return spec
 
 
-def config_spec(stack: str, name: str, entry: Map, spot: Spot, environment: Mapping[str, str]) -> ConfigSpec:
+def config_spec(
+    stack: str, name: str, entry: Map, location: SourceLocation, environment: Mapping[str, str]
+) -> ConfigSpec:
     """A config to create, with its data. Raises ComposeError."""
     spec = ConfigSpec(
-        annotations=Annotations(name=object_name(stack, name, entry, spot), labels=labels(stack, entry.get("labels"))),
-        data=data_of(entry, spot, environment),
+        annotations=Annotations(
+            name=object_name(stack, name, entry, location), labels=labels(stack, entry.get("labels"))
+        ),
+        data=data_of(entry, location, environment),
         template_driver=entry.get("template_driver", ""),
     )
-    _check("config", spec, entry, spot)
+    _check("config", spec, entry, location)
     return spec
 
 
-def _check(word: str, spec: SecretSpec | ConfigSpec, entry: Map, spot: Spot) -> None:
-    with refusing(entry, spot, FILE):
+def _check(word: str, spec: SecretSpec | ConfigSpec, entry: Map, location: SourceLocation) -> None:
+    with refusing(entry, location, FILE):
         check_file_head(word, spec)
     source = next(key for key in ("file", "environment", "content", GENERATE) if key in entry)
-    with refusing(entry, spot.of(entry, source), FILE):
+    with refusing(entry, location.of(entry, source), FILE):
         check_file_spec(word, spec)
 
 
-def data_of(entry: Map, spot: Spot, environment: Mapping[str, str]) -> bytes:
+def data_of(entry: Map, location: SourceLocation, environment: Mapping[str, str]) -> bytes:
     """The content of a secret or config from the files. Raises ComposeError."""
     if "file" in entry:
-        data = read_bytes(entry["file"], spot.of(entry, "file"))
+        data = read_bytes(entry["file"], location.of(entry, "file"))
         if warning := warning_of_mark(data):
-            note(spot.of(entry, "file"), warning)
+            note(location.of(entry, "file"), warning)
         return data
     if "environment" not in entry:
         return bytes(entry["content"].encode())
     variable = entry["environment"]
     if variable not in environment:
-        spot.of(entry, "environment").fail(f"the variable {variable} is not set")
+        location.of(entry, "environment").fail(f"the variable {variable} is not set")
     return environment[variable].encode()

@@ -19,7 +19,7 @@ from flota.specs.findings import Finding, Severity
 from flota.specs.rules.templates import escaped
 from flota.stacks.compose.canonical.mounts import RelativeSource
 from flota.stacks.compose.loading import Project
-from flota.stacks.compose.tree import Map, Spot, copy, map_of
+from flota.stacks.compose.tree import Map, SourceLocation, copy, map_of
 from flota.stacks.model import Stack
 from flota.stacks.project_files import (
     CONTENT,
@@ -50,7 +50,7 @@ class _Bind:
 
     service: str
     entry: Map
-    spot: Spot
+    location: SourceLocation
     path: Path
     shown: str
 
@@ -60,7 +60,7 @@ class _Bind:
 
     def become(self, kind: str, source: str, options: dict[str, object]) -> None:
         self.entry.drop("bind")
-        self.entry.update({"type": kind, "source": source, kind: map_of(self.spot.place, **options)})
+        self.entry.update({"type": kind, "source": source, kind: map_of(self.location.place, **options)})
 
 
 def translate_with_files(
@@ -74,7 +74,7 @@ def translate_with_files(
     keys = _volume_keys({path: one for path, one in data.items() if data.keys().isdisjoint(path.parents)}, tree, name)
     warnings: list[str] = []
     for path, key in keys.items():
-        shown, place = data[path].shown, data[path].spot.place
+        shown, place = data[path].shown, data[path].location.place
         volumes = tree.setdefault("volumes", Map(place))
         volumes.put(key, map_of(place, labels=map_of(place, **{DATA_FOLDER: shown})), place)
         severity = Severity.NOTE
@@ -95,7 +95,7 @@ def translate_with_files(
             bind.become("volume", keys[top], part if top != bind.path else {})
             continue
         if bind.path not in shipments:
-            with _blaming(bind.spot, bind.shown):
+            with _blaming(bind.location, bind.shown):
                 shipments[bind.path] = Shipment.of(name, bind.shown, bind.path, frozenset(filled), origin)
         bind.become("image", shipments[bind.path].image, {"subpath": CONTENT, "x-writable": bind.writes})
         if bind.writes:
@@ -107,14 +107,14 @@ def translate_with_files(
     stack.shipments = list({one.image: one for one in shipments.values()}.values())
     stack.local_data = {scoped(name, key): data[path].shown for path, key in keys.items() if path in filled}
     for path in sorted(keys.keys() - filled):
-        with _blaming(data[path].spot, data[path].shown):
+        with _blaming(data[path].location, data[path].shown):
             _add_subfolders(stack, path, binds)
     return stack
 
 
 def _ignored_data(bind: _Bind, data: dict[Path, _Bind], origin: Origin) -> str:
     """Return a file in the mount that git ignores and that may be data, or ""."""
-    with _blaming(bind.spot, bind.shown):
+    with _blaming(bind.location, bind.shown):
         file = next(ignored_data(bind.path, origin, data), None)
     return str(bind.shown / file.relative_to(bind.path)) if file else ""
 
@@ -128,7 +128,7 @@ def _own_copy(bind: _Bind, ignored: str) -> Finding:
         severity = Severity.DATA_LOSS
         text = f"git ignores {ignored}, so it may be data, but {text}"
         summary = f"git ignores files that may be data, but {summary}"
-    place, item = bind.spot.place, ignored or bind.shown
+    place, item = bind.location.place, ignored or bind.shown
     return Finding(text, severity, service=bind.service, file=place.file, line=place.line, summary=summary, item=item)
 
 
@@ -158,7 +158,7 @@ def _unseen_writes(binds: list[_Bind], data: dict[Path, _Bind]) -> Iterator[str]
                     f"{bind.entry['target']} is a copy, and lacks what {other.service} "
                     f"writes to {other.shown} (to share it, {remedy})"
                 )
-                yield Finding(text, service=bind.service, file=bind.spot.place.file, line=bind.spot.place.line)
+                yield Finding(text, service=bind.service, file=bind.location.place.file, line=bind.location.place.line)
                 break
 
 
@@ -167,16 +167,16 @@ def _binds(tree: Map, folder: str, origin: Origin) -> Iterator[_Bind]:
         for index, entry in enumerate(service.get("volumes", ())):
             if not isinstance(source := entry.get("source"), RelativeSource):
                 continue
-            spot = Spot(service["volumes"].place_of(index), ("services", key, "volumes", index))
+            location = SourceLocation(service["volumes"].place_of(index), ("services", key, "volumes", index))
             relative = os.path.relpath(source, folder)
             shown = relative if relative.partition("/")[0] in (".", "..") else f"./{relative}"
-            with _blaming(spot, shown):
+            with _blaming(location, shown):
                 if "{{" in shown:
                     raise ValueError("a template needs a named volume or an absolute path")
                 path = origin.inside(source)
                 if path.exists() and not (path.is_dir() or path.is_file()):
                     raise ValueError("a socket or device needs an absolute path")
-            yield _Bind(key, entry, spot, path, shown)
+            yield _Bind(key, entry, location, path, shown)
 
 
 def _data_folders(binds: list[_Bind], origin: Origin) -> tuple[dict[Path, _Bind], set[Path]]:
@@ -186,7 +186,7 @@ def _data_folders(binds: list[_Bind], origin: Origin) -> tuple[dict[Path, _Bind]
     for bind in sorted(binds, key=lambda one: (one.path, one.shown)):
         path = bind.path
         is_written = any(one.writes and one.path.is_relative_to(path) for one in binds)
-        with _blaming(bind.spot, bind.shown):
+        with _blaming(bind.location, bind.shown):
             is_required = bind.entry.get("bind", {}).get("create_host_path") is False
             if not path.exists() and (is_required or _FILE_NAME.fullmatch(path.name)):
                 raise ValueError(
@@ -216,8 +216,8 @@ def _volume_keys(folders: dict[Path, _Bind], tree: Map, stack: str) -> dict[Path
 
 
 @contextmanager
-def _blaming(spot: Spot, shown: str) -> Iterator[None]:
+def _blaming(location: SourceLocation, shown: str) -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError) as error:
-        raise spot.error(f"cannot mount {shown}: {getattr(error, 'strerror', None) or error}") from None
+        raise location.error(f"cannot mount {shown}: {getattr(error, 'strerror', None) or error}") from None

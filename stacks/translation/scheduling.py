@@ -10,7 +10,7 @@ from flota.specs.defaults import PARALLELISM
 from flota.specs.enum_names import words
 from flota.specs.syntax.devices import GPU
 from flota.specs.syntax.ports import ALLOW, INTERFACE, PROXY_PROTOCOL, host_address
-from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.translation.gpus import gpu_count
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import (
@@ -23,15 +23,15 @@ from flota.v1.types_pb2 import (
 SPREAD_OVER_NODES = ("node.id", "node.hostname")
 
 
-def set_deploy(spec: ServiceSpec, service: Map, spot: Spot) -> None:
+def set_deploy(spec: ServiceSpec, service: Map, location: SourceLocation) -> None:
     """Apply `deploy:` and `ports:` of a service. Raises ComposeError."""
-    deploy: Map = service.get("deploy", Map(spot.place))
-    _set_mode(spec, deploy, spot.of(service, "deploy"))
+    deploy: Map = service.get("deploy", Map(location.place))
+    _set_mode(spec, deploy, location.of(service, "deploy"))
     resources = spec.task.resources
     # Earlier releases wrote these messages even when empty. Omitting them would change the spec and replace the tasks.
     for part in (resources.limits, resources.reservations, spec.task.restart, spec.task.placement, spec.endpoint):
         part.SetInParent()
-    generic, gpus = resources.reservations.generic, gpu_count(service, deploy, spot)
+    generic, gpus = resources.reservations.generic, gpu_count(service, deploy, location)
     for each in deploy.get("resources", {}).get("reservations", {}).get("generic_resources", ()):
         generic.add(kind=each["discrete_resource_spec"]["kind"], count=each["discrete_resource_spec"]["value"])
     if gpus and not any(each.kind == GPU for each in generic):
@@ -43,10 +43,10 @@ def set_deploy(spec: ServiceSpec, service: Map, spot: Spot) -> None:
     _set_ports(spec.endpoint, service)
 
 
-def _set_mode(spec: ServiceSpec, deploy: Map, spot: Spot) -> None:
+def _set_mode(spec: ServiceSpec, deploy: Map, location: SourceLocation) -> None:
     mode, replicas = deploy.get("mode", "replicated"), deploy.get("replicas")
     if replicas is not None and mode in ("global", "global-job"):
-        spot.of(deploy, "replicas").fail(f"a service in mode {mode} has no replicas: it has one task on each node")
+        location.of(deploy, "replicas").fail(f"a service in mode {mode} has no replicas: it has one task on each node")
     match mode:
         case "replicated":
             spec.replicated.replicas = 1 if replicas is None else replicas

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from flota.specs.errors import SpecError
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.service import SERVICE_SETTINGS
-from flota.stacks.compose.tree import Items, Map, Normalized, Spot, text_of
+from flota.stacks.compose.tree import Items, Map, Normalized, SourceLocation, text_of
 from flota.stacks.errors import ComposeError
 
 # An error text, or a function that returns one. It may use {value} and {allowed} from the validation error, and
@@ -127,15 +127,15 @@ FILE: Table = {
 
 
 @contextmanager
-def refusing(tree: Map, spot: Spot, table: Table) -> Iterator[None]:
-    """Convert a SpecError raised in this block into a ComposeError about a key of `tree`, which is at `spot`."""
+def refusing(tree: Map, location: SourceLocation, table: Table) -> Iterator[None]:
+    """Convert a SpecError raised in this block into a ComposeError about a key of `tree`, which is at `location`."""
     try:
         yield
     except SpecError as error:
-        raise _explained(error, tree, spot, table) from None
+        raise _explained(error, tree, location, table) from None
 
 
-def _explained(error: SpecError, tree: Map, spot: Spot, table: Table) -> ComposeError:
+def _explained(error: SpecError, tree: Map, location: SourceLocation, table: Table) -> ComposeError:
     for length in range(len(error.path), -1, -1):
         start, rest = error.path[:length], error.path[length:]
         pattern = ".".join("*" if isinstance(part, int) else part for part in start)
@@ -144,7 +144,7 @@ def _explained(error: SpecError, tree: Map, spot: Spot, table: Table) -> Compose
     keys, words = table[pattern]
     indexes = iter([part for part in start if isinstance(part, int)])
     path = [next(indexes) if key == "*" else key for key in keys.split(".") if key]
-    written, here = _descend(tree, spot, _mount_path(tree, [*path, *rest]))
+    written, here = _descend(tree, location, _mount_path(tree, [*path, *rest]))
     form = words(error) if callable(words) else "" if rest and words and not _covers_nested(words) else words
     if not form:
         form = "{value!r}: {allowed}" if error.allowed else "{message}"
@@ -168,7 +168,7 @@ def _covers_nested(words: str) -> bool:
     return words == "{allowed}"
 
 
-def _descend(tree: Map | Items, spot: Spot, path: list[str | int]) -> tuple[object, Spot]:
+def _descend(tree: Map | Items, location: SourceLocation, path: list[str | int]) -> tuple[object, SourceLocation]:
     """Return the value and location of the longest prefix of `path` that exists in the file.
 
     A list in the spec may be a mapping in the file. An index then selects the mapping's entry by position.
@@ -177,9 +177,9 @@ def _descend(tree: Map | Items, spot: Spot, path: list[str | int]) -> tuple[obje
     for part in path:
         key = list(value)[part] if isinstance(value, Map) and isinstance(part, int) and part < len(value) else part
         if isinstance(value, Map) and key in value:
-            spot, value = spot.of(value, key), value[str(key)]
+            location, value = location.of(value, key), value[str(key)]
         elif isinstance(value, Items) and isinstance(key, int) and key < len(value):
-            spot, value = spot.of(value, key), value[key]
+            location, value = location.of(value, key), value[key]
         else:
             break
-    return value, spot
+    return value, location

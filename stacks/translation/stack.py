@@ -21,7 +21,7 @@ from flota.specs.syntax.routes import parse_place
 from flota.specs.syntax.traefik import is_traefik, left_to, routes_of_labels, traefik_labels, web_port
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.compose.loading import Project, explained
-from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import collecting, note
 from flota.stacks.errors import ComposeError
 from flota.stacks.extension import LABELS, set_extension
@@ -65,22 +65,22 @@ def translate(project: Project, name: str, *, building: bool = False, preview: b
 def _translate(project: Project, name: str) -> Stack:
     tree = project.tree
     stack = Stack(name, warnings=[*project.warnings, *ignored_keys(tree)])
-    top = Spot(tree.place, ())
+    top = SourceLocation(tree.place, ())
     containers = Containers(name, tree, stack.warnings)
     services = tree["services"]
-    spot = top.of(tree, "services")
+    location = top.of(tree, "services")
     specs: dict[str, ServiceSpec] = {}
     constraint_keys = {f"service.{key}".lower(): f"service.{scoped(name, key)}" for key in services}
     for key, service in services.items():
-        spec = _service(name, key, service, spot.of(services, key), tree, containers)
+        spec = _service(name, key, service, location.of(services, key), tree, containers)
         specs[spec.annotations.name] = spec
         _scope_constraints(spec, constraint_keys)
         _scope_senders(spec, name, service, services)
-    _let_awaited_services_end(name, services, specs, spot)
+    _let_awaited_services_end(name, services, specs, location)
     _add_labelled_routes(services, specs, name, stack.warnings)
-    stack.services = _in_order(name, services, specs, spot)
+    stack.services = _in_order(name, services, specs, location)
     for key, service in services.items():
-        _check(specs[scoped(name, key)], service, spot.of(services, key))
+        _check(specs[scoped(name, key)], service, location.of(services, key))
         if is_made_to_stop_first(specs[scoped(name, key)]):
             stack.warnings.append(Finding(f"it {STOPS_FIRST}", Severity.NOTE, service=key, key="deploy.update_config"))
         if shared_mode.is_shared(mode := service.get("network_mode", "")):
@@ -92,20 +92,22 @@ def _translate(project: Project, name: str) -> Stack:
             # In a deploy, the leader warns of this.
             stack.warnings.append(Finding(why, Severity.HINT, service=key))
     _add_objects(stack, project, top)
-    collect_additions(stack, services, spot)
+    collect_additions(stack, services, location)
     return stack
 
 
-def _service(name: str, key: str, service: Map, spot: Spot, tree: Map, containers: Containers) -> ServiceSpec:
+def _service(
+    name: str, key: str, service: Map, location: SourceLocation, tree: Map, containers: Containers
+) -> ServiceSpec:
     full = scoped(name, key)
     deploy = service.get("deploy", {})
     spec = ServiceSpec(annotations=Annotations(name=full, labels=labels(name, deploy.get("labels"))))
     spec.annotations.labels[IMAGE] = service["image"]
-    spec.task.container.CopyFrom(containers.container(key, service, spot))
-    set_deploy(spec, service, spot)
+    spec.task.container.CopyFrom(containers.container(key, service, location))
+    set_deploy(spec, service, location)
     fill(SERVICE_SETTINGS, spec, service)
     set_health_test(spec.task.container, service.get("healthcheck", {}))
-    set_extension(spec, service, spot)
+    set_extension(spec, service, location)
     if "platform" in service:
         spec.task.placement.platforms.append(platform_of(service["platform"]))
     if options := service.get("logging", {}).get("options"):
@@ -117,18 +119,18 @@ def _service(name: str, key: str, service: Map, spot: Spot, tree: Map, container
         spec.task.networks.add(target=NONE, aliases=[key])
         del spec.endpoint.ports[:]
     else:
-        spec.task.networks.extend(_attachments(name, key, service, spot, tree))
+        spec.task.networks.extend(_attachments(name, key, service, location, tree))
     if shared_mode.is_shared(mode):
         spec.annotations.labels[shared_mode.LABEL] = mode
     _set_dependencies(spec, name, service)
     for finding in clean_service(spec):
-        note(spot.of(service, finding.key), finding)
+        note(location.of(service, finding.key), finding)
     return spec
 
 
-def _check(spec: ServiceSpec, service: Map, spot: Spot) -> None:
+def _check(spec: ServiceSpec, service: Map, location: SourceLocation) -> None:
     """Validate the spec while it is in the file's order, so that errors point to the right lines. Then sort it."""
-    with refusing(service, spot, SERVICE):
+    with refusing(service, location, SERVICE):
         check_service(spec)
         with within("task", "container"):
             check_files(spec.task.container)
@@ -144,13 +146,15 @@ def _check(spec: ServiceSpec, service: Map, spot: Spot) -> None:
     spec.endpoint.ports.sort(key=lambda port: (port.published_port, port.target_port, port.protocol, port.publish_mode))
 
 
-def _attachments(name: str, key: str, service: Map, spot: Spot, tree: Map) -> list[NetworkAttachmentConfig]:
+def _attachments(
+    name: str, key: str, service: Map, location: SourceLocation, tree: Map
+) -> list[NetworkAttachmentConfig]:
     """Return a service's network attachments, each with the service's own name as an alias."""
     made = []
     attachments: Map = service["networks"]
     for network, attachment in attachments.items():
         entry: Map = tree["networks"][network]
-        target = object_name(name, network, entry, spot.of(service, "networks").of(attachments, network))
+        target = object_name(name, network, entry, location.of(service, "networks").of(attachments, network))
         aliases = dict.fromkeys([*attachment.get("aliases", ()), key])
         addresses = [attachment["ipv4_address"]] if "ipv4_address" in attachment else []
         made.append(
@@ -229,7 +233,7 @@ def _scope_senders(spec: ServiceSpec, name: str, service: Map, services: Map) ->
         spec.allow_from.append(spec.annotations.name)
 
 
-def _in_order(name: str, services: Map, specs: dict[str, ServiceSpec], spot: Spot) -> list[ServiceSpec]:
+def _in_order(name: str, services: Map, specs: dict[str, ServiceSpec], location: SourceLocation) -> list[ServiceSpec]:
     """Sort the services, without each dependency that closes a cycle. Docker Swarm ignores them all."""
     wanted = {full: sorted(each.service for each in spec.depends_on) for full, spec in specs.items()}
     while True:
@@ -240,16 +244,20 @@ def _in_order(name: str, services: Map, specs: dict[str, ServiceSpec], spot: Spo
             wanted[last].remove(first)
             dependencies = specs[last].depends_on
             dependencies.remove(next(dependency for dependency in dependencies if dependency.service == first))
-            here = _dependency_spot(services, last.removeprefix(f"{name}_"), first.removeprefix(f"{name}_"), spot)
+            here = _dependency_location(
+                services, last.removeprefix(f"{name}_"), first.removeprefix(f"{name}_"), location
+            )
             note(here, f"it is ignored, because {cycle}")
 
 
-def _dependency_spot(services: Map, service: str, other: str, spot: Spot) -> Spot:
+def _dependency_location(services: Map, service: str, other: str, location: SourceLocation) -> SourceLocation:
     waiting: Map = services[service]
-    return spot.of(services, service).of(waiting, "depends_on").of(waiting["depends_on"], other)
+    return location.of(services, service).of(waiting, "depends_on").of(waiting["depends_on"], other)
 
 
-def _let_awaited_services_end(name: str, services: Map, specs: dict[str, ServiceSpec], spot: Spot) -> None:
+def _let_awaited_services_end(
+    name: str, services: Map, specs: dict[str, ServiceSpec], location: SourceLocation
+) -> None:
     """Let the targets of `service_completed_successfully` dependencies exit without a restart, as in Compose.
 
     Raises ComposeError if a target is a scheduled job, or is explicitly set to always restart.
@@ -258,7 +266,7 @@ def _let_awaited_services_end(name: str, services: Map, specs: dict[str, Service
         for other, entry in service.get("depends_on", {}).items():
             if entry["condition"] != "service_completed_successfully":
                 continue
-            spec, here = specs[scoped(name, other)], _dependency_spot(services, key, other, spot)
+            spec, here = specs[scoped(name, other)], _dependency_location(services, key, other, location)
             if asks_for_runs(spec):
                 here.fail(f"{key} would wait until the first run of {other}: a deploy does not start a scheduled job")
             if has_job_mode(spec) or spec.task.restart.condition != RestartPolicy.CONDITION_ANY:
@@ -276,15 +284,15 @@ def _used(services: Iterable[Map], key: str) -> set[str]:
     return {name for service in services for name in service.get(key, ())}
 
 
-def _add_objects(stack: Stack, project: Project, top: Spot) -> None:
+def _add_objects(stack: Stack, project: Project, top: SourceLocation) -> None:
     """Add the networks that services use, and all secrets and configs."""
     tree = project.tree
     used = _used((one for one in tree["services"].values() if one.get("network_mode") != NONE), "networks")
     for section in ("networks", "secrets", "configs"):
         entries = tree.get(section, Map(tree.place))
-        spot = top.of(tree, section)
+        location = top.of(tree, section)
         for key, entry in sorted(entries.items()):
-            here = spot.of(entries, key)
+            here = location.of(entries, key)
             if section == "networks" and key not in used:
                 continue
             if entry.get("external"):

@@ -16,7 +16,7 @@ from flota.stacks.compose.canonical.simple_values import (
     unique_texts,
     unless_empty,
 )
-from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.tree import Map, SourceLocation
 
 SERVICE_CONTEXT = "service:"
 
@@ -48,12 +48,12 @@ def is_remote(context: str) -> bool:
 def build(folder: str) -> Reader:
     """Return the reader for `build:`. Relative paths start at `folder`, and a plain string is the context."""
 
-    def read(value: Any, spot: Spot) -> Map:
+    def read(value: Any, location: SourceLocation) -> Map:
         if isinstance(value, Map):
-            made: Map = _BUILD(value, spot)
+            made: Map = _BUILD(value, location)
         else:
-            made = Map(spot.place)
-            made.put("context", text(value, spot))
+            made = Map(location.place)
+            made.put("context", text(value, location))
         context = made.get("context") or "."
         made.put("context", context if is_remote(context) else absolute(context, folder))
         further = made.get("additional_contexts", {})

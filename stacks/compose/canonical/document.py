@@ -29,7 +29,7 @@ from flota.stacks.compose.canonical.simple_values import (
     unless_empty,
     words,
 )
-from flota.stacks.compose.tree import Map, Spot
+from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.fields import EXTENSION, GENERATE, readers
 
 # Readers for the keys that are not in the settings table. `readers` adds the keys from that table.
@@ -84,23 +84,23 @@ _SERVICE = {
 
 
 def _path(folder: str) -> Reader:
-    def read(value: str, spot: Spot) -> str:
+    def read(value: str, location: SourceLocation) -> str:
         if not value.strip():
-            spot.fail("a file's path is needed")
+            location.fail("a file's path is needed")
         return absolute(value, folder)
 
     return read
 
 
-def _external(value: object, spot: Spot) -> object:
-    return value if isinstance(value, Map) else flag(value, spot)
+def _external(value: object, location: SourceLocation) -> object:
+    return value if isinstance(value, Map) else flag(value, location)
 
 
-def _generate(value: object, spot: Spot) -> Map | None:
+def _generate(value: object, location: SourceLocation) -> Map | None:
     """Read a secret's generation settings as {length}. `true` selects the default length."""
     if not isinstance(value, Map):
-        return Map(spot.place) if value else None
-    made: Map = fields({"length": count(MIN_GENERATED, MAX_GENERATED)})(value, spot)
+        return Map(location.place) if value else None
+    made: Map = fields({"length": count(MIN_GENERATED, MAX_GENERATED)})(value, location)
     return made
 
 
@@ -122,16 +122,16 @@ def _object(readers: dict[str, Reader]) -> Reader:
     """
     plain = fields(readers | {"external": _external, "name": text, "labels": pairs(), "driver_opts": pairs()})
 
-    def read(value: object, spot: Spot) -> Map:
-        made: Map = plain(value, spot)
+    def read(value: object, location: SourceLocation) -> Map:
+        made: Map = plain(value, location)
         external = made.get("external")
         if isinstance(external, Map):
             name = external.get("name")
             if name and made.get("name", name) != name:
-                spot.of(made, "external").fail(f"it is named {name!r} here and {made['name']!r} under name:")
+                location.of(made, "external").fail(f"it is named {name!r} here and {made['name']!r} under name:")
             made.put("external", True)
             if name:
-                made.put("name", text(name, spot), external.place_of("name"))
+                made.put("name", text(name, location), external.place_of("name"))
         return made
 
     return read
@@ -158,7 +158,7 @@ _VOLUME = _object({})
 
 def make_canonical(tree: Map, folder: str) -> None:
     """Convert a whole file, in place; relative paths start at `folder`. Raises ComposeError."""
-    top = Spot(tree.place, ())
+    top = SourceLocation(tree.place, ())
     tree.drop("version")
     for key in [key for key, value in tree.items() if value is None]:
         tree.drop(key)
@@ -171,6 +171,6 @@ def make_canonical(tree: Map, folder: str) -> None:
     }
     for section, reader in sections.items():
         if section in tree:
-            spot = top.of(tree, section)
+            location = top.of(tree, section)
             for name, value in tree[section].items():
-                tree[section][name] = reader(value, spot.of(tree[section], name))
+                tree[section][name] = reader(value, location.of(tree[section], name))

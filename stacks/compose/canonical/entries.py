@@ -27,7 +27,7 @@ from flota.stacks.compose.canonical.simple_values import (
     unless_empty,
 )
 from flota.stacks.compose.confidential import derived
-from flota.stacks.compose.tree import Items, Map, Spot, text_of
+from flota.stacks.compose.tree import Items, Map, SourceLocation, text_of
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.errors import ComposeError
 from flota.v1.host_lines import HOST_GATEWAY
@@ -35,28 +35,28 @@ from flota.v1.host_lines import HOST_GATEWAY
 # --- secrets, configs, files --------------------------------------------------------------------------------------
 
 
-def file_mode(value: Any, spot: Spot) -> str:
+def file_mode(value: Any, location: SourceLocation) -> str:
     """A file's permissions in octal: 0440 (YAML reads it as octal) or "0440"."""
     try:
         mode = value if isinstance(value, int) else octal_mode(text_of(value).removeprefix("0o"), value)
     except BadValue as error:
-        raise spot.bad(error) from None
+        raise location.bad(error) from None
     if 0o7777 < mode <= 0o177777:
         # The whole of st_mode, as git prints it: 0100644.
         mode &= 0o777
     if not 0 <= mode <= 0o7777:
-        spot.fail(f"{text_of(value)!r} is not an octal mode such as 0444")
+        location.fail(f"{text_of(value)!r} is not an octal mode such as 0444")
     return f"{mode:04o}"
 
 
 _REFERENCE: Reader = fields({"source": text, "target": text, "uid": text, "gid": text, "mode": file_mode})
 
 
-def references(value: Any, spot: Spot) -> Items:
+def references(value: Any, location: SourceLocation) -> Items:
     """A list of {source, target, uid, gid, mode}."""
     made = Items(value.place)
     for index, each in enumerate(value):
-        here = spot.of(value, index)
+        here = location.of(value, index)
         if isinstance(each, Map):
             entry = _REFERENCE(each, here)
         else:
@@ -69,11 +69,11 @@ def references(value: Any, spot: Spot) -> Items:
 def files(folder: str) -> Reader:
     """Return the reader for env_file and label_file, which produces a list of {path, required, format}."""
 
-    def read(value: Any, spot: Spot) -> Items:
-        listed = value if isinstance(value, Items) else Items(spot.place, [value])
+    def read(value: Any, location: SourceLocation) -> Items:
+        listed = value if isinstance(value, Items) else Items(location.place, [value])
         made = Items(listed.place)
         for index, each in enumerate(listed):
-            here = spot.of(listed, index) if listed is value else spot
+            here = location.of(listed, index) if listed is value else location
             entry = each if isinstance(each, Map) else Map(here.place)
             path = each["path"] if isinstance(each, Map) else each
             if not path.strip():
@@ -89,15 +89,15 @@ def files(folder: str) -> Reader:
 # --- networks, dependencies, hosts, limits ------------------------------------------------------------------------
 
 
-def _named(value: Any, make: Reader, spot: Spot) -> Map:
+def _named(value: Any, make: Reader, location: SourceLocation) -> Map:
     """A mapping of names to mappings, also when written as a list of names."""
     if isinstance(value, Map):
         for key, each in value.items():
-            value[key] = make(each, spot.of(value, key))
+            value[key] = make(each, location.of(value, key))
         return value
     made = Map(value.place)
     for index, name in enumerate(value):
-        made.put(name, make(Map(value.place_of(index)), spot.of(value, index)), value.place_of(index))
+        made.put(name, make(Map(value.place_of(index)), location.of(value, index)), value.place_of(index))
     return made
 
 
@@ -112,44 +112,44 @@ _ATTACHMENT: Reader = fields(
 )
 
 
-def networks(value: Any, spot: Spot) -> Map:
+def networks(value: Any, location: SourceLocation) -> Map:
     """Read a service's networks as name → {aliases, ipv4_address, …}."""
-    return _named(value, _ATTACHMENT, spot)
+    return _named(value, _ATTACHMENT, location)
 
 
-def depends_on(value: Any, spot: Spot) -> Map:
+def depends_on(value: Any, location: SourceLocation) -> Map:
     """Read `depends_on` as name → {condition, required, restart}."""
 
-    def read(entry: Any, here: Spot) -> Map:
+    def read(entry: Any, here: SourceLocation) -> Map:
         made: Map = fields({"condition": same, "required": flag, "restart": flag})(entry, here)
         made.put("condition", made.get("condition", "service_started"))
         made.put("required", made.get("required", True))
         return made
 
-    return _named(value, read, spot)
+    return _named(value, read, location)
 
 
-def environment(value: Any, spot: Spot) -> Map:
+def environment(value: Any, location: SourceLocation) -> Map:
     """A mapping of variables; None where the value comes from the environment of the deploy command."""
-    made: Map = pairs(None)(value, spot)
+    made: Map = pairs(None)(value, location)
     for key in list(made):
         name, equals, start = key.partition("=")
         if not name:
-            spot.of(made, key).fail(f"{key!r}: a variable's name is needed")
+            location.of(made, key).fail(f"{key!r}: a variable's name is needed")
         if equals:
-            note(spot.of(made, key), f"a name ends at the first '=', so this sets {name}")
+            note(location.of(made, key), f"a name ends at the first '=', so this sets {name}")
             rest = made[key]
             made.put(name, start if rest is None else derived(f"{start}={rest}", rest), made.place_of(key))
             made.drop(key)
     return made
 
 
-def extra_hosts(value: Any, spot: Spot) -> Items:
+def extra_hosts(value: Any, location: SourceLocation) -> Items:
     """Read `extra_hosts` as a list of HOST=ADDRESS."""
     made = Items(value.place)
     if isinstance(value, Map):
         for host, addresses in value.items():
-            here = spot.of(value, host)
+            here = location.of(value, host)
             for address in addresses if isinstance(addresses, Items) else [addresses]:
                 if address == "":
                     note(here, f"{host!r} is ignored, because it has no address")
@@ -157,7 +157,7 @@ def extra_hosts(value: Any, spot: Spot) -> Items:
                 made.put(f"{host}={_host_address(text_of(address), here)}", here.place)
         return made
     for index, each in enumerate(value):
-        here = spot.of(value, index)
+        here = location.of(value, index)
         host, _, address = each.partition("=" if "=" in each else ":")
         if not address.strip():
             note(here, f"{each!r} is ignored, because it has no address")
@@ -168,11 +168,11 @@ def extra_hosts(value: Any, spot: Spot) -> Items:
     return made
 
 
-def devices(value: Any, spot: Spot) -> Items:
+def devices(value: Any, location: SourceLocation) -> Items:
     """Read `devices` as a list of SOURCE[:TARGET][:PERMISSIONS]. A mapping with these three keys is converted."""
     made = Items(value.place)
     for index, each in enumerate(value):
-        here = spot.of(value, index)
+        here = location.of(value, index)
         if isinstance(each, Map):
             each = ":".join(filter(None, (text_of(each.get(key, "")) for key in ("source", "target", "permissions"))))
         try:
@@ -183,60 +183,60 @@ def devices(value: Any, spot: Spot) -> Items:
     return made
 
 
-def _host_address(address: str, spot: Spot) -> str:
+def _host_address(address: str, location: SourceLocation) -> str:
     if address.strip() == HOST_GATEWAY:
         return HOST_GATEWAY
     try:
         return str(ipaddress.ip_address(address.strip().strip("[]")))
     except ValueError:
-        raise spot.error(f"{address!r} is not an IP address") from None
+        raise location.error(f"{address!r} is not an IP address") from None
 
 
-def ulimits(value: Any, spot: Spot) -> Map:
+def ulimits(value: Any, location: SourceLocation) -> Map:
     """Read `ulimits` as name → limit, or name → {soft, hard}."""
     for name, limit in value.items():
-        value[name] = _ulimit(limit, spot.of(value, name))
+        value[name] = _ulimit(limit, location.of(value, name))
     made: Map = value
     return made
 
 
-def _ulimit(value: Any, spot: Spot) -> int | Map:
+def _ulimit(value: Any, location: SourceLocation) -> int | Map:
     """One limit, or {soft, hard}; a negative one is unlimited."""
     number = count(-(2**63))
     if not isinstance(value, Map):
-        return int(number(value, spot))
-    limits: Map = fields({"soft": number, "hard": number})(value, spot)
+        return int(number(value, location))
+    limits: Map = fields({"soft": number, "hard": number})(value, location)
     soft, hard = limits.get("soft"), limits.get("hard")
     if soft is None or hard is None:
-        spot.fail("both soft: and hard: are needed")
+        location.fail("both soft: and hard: are needed")
     return int(soft) if soft == hard else limits
 
 
-def platform(value: Any, spot: Spot) -> str:
+def platform(value: Any, location: SourceLocation) -> str:
     """Read a platform of the form OS[/ARCHITECTURE[/VARIANT]]."""
     parts = value.split("/")
     if not 1 <= len(parts) <= 3 or not all(parts):
-        spot.fail(f"{value!r} is not OS/ARCHITECTURE, such as linux/arm64")
+        location.fail(f"{value!r} is not OS/ARCHITECTURE, such as linux/arm64")
     return str(value)
 
 
-def restart(value: Any, spot: Spot) -> str:
+def restart(value: Any, location: SourceLocation) -> str:
     """Read a restart policy: no, always, unless-stopped or on-failure[:MAX]."""
     word = "no" if value is False else text_of(value)
     kind, colon, most = word.partition(":")
     if kind not in ("no", "always", "unless-stopped", "on-failure") or (colon and kind != "on-failure"):
-        raise _bad_restart(word, spot)
+        raise _bad_restart(word, location)
     if colon and not (most.isascii() and most.isdigit()):
-        raise _bad_restart(word, spot)
+        raise _bad_restart(word, location)
     return word
 
 
-def _bad_restart(word: str, spot: Spot) -> ComposeError:
-    return spot.error(f"{word!r} is not allowed; no, always, unless-stopped or on-failure[:MAX] is needed")
+def _bad_restart(word: str, location: SourceLocation) -> ComposeError:
+    return location.error(f"{word!r} is not allowed; no, always, unless-stopped or on-failure[:MAX] is needed")
 
 
-def health_test(value: Any, spot: Spot) -> Items:
+def health_test(value: Any, location: SourceLocation) -> Items:
     """Read a health check test as [NONE], [CMD, …] or [CMD-SHELL, LINE]. A string is a shell command line."""
     if not isinstance(value, Items):
-        return Items(spot.place, ["CMD-SHELL", text_of(value)])
-    return texts(value, spot)
+        return Items(location.place, ["CMD-SHELL", text_of(value)])
+    return texts(value, location)

@@ -21,7 +21,7 @@ from flota.stacks.compose.canonical.simple_values import (
     pairs,
     texts,
 )
-from flota.stacks.compose.tree import Items, Map, Spot
+from flota.stacks.compose.tree import Items, Map, SourceLocation
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.fields import EXTENSION, fill, readers
 from flota.v1.types_pb2 import Mount
@@ -44,10 +44,10 @@ def _bind_source(written: str, folder: str) -> str:
 def mounts(folder: str) -> Reader:
     """Return the reader for `volumes`, a list of {type, source, target, …}. Relative sources start at `folder`."""
 
-    def read(value: Any, spot: Spot) -> Items:
+    def read(value: Any, location: SourceLocation) -> Items:
         made = Items(value.place)
         for index, each in enumerate(value):
-            here = spot.of(value, index)
+            here = location.of(value, index)
             try:
                 entry = _long_mount(each, folder, here) if isinstance(each, Map) else _short_mount(each, folder, here)
                 if not keeps_variables():
@@ -60,11 +60,11 @@ def mounts(folder: str) -> Reader:
     return read
 
 
-def _short_mount(text: str, folder: str, spot: Spot) -> Map:
+def _short_mount(text: str, folder: str, location: SourceLocation) -> Map:
     mount, warnings = parse_short_volume(text, folder)
     for warning in warnings:
-        note(spot, warning)
-    entry = Map(spot.place)
+        note(location, warning)
+    entry = Map(location.place)
     entry.put("type", word(Mount.Type, mount.type))
     if mount.type == Mount.TYPE_BIND:
         entry.put("source", _bind_source(text.partition(":")[0], folder))
@@ -74,15 +74,15 @@ def _short_mount(text: str, folder: str, spot: Spot) -> Map:
     if mount.read_only:
         entry.put("read_only", True)
     if mount.bind_propagation:
-        entry.put("bind", Map(spot.place))
+        entry.put("bind", Map(location.place))
         entry["bind"].put("propagation", word(Mount.Propagation, mount.bind_propagation))
     if mount.volume_nocopy:
-        entry.put("volume", Map(spot.place))
+        entry.put("volume", Map(location.place))
         entry["volume"].put("nocopy", True)
     return entry
 
 
-def _long_mount(entry: Map, folder: str, spot: Spot) -> Map:
+def _long_mount(entry: Map, folder: str, location: SourceLocation) -> Map:
     for key in [key for key, value in entry.items() if value is None]:
         entry.drop(key)
     source = entry.get("source", "")
@@ -90,23 +90,23 @@ def _long_mount(entry: Map, folder: str, spot: Spot) -> Map:
         entry.put("type", "bind" if source.startswith(("/", ".", "~")) else "volume")
     kind = entry["type"]
     if kind not in ("bind", "volume", "tmpfs", "image"):
-        spot.of(entry, "type").fail(f"mounts of type {kind} are not supported; bind, volume, tmpfs and image are")
+        location.of(entry, "type").fail(f"mounts of type {kind} are not supported; bind, volume, tmpfs and image are")
     for other in ("bind", "volume", "tmpfs", "image", "cluster"):
         if other in entry and other != kind:
-            spot.of(entry, other).fail(f"{other}: options do not fit a mount of type {kind}")
+            location.of(entry, other).fail(f"{other}: options do not fit a mount of type {kind}")
     if kind == "bind" and source and not source.startswith("{{"):
         entry["source"] = _bind_source(source, folder)
     if EXTENSION in entry:
-        _move_extension(entry, spot)
+        _move_extension(entry, location)
     if "volume" in entry:
-        _move_on_loss(entry["volume"], spot.of(entry, "volume"))
-    canonical: Map = fields(_READERS)(entry, spot)
+        _move_on_loss(entry["volume"], location.of(entry, "volume"))
+    canonical: Map = fields(_READERS)(entry, location)
     return canonical
 
 
-def _move_extension(entry: Map, spot: Spot) -> None:
+def _move_extension(entry: Map, location: SourceLocation) -> None:
     """Move a mount's own `x-flota` under its `volume:`, where it has the same meaning."""
-    here = spot.of(entry, EXTENSION)
+    here = location.of(entry, EXTENSION)
     if entry["type"] != "volume":
         here.fail(f"copies and leases are for volumes, not for a mount of type {entry['type']}")
     if "volume" not in entry:
@@ -117,11 +117,11 @@ def _move_extension(entry: Map, spot: Spot) -> None:
     entry.drop(EXTENSION)
 
 
-def _move_on_loss(volume: Map, spot: Spot) -> None:
+def _move_on_loss(volume: Map, location: SourceLocation) -> None:
     """Rewrite `on_loss` under `x-flota` as its synonym `x-on-loss`."""
     if (rule := (volume.get(EXTENSION) or {}).get("on_loss")) is not None:
         if volume.get(_ON_LOSS) not in (None, rule):
-            spot.of(volume, _ON_LOSS).fail(f"it contradicts on_loss: {rule} under {EXTENSION}")
+            location.of(volume, _ON_LOSS).fail(f"it contradicts on_loss: {rule} under {EXTENSION}")
         volume[EXTENSION].drop("on_loss")
         volume.put(_ON_LOSS, rule)
 
@@ -135,13 +135,13 @@ def mount_of(entry: Map) -> Mount:
     return mount
 
 
-def tmpfs(value: Any, spot: Spot) -> Items:
+def tmpfs(value: Any, location: SourceLocation) -> Items:
     """A list of PATH[:OPTIONS]."""
-    listed = texts(value, spot)
+    listed = texts(value, location)
     for index, each in enumerate(listed):
         try:
             parse_short_tmpfs(each)
         except BadValue as error:
-            here = spot.of(value, index) if isinstance(value, Items) else spot
+            here = location.of(value, index) if isinstance(value, Items) else location
             raise here.bad(error) from None
     return listed

@@ -19,16 +19,16 @@ from flota.specs.syntax.ports import (
     proxy_protocol_of,
     published_ports,
 )
-from flota.stacks.compose.tree import Items, Map, Spot, copy, text_of
+from flota.stacks.compose.tree import Items, Map, SourceLocation, copy, text_of
 from flota.stacks.compose.value_warnings import note
 from flota.v1.types_pb2 import PortConfig
 
 
-def ports(value: Any, spot: Spot) -> Items:
+def ports(value: Any, location: SourceLocation) -> Items:
     """A list of {target, published, protocol, mode, …}; a range becomes one entry for each port."""
     made = Items(value.place)
     for index, each in enumerate(value):
-        here = spot.of(value, index)
+        here = location.of(value, index)
         if isinstance(each, Map) and "target" not in each:
             note(here, "the port is ignored, because it has no target")
             continue
@@ -46,14 +46,14 @@ def _text(value: Any) -> str:
     return str(int(value)) if isinstance(value, int) else text_of(value)
 
 
-def _short_ports(text: str, spot: Spot) -> list[Map]:
+def _short_ports(text: str, location: SourceLocation) -> list[Map]:
     if "=" in text:
         raise BadValue(text, "in a file the long form is a mapping with target:, published:, protocol:, mode:")
     front = text.partition("/")[0].rpartition(":")[0]
     address = front.rpartition(":")[0].strip("[]")
     entries = []
     for config in parse_port(text):
-        entry = Map(spot.place)
+        entry = Map(location.place)
         if address:
             entry.put("host_ip", _address(address, text))
         _put_port(entry, config)

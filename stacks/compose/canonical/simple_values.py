@@ -17,11 +17,11 @@ from flota.specs.settings.row import Setting
 from flota.specs.settings.values import Syntax, not_one_of
 from flota.specs.syntax.units import format_cpus, format_duration, parse_cpus, parse_duration, parse_size
 from flota.stacks.compose.confidential import derived
-from flota.stacks.compose.tree import Items, Map, Normalized, Spot, text_of
+from flota.stacks.compose.tree import Items, Map, Normalized, SourceLocation, text_of
 from flota.stacks.compose.value_warnings import NO_BREAK, WEB_SPACE, note, note_quotes
 from flota.stacks.errors import ComposeError
 
-Reader = Callable[[Any, Spot], Any]
+Reader = Callable[[Any, SourceLocation], Any]
 
 _TRUE = frozenset({"true", "yes", "on", "y", "t", "1"})
 _FALSE = frozenset({"false", "no", "off", "n", "f", "0"})
@@ -45,47 +45,47 @@ def keeps_variables() -> bool:
     return _KEEPING.get()
 
 
-def same(value: Any, spot: Spot) -> Any:
+def same(value: Any, location: SourceLocation) -> Any:
     """The value, unchanged."""
     return value
 
 
-def text(value: Any, spot: Spot) -> str:
+def text(value: Any, location: SourceLocation) -> str:
     """Read a scalar as a string."""
     return text_of(value)
 
 
-def flag(value: Any, spot: Spot) -> bool:
+def flag(value: Any, location: SourceLocation) -> bool:
     """Read a boolean. Also accepts YAML 1.1 words such as yes and off."""
     if isinstance(value, bool):
         return value
     word = text_of(value).strip().lower()
     if word not in _TRUE | _FALSE:
-        spot.fail(f"{value!r} is neither true nor false")
+        location.fail(f"{value!r} is neither true nor false")
     return word in _TRUE
 
 
 def count(least: int = 0, most: int = _LARGEST) -> Reader:
     """Return a reader for an integer from `least` to `most`."""
 
-    def read(value: Any, spot: Spot) -> int:
+    def read(value: Any, location: SourceLocation) -> int:
         try:
             number = int(value if not isinstance(value, float) else Decimal(value))
         except (ValueError, OverflowError, InvalidOperation):
-            spot.fail(f"{text_of(value)!r} is not a whole number")
+            location.fail(f"{text_of(value)!r} is not a whole number")
         if not least <= number <= most:
             upper = f" to {most:,}" if most < _LARGEST else " or more"
-            spot.fail(f"{number} is not allowed; {least:,}{upper} is")
+            location.fail(f"{number} is not allowed; {least:,}{upper} is")
         return number
 
     return read
 
 
-def _parsed(value: Any, spot: Spot, parse: Callable[[str], Any]) -> Any:
+def _parsed(value: Any, location: SourceLocation, parse: Callable[[str], Any]) -> Any:
     try:
         return parse(text_of(value))
     except BadValue as error:
-        raise spot.bad(error) from None
+        raise location.bad(error) from None
 
 
 def _normalized(value: Any, canonical: str) -> str:
@@ -94,17 +94,17 @@ def _normalized(value: Any, canonical: str) -> str:
     return text
 
 
-def duration(value: Any, spot: Spot) -> str:
+def duration(value: Any, location: SourceLocation) -> str:
     """Read a duration, and normalize it to Go's format."""
-    return _normalized(value, format_duration(_parsed(value, spot, parse_duration)))
+    return _normalized(value, format_duration(_parsed(value, location, parse_duration)))
 
 
 def one_of(setting: Setting) -> Reader:
     """Return a reader that accepts only the setting's choices."""
 
-    def read(value: Any, spot: Spot) -> Any:
+    def read(value: Any, location: SourceLocation) -> Any:
         if value not in setting.choices:
-            spot.fail(not_one_of(setting, value))
+            location.fail(not_one_of(setting, value))
         return value
 
     return read
@@ -113,29 +113,29 @@ def one_of(setting: Setting) -> Reader:
 def in_syntax(syntax: Syntax) -> Reader:
     """Return a reader that parses and normalizes a value with `syntax`. A list is joined into a command line."""
 
-    def read(value: Any, spot: Spot) -> str:
-        given = shlex.join(texts(value, spot)) if isinstance(value, Items) else value
-        return syntax.show(_parsed(given, spot, syntax.parse))
+    def read(value: Any, location: SourceLocation) -> str:
+        given = shlex.join(texts(value, location)) if isinstance(value, Items) else value
+        return syntax.show(_parsed(given, location, syntax.parse))
 
     return read
 
 
-def size(value: Any, spot: Spot) -> str:
+def size(value: Any, location: SourceLocation) -> str:
     """A number of bytes."""
-    return _normalized(value, str(_parsed(value, spot, parse_size)))
+    return _normalized(value, str(_parsed(value, location, parse_size)))
 
 
-def size_or_unlimited(value: Any, spot: Spot) -> str:
+def size_or_unlimited(value: Any, location: SourceLocation) -> str:
     """A number of bytes, or -1."""
-    return "-1" if text_of(value).strip() == "-1" else size(value, spot)
+    return "-1" if text_of(value).strip() == "-1" else size(value, location)
 
 
-def cpus(value: Any, spot: Spot) -> str:
+def cpus(value: Any, location: SourceLocation) -> str:
     """A number of CPUs."""
-    return _normalized(value, format_cpus(_parsed(value, spot, parse_cpus)))
+    return _normalized(value, format_cpus(_parsed(value, location, parse_cpus)))
 
 
-def ratio(value: Any, spot: Spot) -> str:
+def ratio(value: Any, location: SourceLocation) -> str:
     """Read a ratio from 0 to 1."""
     try:
         number = Decimal(text_of(value).strip())
@@ -143,37 +143,37 @@ def ratio(value: Any, spot: Spot) -> str:
     except InvalidOperation:
         good = False
     if not good:
-        spot.fail(f"{text_of(value)!r} is not a number from 0 to 1")
+        location.fail(f"{text_of(value)!r} is not a number from 0 to 1")
     plain = f"{number:f}"
     return plain.rstrip("0").rstrip(".") if "." in plain else plain
 
 
-def words(value: Any, spot: Spot) -> Items:
+def words(value: Any, location: SourceLocation) -> Items:
     """Read a command, given as a list or as a string that is split as a shell would."""
     if not isinstance(value, Items):
         try:
             split = shlex.split(text_of(value))
         except ValueError as error:
-            spot.fail(f"{value!r} cannot be split into words ({str(error).lower()})")
+            location.fail(f"{value!r} cannot be split into words ({str(error).lower()})")
         if split and NO_BREAK in split[0]:
-            spot.fail(WEB_SPACE)
-        return Items(spot.place, split)
-    return texts(value, spot)
+            location.fail(WEB_SPACE)
+        return Items(location.place, split)
+    return texts(value, location)
 
 
-def texts(value: Any, spot: Spot) -> Items:
+def texts(value: Any, location: SourceLocation) -> Items:
     """Read a list of strings. A single string becomes a list with one item."""
     if not isinstance(value, Items):
-        return Items(spot.place, [text_of(value)])
+        return Items(location.place, [text_of(value)])
     made = Items(value.place)
     for index, each in enumerate(value):
         made.put(text_of(each), value.place_of(index))
     return made
 
 
-def addresses(value: Any, spot: Spot) -> Items:
+def addresses(value: Any, location: SourceLocation) -> Items:
     """Read a list of unique strings. Empty strings, which come from unset variables, are dropped."""
-    listed = unique_texts(value, spot)
+    listed = unique_texts(value, location)
     made = Items(listed.place)
     for index, each in enumerate(listed):
         if each:
@@ -181,44 +181,44 @@ def addresses(value: Any, spot: Spot) -> Items:
     return made
 
 
-def search_domains(value: Any, spot: Spot) -> Items:
+def search_domains(value: Any, location: SourceLocation) -> Items:
     """Read DNS search domains. If all are empty, return ["."], Docker's form for "no domain, not even the node's"."""
-    listed = addresses(value, spot)
-    return Items(spot.place, ["."]) if not listed and value != [] else listed
+    listed = addresses(value, location)
+    return Items(location.place, ["."]) if not listed and value != [] else listed
 
 
 def unless_empty(reader: Reader) -> Reader:
     """Wrap a reader so that an empty string, such as an unset variable, counts as absent."""
-    return lambda value, spot: None if value == "" else reader(value, spot)
+    return lambda value, location: None if value == "" else reader(value, location)
 
 
 def or_ignored(reader: Reader) -> Reader:
     """Wrap the reader of a key that `docker stack deploy` ignores, so that a bad value or item only gets a warning."""
 
-    def read_valid(value: Any, spot: Spot) -> Any:
+    def read_valid(value: Any, location: SourceLocation) -> Any:
         try:
-            return reader(value, spot)
+            return reader(value, location)
         except ComposeError as error:
             if keeps_variables():
                 raise
-            note(spot, f"it is ignored: {error.message}")
+            note(location, f"it is ignored: {error.message}")
             return None
 
-    def read(value: Any, spot: Spot) -> Any:
+    def read(value: Any, location: SourceLocation) -> Any:
         if not isinstance(value, Items):
-            return read_valid(value, spot)
+            return read_valid(value, location)
         made = Items(value.place)
         for index, item in enumerate(value):
-            for valid in read_valid(Items(value.place_of(index), [item]), spot.of(value, index)) or ():
+            for valid in read_valid(Items(value.place_of(index), [item]), location.of(value, index)) or ():
                 made.put(valid, value.place_of(index))
         return made
 
     return read
 
 
-def unique_texts(value: Any, spot: Spot) -> Items:
+def unique_texts(value: Any, location: SourceLocation) -> Items:
     """Read a list of strings without duplicates."""
-    listed = texts(value, spot)
+    listed = texts(value, location)
     made = Items(listed.place)
     for index, each in enumerate(listed):
         if each not in made:
@@ -229,7 +229,7 @@ def unique_texts(value: Any, spot: Spot) -> Items:
 def pairs(missing: str | None = "") -> Reader:
     """Return a reader for a string mapping, or a list of KEY=VALUE. A key without a value gets `missing`."""
 
-    def read(value: Any, spot: Spot) -> Map:
+    def read(value: Any, location: SourceLocation) -> Map:
         if isinstance(value, Map):
             for key, each in value.items():
                 value[key] = missing if each is None else text_of(each)
@@ -239,7 +239,7 @@ def pairs(missing: str | None = "") -> Reader:
             if not each:
                 continue
             key, equals, rest = each.partition("=")
-            here = spot.of(value, index)
+            here = location.of(value, index)
             if not key.strip():
                 here.fail(f"{each!r} has no key: KEY=VALUE is needed")
             if not equals and ":" in key:
@@ -260,15 +260,15 @@ def fields(readers: Mapping[str, Any]) -> Reader:
     """
     readers = {key: fields(each) if isinstance(each, Mapping) else each for key, each in readers.items()}
 
-    def read(value: Any, spot: Spot) -> Map:
+    def read(value: Any, location: SourceLocation) -> Map:
         if not isinstance(value, Map):
-            return Map(spot.place)
+            return Map(location.place)
         for key in list(value):
             if value[key] is None:
                 value.drop(key)
             elif key in readers:
                 try:
-                    value[key] = readers[key](value[key], spot.of(value, key))
+                    value[key] = readers[key](value[key], location.of(value, key))
                     if value[key] is None:
                         value.drop(key)
                 except ComposeError:
@@ -282,9 +282,9 @@ def fields(readers: Mapping[str, Any]) -> Reader:
 def each_item(reader: Reader) -> Reader:
     """A list whose items all have the same reader."""
 
-    def read(value: Any, spot: Spot) -> Items:
+    def read(value: Any, location: SourceLocation) -> Items:
         for index, item in enumerate(value):
-            value[index] = reader(item, spot.of(value, index))
+            value[index] = reader(item, location.of(value, index))
         return value  # type: ignore[no-any-return]
 
     return read
@@ -293,9 +293,9 @@ def each_item(reader: Reader) -> Reader:
 def each_value(reader: Reader) -> Reader:
     """A mapping whose values all have the same reader."""
 
-    def read(value: Any, spot: Spot) -> Map:
+    def read(value: Any, location: SourceLocation) -> Map:
         for key, item in value.items():
-            value[key] = reader(item, spot.of(value, key))
+            value[key] = reader(item, location.of(value, key))
         return value  # type: ignore[no-any-return]
 
     return read
