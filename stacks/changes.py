@@ -11,7 +11,7 @@ from typing import Any
 from flota.specs.rollout.slots import GOALS, Goal
 from flota.stacks.fingerprint import LABEL, fingerprint
 from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState, storable
-from flota.stacks.plan import Plan, Step
+from flota.stacks.plan import DeployPlan, Step
 from flota.stacks.records import MAX_BYTES, pack, unpack, without_credentials
 from flota.stacks.versions import is_generated
 from flota.v1.objects_pb2 import Service
@@ -29,7 +29,7 @@ _REVISION_HEAD = 1024
 
 
 def deploy_changes(
-    plan: Plan, stack: Stack, *, detach: bool = True, source: str = "", deployed_by: str = ""
+    plan: DeployPlan, stack: Stack, *, detach: bool = True, source: str = "", deployed_by: str = ""
 ) -> list[StackChange]:
     """The changes of a deploy; `plan` was made from `stack`."""
     removed = [step for step in plan.steps if step.action == "remove"]

@@ -100,7 +100,7 @@ class Step:
 
 
 @dataclass(frozen=True)
-class Plan:
+class DeployPlan:
     """All steps, in the order of a deploy."""
 
     stack: str
@@ -122,7 +122,7 @@ class Plan:
         ]
         return hashlib.sha256(json.dumps(shown).encode()).hexdigest()
 
-    def with_refusal(self, kind: str, name: str, reason: str) -> Plan:
+    def with_refusal(self, kind: str, name: str, reason: str) -> DeployPlan:
         """Return the plan with one object marked as refused by the managers."""
         if any((step.kind, step.name, step.action) == (kind, name, "refuse") for step in self.steps):
             return self
@@ -146,7 +146,7 @@ class Plan:
         return message
 
     @classmethod
-    def from_message(cls, stack: str, message: StackPlan) -> Plan:
+    def from_message(cls, stack: str, message: StackPlan) -> DeployPlan:
         """A plan that the managers have made; it can be shown, but not executed."""
 
         def change(each: StackPlan.Difference) -> Change:
@@ -159,6 +159,10 @@ class Plan:
             return Step(each.kind, each.name, cast(Action, each.action), changes, each.restarts, each.tasks, each.note)
 
         return cls(stack, tuple(map(step, message.steps)))
+
+
+# The released name of what `flota.client.stacks.actions.plan` returns.
+Plan = DeployPlan
 
 
 def plan(
@@ -174,7 +178,7 @@ def plan(
     resolve_image: str = "always",
     same_secret: Callable[[Secret, SecretSpec], bool] = lambda secret, spec: True,
     since: Baseline | None = None,
-) -> Plan:
+) -> DeployPlan:
     """Plan the deploy of `stack`. `same_secret` compares a secret's content with that of a spec.
 
     Pruning removes the objects that, according to labels and `revisions`, a deploy has created. With `undoes_additions`
@@ -256,7 +260,7 @@ def plan(
         if is_removable:
             steps.append(_left(kind, name, prune, there))
     own |= {entry("secret", name) for name in secrets.values()} | {entry("config", name) for name in configs.values()}
-    return Plan(stack.name, tuple(steps), tuple(sorted(own)))
+    return DeployPlan(stack.name, tuple(steps), tuple(sorted(own)))
 
 
 def plan_update(service: Service, spec: ServiceSpec, networks: Mapping[str, str], tasks: int) -> Step:

@@ -54,7 +54,7 @@ _DEVICES = Path("/proc/self/net/dev")
 _IMAGE_SERVER, _MANAGER_PORT = "serving images to other nodes", "the manager's port"
 
 
-class Enrolment:
+class ClusterComponents:
     """The cluster-only components of a worker, one instance per membership. Call `start`, and later `stop`."""
 
     def __init__(

@@ -63,7 +63,7 @@ from flota.worker.calls.reboots import RebootServicer
 from flota.worker.calls.reverse_calls import ReverseCalls
 from flota.worker.calls.tasks import TaskServicer
 from flota.worker.calls.upgrades import UpgradeServicer
-from flota.worker.cluster_components import Enrolment
+from flota.worker.cluster_components import ClusterComponents
 from flota.worker.container_metrics import ContainerMetrics, Observer
 from flota.worker.disk.guard import DiskGuard
 from flota.worker.disk.spare_space import SpareSpace
@@ -235,7 +235,7 @@ class Worker:
         self.disk_survey = Survey(state, self._runtime, self._index.all, self.log_archive)
         self.handover = Handover(run, self._tasks, self._containers, self._is_connected, self._refresh_description)
         # Set while the machine is a member of a cluster.
-        self._enrolment: Enrolment | None = None
+        self._components: ClusterComponents | None = None
         self._runtime.volumes.service_users = self._volume_users
         self._copies = Copies(self._runtime.volumes, self._tasks.only_reads)
         self._snapshots = Snapshots(self._runtime, self._tasks.only_reads)
@@ -267,7 +267,7 @@ class Worker:
             state, self.disk_survey, self._tasks, self._images.free_up_space, self.log_archive, self._spare
         )
         stack.push_async_callback(cancel, asyncio.create_task(lasting(guard.run, "watching the free disk space")))
-        stack.push_async_callback(self._end_enrolment)
+        stack.push_async_callback(self._stop_components)
         stack.push_async_callback(self._announce_restart)
         await self._settle()
         memory = MemoryGuard(self._runtime.memory, self._running, self._is_manager)
@@ -285,7 +285,7 @@ class Worker:
 
         Raises OverlayError, OSError, ValueError.
         """
-        await self._end_enrolment()
+        await self._stop_components()
         self.config = config
         self._node.id = config.node_id
         self._containers.set_node(config.node_id)
@@ -300,7 +300,7 @@ class Worker:
             await self._forget_cluster()
             return
         self._tasks.reopen()
-        self._enrolment = enrolment = Enrolment(
+        self._components = components = ClusterComponents(
             self.config,
             self._network,
             self._tasks,
@@ -315,20 +315,20 @@ class Worker:
             self._leases,
             self._bridges,
         )
-        self._node.labels = enrolment.labels
-        await enrolment.start()
+        self._node.labels = components.labels
+        await components.start()
 
     async def _announce_restart(self) -> None:
         """Notify the managers that the worker stops while its tasks or published ports keep serving."""
-        if self._enrolment is None or self.handover.announced:
+        if self._components is None or self.handover.announced:
             return
-        if self._tasks.running or self._enrolment.forwards_requests:
-            await self._enrolment.session.announce_restart()
+        if self._tasks.running or self._components.forwards_requests:
+            await self._components.session.announce_restart()
 
-    async def _end_enrolment(self) -> None:
-        enrolment, self._enrolment = self._enrolment, None
-        if enrolment is not None:
-            await enrolment.stop()
+    async def _stop_components(self) -> None:
+        components, self._components = self._components, None
+        if components is not None:
+            await components.stop()
 
     async def _forget_cluster(self) -> None:
         """Remove all tasks, networks and state of a cluster, because the machine is not a member."""
@@ -381,10 +381,10 @@ class Worker:
         task_calls = TaskServicer(
             self._runtime,
             self._network.connect,
-            lambda: self._tasks if self._enrolment is not None else None,
+            lambda: self._tasks if self._components is not None else None,
             lambda: self._node.id,
             self._history.record_task,
-            lambda: self._enrolment.traffic if self._enrolment is not None else None,
+            lambda: self._components.traffic if self._components is not None else None,
             self._tasks.clients,
             self._description.hostname,
         )
@@ -417,7 +417,7 @@ class Worker:
                 "flota.v1.NetworkChecks": NetworkChecks(
                     self._network,
                     self._network.view,
-                    lambda place: self._enrolment is not None and self._enrolment.autonomy.avoids(place),
+                    lambda place: self._components is not None and self._components.autonomy.avoids(place),
                     self._describe_addresses,
                     self._network.policies.refusals,
                     self._network.probes.any_answers,
@@ -434,7 +434,7 @@ class Worker:
         )
         await server.start()
         observer = Observer(containers, self._runtime)
-        engine = EngineMetrics(observer.states, lambda: self._enrolment.identity if self._enrolment else None)
+        engine = EngineMetrics(observer.states, lambda: self._components.identity if self._components else None)
         stack.callback(metrics.register(ContainerMetrics(observer.running), engine))
         stack.push_async_callback(task_calls.stop)
         stack.push_async_callback(container_calls.stop)
@@ -450,63 +450,63 @@ class Worker:
         return bool(self._running() if self.handover.announced else self._network.attached())
 
     def _is_manager(self) -> bool:
-        return self._enrolment is not None and self._enrolment.is_manager
+        return self._components is not None and self._components.is_manager
 
     def _report(self, task_id: str, status: TaskStatus) -> None:
-        if self._enrolment is not None:
-            self._enrolment.report(task_id, status)
+        if self._components is not None:
+            self._components.report(task_id, status)
         if (task := self._tasks.get(task_id)) is not None:
             self._history.observed(task, status)
         self._index.changed()
 
     def _forgotten(self, task: Task) -> None:
-        if self._enrolment is not None:
-            self._enrolment.autonomy.forget(task.id)
+        if self._components is not None:
+            self._components.autonomy.forget(task.id)
         self._history.forgotten(task)
         self._index.changed()
 
     async def _managers_take_over(self, task_id: str, status: TaskStatus, timeout_seconds: float) -> bool:
-        # Without an enrolment the worker is still starting, and lacks the networks and secrets for a restart.
-        return self._enrolment is None or await self._enrolment.autonomy.managers_take_over(
+        # Without its components the worker is still starting, and lacks the networks and secrets for a restart.
+        return self._components is None or await self._components.autonomy.managers_take_over(
             task_id, status, timeout_seconds
         )
 
     async def _credentials(self, task_id: str) -> str:
-        return await self._enrolment.session.registry_auth(task_id) if self._enrolment is not None else ""
+        return await self._components.session.registry_auth(task_id) if self._components is not None else ""
 
     async def _volume_users(self, names: list[str]) -> ServiceUsers:
         if not self.config.identity_directory or not names:
             return ServiceUsers()
-        if self._enrolment is None:
+        if self._components is None:
             return ServiceUsers(doubt="the worker is starting")
-        return await service_users(names, self._enrolment.session.volume_users, self.tasks)
+        return await service_users(names, self._components.session.volume_users, self.tasks)
 
     async def _attach_network(self, request: AttachNetworkRequest) -> str:
-        if self._enrolment is None:
+        if self._components is None:
             raise FailedPrecondition("this node is in no swarm, and on none of its networks")
-        return await self._enrolment.session.attach_network(request)
+        return await self._components.session.attach_network(request)
 
     async def _describe_addresses(self) -> None:
-        if self._enrolment is not None:
-            await self._enrolment.describe_addresses()
+        if self._components is not None:
+            await self._components.describe_addresses()
 
     async def check_node(self) -> CheckNodeResponse:
         """Have the leader check this node's networks. Raises FlotaError."""
-        if self._enrolment is None:
+        if self._components is None:
             raise FailedPrecondition("this node is in no swarm")
-        return await self._enrolment.session.check_node()
+        return await self._components.session.check_node()
 
     def _membership(self) -> tuple[Identity, str]:
-        if self._enrolment is None:
+        if self._components is None:
             raise FailedPrecondition("this node is in no swarm")
-        return self._enrolment.identity, self.config.data_path_address
+        return self._components.identity, self.config.data_path_address
 
     def _is_connected(self) -> bool:
-        return self._enrolment is not None and self._enrolment.session.connected
+        return self._components is not None and self._components.session.connected
 
     def _refresh_description(self) -> None:
-        if self._enrolment is not None:
-            self._enrolment.description.refresh()
+        if self._components is not None:
+            self._components.description.refresh()
 
     async def _archive_log(self, task: Task, status: TaskStatus) -> None:
         await self.log_archive.add(task, status, self._runtime.log_file(task.id))
@@ -523,10 +523,10 @@ class Worker:
 
     def status(self) -> AgentStatusResponse:
         """Return the worker's status."""
-        enrolment = self._enrolment
-        session = enrolment.session if enrolment is not None else None
+        components = self._components
+        session = components.session if components is not None else None
         return AgentStatusResponse(
-            description=enrolment.description.current if enrolment is not None else self._description,
+            description=components.description.current if components is not None else self._description,
             runtime=self._runtime.name,
             runtime_version=self._runtime.version,
             containers_running=self._tasks.running,
@@ -561,12 +561,12 @@ class Worker:
 
     async def remove_all(self, kill: bool, force: bool = False) -> int:
         """Leave the cluster and remove all tasks."""
-        if self._enrolment is not None:
-            session = self._enrolment.session
+        if self._components is not None:
+            session = self._components.session
             # Replacement tasks start as soon as the session ends, and may mount the same network share.
             if not kill and (stuck := await self._tasks.end_writers()) and not force:
                 # Reconnect, because a new session resends the assignments that were skipped meanwhile.
-                await self._end_enrolment()
+                await self._stop_components()
                 await self._settle()
                 raise FailedPrecondition(
                     f"this node stays in the swarm: task {task_name(stuck[0])} survives SIGKILL and may still write to "

@@ -29,7 +29,7 @@ from bench.network.overlay import PLAIN_MTU, PLAIN_PORT
 from bench.network.paths import Way, enter, ratio, serving
 from flota.lab import Lab, cgroups, layout, machine
 from tests.cluster.overlay.machines import run
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 
 ROUNDS = 5
 SECONDS = 2
@@ -84,7 +84,7 @@ def overlay_ways(lab: Lab) -> tuple[list[Way], list[Way]]:
     networks = [flota("network", "create", *options).strip() for options in (["plain"], ["-o", "encrypted", "secret"])]
     on_both = ("--network", "plain", "--network", "secret")
     flota("service", "create", "-q", "--name", "idle", "--mode", "global", *on_both, "busybox", "sleep", "3600")
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         names = {node.id: name for name, node in swarm.nodes().items()}
         tasks = {names[task.node_id]: task for task in swarm.tasks("idle")}
 

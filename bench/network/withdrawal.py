@@ -22,7 +22,7 @@ from flota.lab import Lab, LabNode
 from flota.v1.control_pb2 import GetTaskRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 GOAL_MS = 200.0
@@ -114,7 +114,7 @@ def addresses_of(task: Task) -> set[str]:
 
 
 @contextmanager
-def watchers(swarm: Swarm) -> Iterator[list[Watcher]]:
+def watchers(swarm: LabSwarm) -> Iterator[list[Watcher]]:
     """Run one watcher of each kind on every node."""
     nodes = {node.id: swarm.lab.nodes[name] for name, node in swarm.nodes().items()}
     [ingress] = json.loads(swarm.lab.nodes["m1"].flota("network", "inspect", "ingress"))
@@ -129,7 +129,7 @@ def watchers(swarm: Swarm) -> Iterator[list[Watcher]]:
         yield made
 
 
-def rounds(swarm: Swarm, polling: list[Watcher], count: int) -> Iterator[dict[str, float]]:
+def rounds(swarm: LabSwarm, polling: list[Watcher], count: int) -> Iterator[dict[str, float]]:
     """Kill tasks one by one. Yields, per kind of routing, the milliseconds until all nodes have dropped the task."""
     m1 = swarm.lab.nodes["m1"]
     for number in range(count):
@@ -157,7 +157,7 @@ def main() -> int:
         watch(options.watch)
     lab = Lab.up(f"b{os.getpid()}", managers=1, workers=2)
     try:
-        with Swarm(lab) as swarm:
+        with LabSwarm(lab) as swarm:
             m1 = lab.nodes["m1"]
             m1.flota("network", "create", "back")
             what = ("service", "create", "--detach", "--network", "back")

@@ -30,8 +30,8 @@ from bench.worker.docker_worker import DockerWorker, private_mib_of
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import IpamConfig, NetworkAttachment, Peer, TaskState
 from flota.worker.images.unpack import unpack
-from tests.cluster.worker.machine import Cluster, Machine, eventually, is_of_monitors, seconds
-from tests.unit.manager.dispatcher.swarm import Swarm
+from tests.cluster.worker.machine import Machine, OneWorkerCluster, eventually, is_of_monitors, seconds
+from tests.unit.manager.dispatcher.swarm import DispatcherSwarm
 
 SINGLES, ROUNDS, MANY, STOPPED = 15, 3, 50, 100
 RUNNING, REMOVE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_REMOVE
@@ -66,7 +66,7 @@ class _Machine(Machine):
 class Bench:
     """Benchmarks one worker. `rows` maps each row's name to its samples."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: OneWorkerCluster) -> None:
         self.rows: dict[str, list[float]] = defaultdict(list)
         self._cluster = cluster
         self._number = 0
@@ -137,11 +137,11 @@ async def _flota() -> dict[str, list[float]]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="flota-bench-")))
         machine = _Machine(directory)
         stack.callback(machine.close)
-        swarm = await stack.enter_async_context(Swarm(directory, period=1.0, host=machine.gateway).serving())
+        swarm = await stack.enter_async_context(DispatcherSwarm(directory, period=1.0, host=machine.gateway).serving())
         swarm.managers = [Peer(node_id="m1", address=swarm.address)]
         await swarm.node("w1")
         stack.push_async_callback(machine.end)
-        bench = Bench(Cluster(swarm, machine))
+        bench = Bench(OneWorkerCluster(swarm, machine))
         await bench.run()
         return bench.rows
     raise AssertionError("an exit stack hid an error")

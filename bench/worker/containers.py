@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.cluster.runtime.world import World, private_mounts
+from tests.cluster.runtime.world import RuntimeHost, private_mounts
 
 SINGLES = 20
 COMMANDS = 10
@@ -33,7 +33,7 @@ def processor_time() -> float:
 
 async def measure(directory: Path, at_once: int, rounds: int) -> dict[str, float]:
     """Return the median seconds of each result row."""
-    world = World(directory, f"/bench-{os.getpid()}")
+    world = RuntimeHost(directory, f"/bench-{os.getpid()}")
     runtime = world.runtime()
     await runtime.start()
 

@@ -9,7 +9,7 @@ import grpc
 
 from flota.cli.output.problems import acknowledgement_line, consequence_lines, problem_line
 from flota.cli.output.screen import escaped
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.compat.problems import EARLIER_RELEASE
 from flota.client.errors import ClientError
 from flota.client.problems import list_problems
@@ -29,7 +29,7 @@ def run_check() -> int:
     """Print the result and return the exit status. An unreachable swarm is critical."""
     problems: list[Problem] = []
 
-    @talks
+    @with_session
     async def ask(session: Session) -> None:
         try:
             async with asyncio.timeout(_TIMEOUT):

@@ -15,7 +15,7 @@ from flota.client.names import explained
 from flota.client.session import Session, connect
 from flota.client.targets import target_of
 
-__all__ = ["Session", "reads", "talks", "warn"]
+__all__ = ["Session", "reads", "warn", "with_session"]
 
 P = ParamSpec("P")
 # With at least this many arguments, `reads` uses gRPC: concurrent calls save more time than importing gRPC costs.
@@ -36,7 +36,7 @@ def _warn_stale(reason: str) -> None:
     echo(f"flota: warning: this may be old: {reason}", err=True)
 
 
-def talks(
+def with_session(
     function: Callable[Concatenate[Session, P], Awaitable[None]],
 ) -> Callable[P, None]:
     """Decorate an async command: the click callback opens a Session, runs `function(session, …)` and closes it."""
@@ -63,7 +63,7 @@ def talks(
 
 
 def reads(function: Callable[Concatenate[Session, P], Coroutine[Any, Any, None]]) -> Callable[P, None]:
-    """Like `talks`, but starts in half the time. For commands that make only unary calls and do not use asyncio."""
+    """Like `with_session`, but starts in half the time. For commands with only unary calls and no asyncio."""
 
     @functools.wraps(function)
     def callback(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -71,7 +71,7 @@ def reads(function: Callable[Concatenate[Session, P], Coroutine[Any, Any, None]]
         target = target_of(settings.host, settings.context)
         given = sum(len(value) for value in kwargs.values() if isinstance(value, tuple))
         if settings.consistency or given >= _MANY or not target.address.startswith("unix://"):
-            talks(function)(*args, **kwargs)
+            with_session(function)(*args, **kwargs)
             return
         from flota.client.blocking_session import DirectSession
 

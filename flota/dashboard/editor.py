@@ -32,7 +32,7 @@ from flota.stacks.difference import by_names, differing_fields
 from flota.stacks.editing import Deployed, read_edited, written_image
 from flota.stacks.errors import ComposeError
 from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState
-from flota.stacks.plan import Plan
+from flota.stacks.plan import DeployPlan
 from flota.stacks.records import CONVERGED, unpack
 from flota.stacks.translation import exporting
 from flota.stacks.translation.names import check_stack_name
@@ -66,7 +66,7 @@ class Draft:
     error: str = ""
     line: int = 0
     warnings: list[str] = field(default_factory=list)
-    plan: Plan | None = None
+    plan: DeployPlan | None = None
     # A notice that says where the initial text comes from.
     origin: str = ""
     # The stack's stored Compose file; empty if there is none.

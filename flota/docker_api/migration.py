@@ -60,7 +60,7 @@ class Step:
 
 
 @dataclass(frozen=True)
-class Plan:
+class MigrationPlan:
     """All steps, in their order, and further notes for the user."""
 
     steps: list[Step]
@@ -72,7 +72,7 @@ class Plan:
         return [step for step in self.steps if step.spec is None and not step.there and not step.optional]
 
 
-def plan(source: DockerSwarm, here: Mapping[str, set[str]], secrets: Mapping[str, bytes]) -> Plan:
+def plan(source: DockerSwarm, here: Mapping[str, set[str]], secrets: Mapping[str, bytes]) -> MigrationPlan:
     """Plan the migration.
 
     `here` holds the names that already exist in this swarm, by kind. `secrets` is the data that the user supplied.
@@ -87,7 +87,7 @@ def plan(source: DockerSwarm, here: Mapping[str, set[str]], secrets: Mapping[str
     steps += [_service(each, here, names, missing) for each in source.services]
     specs = [step.spec for step in steps if isinstance(step.spec, ServiceSpec)]
     proxy = next((spec.annotations.name for spec in specs if web_port(spec)), "")
-    return Plan([_with_routes(step, proxy) for step in steps], _labels(source.nodes))
+    return MigrationPlan([_with_routes(step, proxy) for step in steps], _labels(source.nodes))
 
 
 def _with_routes(step: Step, proxy: str) -> Step:

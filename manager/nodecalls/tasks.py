@@ -60,7 +60,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         check_entry(self._store.trial(), caller, task, "exec")
         if first.start.privileged and not is_admin(caller):
             raise needs_role(caller, "exec --privileged")
-        async with aclosing(self._converse(task, "Exec", first, requests)) as answers:
+        async with aclosing(self._stream_to_node(task, "Exec", first, requests)) as answers:
             async for answer in answers:
                 yield ExecResponse.FromString(answer)
 
@@ -72,7 +72,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         if not is_one_off(task) and not is_admin(caller):
             raise needs_role(caller, "attach")
         check_entry(self._store.trial(), caller, task, "attach")
-        async with aclosing(self._converse(task, "Attach", first, requests)) as answers:
+        async with aclosing(self._stream_to_node(task, "Attach", first, requests)) as answers:
             async for answer in answers:
                 yield AttachResponse.FromString(answer)
 
@@ -82,7 +82,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         task = await self._named(first.start, ready_task)
         check_entry(self._store.trial(), current_caller(), task, "forward")
         self._check_node(task, features.FORWARDED_PORTS)
-        async with aclosing(self._converse(task, "Forward", first, requests)) as answers:
+        async with aclosing(self._stream_to_node(task, "Forward", first, requests)) as answers:
             async for answer in answers:
                 yield ForwardResponse.FromString(answer)
 
@@ -92,7 +92,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         task = await self._named(first.start)
         check_entry(self._store.trial(), current_caller(), task, "cp")
         self._check_node(task, features.TASK_COPIES)
-        async with aclosing(self._converse(task, "Copy", first, requests)) as answers:
+        async with aclosing(self._stream_to_node(task, "Copy", first, requests)) as answers:
             async for answer in answers:
                 yield CopyResponse.FromString(answer)
 
@@ -132,7 +132,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         if node is not None and not features.supports(node, feature):
             raise Unsupported(features.node_refusal(node, feature))
 
-    def _converse(self, task: Task, method: str, first: R, rest: AsyncIterator[R]) -> AsyncGenerator[bytes, None]:
+    def _stream_to_node(self, task: Task, method: str, first: R, rest: AsyncIterator[R]) -> AsyncGenerator[bytes, None]:
         """Forward a request stream to the task's node, and return its responses."""
         return self._nodes.call(task.node_id, _SERVICE + method, _serialized(first, rest))
 

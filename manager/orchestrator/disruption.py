@@ -18,7 +18,7 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.lost_nodes.replacing import is_away, lost_at
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot
 from flota.manager.orchestrator.tasks import is_active, is_node_ready, is_shutting_down
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.store import ReadTables
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.limits import MAX_TASKS
@@ -103,8 +103,8 @@ class Budget:
         return all(map(self._ready_task, self._slots))
 
     @cached_property
-    def _plan(self) -> Plan:
-        return Plan.of(self._service)
+    def _plan(self) -> UpdatePlan:
+        return UpdatePlan.of(self._service)
 
     @cached_property
     def _disrupted(self) -> dict[Key, Task | None]:

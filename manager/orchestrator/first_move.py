@@ -16,7 +16,7 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_wanted
 
 # After one move succeeds, other moves may start without waiting for this many seconds plus the monitor time.
-_PROOF_LASTS = 60.0
+_SUCCESS_VALID_SECONDS = 60.0
 
 
 class Unproven(NamedTuple):
@@ -44,7 +44,7 @@ def unproven_moves(service: Service, tasks: Iterable[Task], now: float) -> Unpro
             continue
         observation = monitor(task, period, now)
         match observation.result:
-            case Result.PASSED if observation.until <= now < observation.until + period + _PROOF_LASTS:
+            case Result.PASSED if observation.until <= now < observation.until + period + _SUCCESS_VALID_SECONDS:
                 return Unproven()
             case Result.WATCHING | Result.FAILED:
                 slots.add(task.slot)

@@ -97,7 +97,7 @@ class _Peer:
                     backoff.reset()
                     self._own.connected()
                     try:
-                        await self._converse(call)
+                        await self._run_stream(call)
                     finally:
                         self.connected = False
                         self._queue.clear()
@@ -111,7 +111,7 @@ class _Peer:
             self._own.raft.report_unreachable(self.member.raft_id)
             await asyncio.sleep(backoff.next_delay())
 
-    async def _converse(self, call: Any) -> None:
+    async def _run_stream(self, call: Any) -> None:
         writing = asyncio.create_task(self._write(call))
         reading = asyncio.create_task(self._read(call))
         try:

@@ -15,7 +15,7 @@ from flota.lab import Lab
 from tests.cluster import evidence
 from tests.cluster.labs import SharedLab, lab_up
 from tests.cluster.manager.processes import ManagerProcess
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.needs import is_there, require
 
 # Attach diagnostics to only this many failures: on a broken machine, many tests fail for the same reason.
@@ -87,13 +87,13 @@ def _shared_lab() -> Iterator[SharedLab]:
 def lab(_shared_lab: SharedLab, request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A swarm of three managers and two workers, all READY, without services."""
     with _shared_lab.used_by(request.node) as lab:
-        with Swarm(lab) as swarm:
+        with LabSwarm(lab) as swarm:
             swarm.make_clean()
         yield lab
 
 
 @pytest.fixture
-def swarm(lab: Lab) -> Iterator[Swarm]:
+def swarm(lab: Lab) -> Iterator[LabSwarm]:
     """The shared lab, with a client for its API."""
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         yield swarm

@@ -15,7 +15,7 @@ from flota.lab import Lab, LabError
 from flota.v1.control_pb2 import ListTasksRequest
 from flota.v1.types_pb2 import NodeState, TaskState
 from tests.cluster.labs import PREFIX
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 
 # Limits on the lines shown for each log and on the length of each line. Some lines contain whole specs.
 LINES = 40
@@ -71,7 +71,7 @@ def _states(lab: Lab) -> Iterator[str]:
     """Describe the nodes, and the tasks that are not in their desired state, from the first manager that responds."""
     up = [node.name for node in lab.nodes.values() if node.running]
     yield f"up: {', '.join(up) or 'none'} of {', '.join(lab.nodes) or 'none'}"
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         for via in up:
             try:
                 nodes = swarm.nodes(via, limit=5)

@@ -24,14 +24,14 @@ from tests.cluster.waiting import wait_until
 TIMEOUT = 60.0
 
 
-class Swarm:
+class LabSwarm:
     """Calls go to m1 unless `via` names another node."""
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
         self._channels: dict[str, grpc.Channel] = {}
 
-    def __enter__(self) -> "Swarm":
+    def __enter__(self) -> "LabSwarm":
         return self
 
     def __exit__(

@@ -10,7 +10,7 @@ from urllib.request import urlopen
 
 from flota.lab import Lab, LabNode
 from flota.v1.control_pb2 import CreateConfigRequest, ListConfigsRequest
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 
@@ -93,7 +93,7 @@ class Visitor:
         self._thread.join()
 
 
-def configs(swarm: Swarm, via: str) -> set[str]:
+def configs(swarm: LabSwarm, via: str) -> set[str]:
     answer = swarm.control(via).ListConfigs(ListConfigsRequest(), wait_for_ready=True, timeout=60)
     return {one.spec.annotations.name for one in answer.configs}
 
@@ -104,7 +104,7 @@ def roll(lab: Lab, nodes: Sequence[str], environment: Path) -> None:
         lab.upgrade(name, environment)
         note = CreateConfigRequest()
         note.spec.annotations.name, note.spec.data = f"note-{next(_numbers)}", b"note"
-        with Swarm(lab) as swarm:
+        with LabSwarm(lab) as swarm:
             swarm.control("m1").CreateConfig(note, wait_for_ready=True, timeout=60)
             for manager in ("m1", "m2", "m3"):
                 assert note.spec.annotations.name in configs(swarm, manager)

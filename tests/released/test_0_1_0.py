@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 from tests.released import disks
@@ -39,7 +39,7 @@ def rel2() -> Iterator[Lab]:
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
         with disks.boot("rel2") as lab:
-            with Swarm(lab) as swarm:
+            with LabSwarm(lab) as swarm:
                 wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes READY", 120, step=0.2)
                 for name, count in (("site", 2), ("keeper", 1), ("shop_page", 1)):
                     wait_until(lambda n=name, c=count: swarm.runs(n, c), f"{name} runs", 120, step=0.2)

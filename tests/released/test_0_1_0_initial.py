@@ -9,7 +9,7 @@ import pytest
 
 from flota.lab import Lab
 from flota.v1.control_pb2 import ListNetworksRequest, ListSecretsRequest
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
 from tests.released.checks import (
@@ -31,7 +31,7 @@ FILES = disks.HERE / "0.1.0-initial"
 @pytest.fixture(scope="module")
 def rel() -> Iterator[Lab]:
     with disks.boot("rel") as lab:
-        with Swarm(lab) as swarm:
+        with LabSwarm(lab) as swarm:
             wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes READY", 120, step=0.2)
         yield lab
 
@@ -51,7 +51,7 @@ def test_services_run_again_on_the_stored_nodes(rel: Lab) -> None:
         "shop_page": "2/2",
         "web": "4/4",
     }  # fmt: skip
-    with Swarm(rel) as swarm:
+    with LabSwarm(rel) as swarm:
         for name, count in (("web", 4), ("agent", 4), ("shop_page", 2), ("keeper", 1)):
             wait_until(
                 lambda name=name, count=count: swarm.runs(name, count),  # type: ignore[misc]
@@ -72,7 +72,7 @@ def test_services_run_again_on_the_stored_nodes(rel: Lab) -> None:
 
 def test_objects_and_history_are_kept(rel: Lab) -> None:
     m1 = rel.nodes["m1"]
-    with Swarm(rel) as swarm:
+    with LabSwarm(rel) as swarm:
         control = swarm.control()
         networks = {one.spec.annotations.name: one for one in control.ListNetworks(ListNetworksRequest()).networks}
         [secret] = control.ListSecrets(ListSecretsRequest()).secrets

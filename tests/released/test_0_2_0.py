@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from flota.v1.control_pb2 import GetClusterRequest, ListServicesRequest
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 from tests.released import disks
@@ -30,7 +30,7 @@ NAS = Path("/var/tmp/rel3-nas")
 def rel3():
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
-        with disks.boot("rel3") as lab, Swarm(lab) as swarm:
+        with disks.boot("rel3") as lab, LabSwarm(lab) as swarm:
             subprocess.run(["tar", "-C", NAS.parent, "-xJf", FILES / "nas.tar.xz"], check=True)
             try:
                 wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes are ready", 120, step=0.2)
@@ -52,7 +52,7 @@ def test_the_route_serves_the_built_image_under_the_same_root(rel3):
 def test_settings_schedule_stack_notifier_and_user_are_kept(rel3):
     m1 = rel3.nodes["m1"]
     assert json.loads(m1.flota("node", "inspect", "w1", "--format", "{{json .Spec.Labels}}")) == {"disk": "ssd"}
-    with Swarm(rel3) as swarm:
+    with LabSwarm(rel3) as swarm:
         listed = swarm.control().ListServices(ListServicesRequest(), timeout=30).services
         cluster = swarm.control().GetCluster(GetClusterRequest(), timeout=30).cluster
     specs = {service.spec.annotations.name: service.spec for service in listed}

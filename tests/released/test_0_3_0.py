@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
 from tests.released.checks import EVERYWHERE, containers, page, roll, rows, services, wait_for_page
@@ -23,7 +23,7 @@ RUNNING = {"everywhere": 4, "shop_db": 1, "shop_other": 1, "shop_web": 2}
 def rel4():
     subprocess.run(["tar", "-C", NAS.parent, "-xJf", FILES / "nas.tar.xz"], check=True)
     try:
-        with disks.boot("rel4") as lab, Swarm(lab) as swarm:
+        with disks.boot("rel4") as lab, LabSwarm(lab) as swarm:
             wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes are ready", 120, step=0.2)
             # The store still lists the tasks from before the shutdown as running, so count the processes first.
             wait_until(lambda: sum(map(len, containers(lab).values())) == 3, "the web servers run", 120, step=1)

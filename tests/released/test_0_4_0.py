@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
 from tests.released.checks import EVERYWHERE, containers, page, roll, rows, services, wait_for_page
@@ -16,7 +16,7 @@ RUNNING = {"peers": 3, "shop_db": 1, "shop_web": 2}
 
 @pytest.fixture(scope="module")
 def rel5():
-    with disks.boot("rel5") as lab, Swarm(lab) as swarm:
+    with disks.boot("rel5") as lab, LabSwarm(lab) as swarm:
         wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes are ready", 120, step=0.2)
         # The store still lists the tasks from before the shutdown as running, so count the processes first.
         wait_until(lambda: sum(map(len, containers(lab).values())) == 2, "the web servers run", 120, step=1)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
 from tests.released.checks import EVERYWHERE, roll, rows, services, wait_for_page
@@ -16,7 +16,7 @@ ROW = "row-of-80e6eb0 8173\n"
 
 @pytest.fixture(scope="module")
 def rel6():
-    with disks.boot("rel6") as lab, Swarm(lab) as swarm:
+    with disks.boot("rel6") as lab, LabSwarm(lab) as swarm:
         wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes are ready", 120, step=0.2)
         yield lab
 

@@ -15,7 +15,7 @@ from flota.lab import Lab, layout
 from flota.v1 import features
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 from tests.released import disks
@@ -110,7 +110,7 @@ def mixed(request, tmp_path_factory):
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
-        with Lab.up("rel-mixed", 1, 1, furnish=install_previous) as lab, Swarm(lab) as swarm:
+        with Lab.up("rel-mixed", 1, 1, furnish=install_previous) as lab, LabSwarm(lab) as swarm:
             # A busy machine takes long to start a daemon.
             lab._form([], swarm=True, heartbeat=10, say=print)
             one = Mixed(swarm, folder, previous, request.param)

@@ -22,7 +22,7 @@ _MAX_SERIAL_FILES = 15
 
 
 @dataclass
-class Plan:
+class CheckPlan:
     """The checks for a set of changes."""
 
     # Packages for mypy, which also checks everything that they import.
@@ -32,9 +32,9 @@ class Plan:
     untested: list[Path] = field(default_factory=list)
 
 
-def plan(changes: Iterable[Path]) -> Plan:
+def plan(changes: Iterable[Path]) -> CheckPlan:
     """Choose the checks for changed files or folders."""
-    chosen = Plan()
+    chosen = CheckPlan()
     for path in changes:
         if (source := _in_flota(path)) is not None:
             package = _package_of(source)

@@ -11,7 +11,7 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.needs import TOOLS
 from tests.storm import bugs, checks, faults, flows, growth, machines, recovery, roles, upgrade, volumes, week, year
 from tests.storm.storm import Storm
@@ -95,7 +95,7 @@ def _storm(part, chosen, seed, minutes, evidence, seeded=None):
         python = upgrade.previous_python(folder / "release") if part == "upgrade" else None
         replacements = _REPLACEMENTS.get(part, {}) | (seeded.replacements() if seeded else {})
         lab, hardware = stack.enter_context(machines.booted(replacements, python, tls_clocks=part == "year"))
-        storm = kind(stack.enter_context(Swarm(lab)), folder, seed, hardware)
+        storm = kind(stack.enter_context(LabSwarm(lab)), folder, seed, hardware)
         if seeded:
             storm.timeout, storm.script = seeded.timeout, chosen
         stack.callback(_keep_evidence, storm, evidence)

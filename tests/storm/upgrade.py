@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 from flota.lab import Lab
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.released import disks
 from tests.storm import faults
 from tests.storm.storm import Storm
@@ -25,7 +25,7 @@ class UpgradeStorm(Storm):
         """Allow an upgraded node as many firewall rules as a new node, because the rules differ between releases."""
         super()._take_inventory()
         (folder := self.folder / "reference").mkdir()
-        with Lab.up(f"{self.lab.name}n", 1, 0) as lab, Swarm(lab) as swarm:
+        with Lab.up(f"{self.lab.name}n", 1, 0) as lab, LabSwarm(lab) as swarm:
             reference = Storm(swarm, folder, seed=0)
             reference._take_inventory()
         for thing, count in reference._inventories["m1"].items():

@@ -220,7 +220,7 @@ def test_make_quick_chooses_the_checks_for_a_change(
         (tmp_path / name).write_text(text)
     monkeypatch.chdir(tmp_path)
     untested = [] if tests else [Path(change)]
-    assert quick.plan([Path(change)]) == quick.Plan(typed, {Path("tests", name) for name in tests}, untested)
+    assert quick.plan([Path(change)]) == quick.CheckPlan(typed, {Path("tests", name) for name in tests}, untested)
 
 
 @pytest.mark.parametrize(

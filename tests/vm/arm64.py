@@ -68,7 +68,7 @@ STEP = "uname -m > /made-for"
 
 
 @dataclass
-class Scene:
+class MixedArchitectures:
     """The running machines, and the user's laptop."""
 
     typed: Typing
@@ -106,7 +106,7 @@ def arm64(transcript: Transcript) -> None:
 
 
 @contextmanager
-def scene(typed: Typing) -> Iterator[Scene]:
+def scene(typed: Typing) -> Iterator[MixedArchitectures]:
     """Start a laptop, a registry, a Git server, and two amd64 machines and one arm64 machine with only sshd."""
     need({"docker-registry": "/usr/bin/docker-registry"})
     with Machines([]) as machines, ExitStack() as stack:
@@ -123,7 +123,7 @@ def scene(typed: Typing) -> Iterator[Scene]:
             [run("git", "--exec-path").strip() + "/git-daemon", "--export-all", f"--base-path={shared}"],
         ):
             stack.enter_context(machines.client.serving(server))
-        here = Scene(typed, laptop, [*(node.address for node in nodes), ARM], shared)
+        here = MixedArchitectures(typed, laptop, [*(node.address for node in nodes), ARM], shared)
         try:
             wait("arm1 boots", lambda: bool(here.quietly(f"ssh root@{ARM} uname")), LIMIT)
             yield here
@@ -133,7 +133,7 @@ def scene(typed: Typing) -> Iterator[Scene]:
             raise Wrong(f"{wrong}\narm1:\n{console.read_text(errors='replace')[-2000:]}\n{log}") from None
 
 
-def add(here: Scene) -> None:
+def add(here: MixedArchitectures) -> None:
     here.typed.say("\n# A laptop with amd64 makes a swarm of two amd64 machines, and adds an arm64 one.")
     first, second, _ = here.addresses
     expect(here.ann(f"ssh root@{ARM} 'uname -rm; getconf PAGESIZE'"), "aarch64", "16384")
@@ -143,7 +143,7 @@ def add(here: Scene) -> None:
     expect(here.ann("flota node inspect --format '{{.Description.Platform.Architecture}}' arm1"), "aarch64")
 
 
-def push(here: Scene) -> None:
+def push(here: MixedArchitectures) -> None:
     """Put the image `pages` into the registry, for both architectures."""
     url, entries = f"http://{REGISTRY}/v2/pages/manifests", []
     for architecture, files in (("amd64", debian_tree("bookworm")), ("arm64", arm64_files())):
@@ -169,7 +169,7 @@ def push(here: Scene) -> None:
     here.quietly(f"curl -fsS -X PUT -H 'Content-Type: {INDEX}' --data '{index}' {url}/latest")
 
 
-def overlay(here: Scene) -> None:
+def overlay(here: MixedArchitectures) -> None:
     here.typed.say("\n# Each node runs its own variant of a multi-platform image, on an encrypted overlay network.")
     here.quietly(f"for n in $(seq {SECRETS}); do echo -n $n | flota secret create s$n -; done")
     secrets = " ".join(f"--secret s{number}" for number in range(1, SECRETS + 1))
@@ -182,7 +182,7 @@ def overlay(here: Scene) -> None:
     expect(here.ann("flota service logs --raw web"), *EVERYWHERE)
 
 
-def inside(here: Scene) -> None:
+def inside(here: MixedArchitectures) -> None:
     here.typed.say("\n# In the task on arm1: secrets, DNS, the virtual address, IPv6, large packets and seccomp.")
     task = here.quietly("flota service ps -q --filter node=arm1 --filter desired-state=running web").strip()
 
@@ -209,7 +209,7 @@ def inside(here: Scene) -> None:
     expect(there("grep Seccomp: /proc/self/status; ! unshare -U true"), "Seccomp:\t2", "Operation not permitted")
 
 
-def tools(here: Scene) -> None:
+def tools(here: MixedArchitectures) -> None:
     here.typed.say("\n# On arm1: HTTP and TCP checks, hooks, run, debug, forward, and the logs of a removed stack.")
     (here.where / "tools.yml").write_text(TOOLS)
     here.ann("flota stack deploy --quiet -c /shared/tools.yml tools")
@@ -230,7 +230,7 @@ def compose_file(folder: Path, *services: tuple[str, int, str]) -> None:
     (folder / "compose.yml").write_text("services:" + "".join(texts))
 
 
-def build(here: Scene) -> None:
+def build(here: MixedArchitectures) -> None:
     here.typed.say("\n# A stack is built for both architectures. A service that cannot be stays on amd64, and says so.")
     compose_file(here.where / "shop", ("both", 8081, STEP), ("intel", 8082, "uname -m | grep x86_64"))
     deployed = here.ann("cd /shared/shop && flota stack deploy --quiet --build -c compose.yml shop")
@@ -239,7 +239,7 @@ def build(here: Scene) -> None:
     here.serves(8082, {page for page in EVERYWHERE if page.startswith("amd")})
 
 
-def follow(here: Scene) -> None:
+def follow(here: MixedArchitectures) -> None:
     here.typed.say("\n# So is a stack that follows a repository.")
     compose_file(here.where / "site", ("both", 8083, STEP))
     commit = "git init -qb main; git add .; git -c user.name=test -c user.email=test@localhost commit -qm site"
@@ -250,4 +250,4 @@ def follow(here: Scene) -> None:
     expect(here.ann("flota network doctor"), "All is well")
 
 
-PARTS: tuple[Callable[[Scene], None], ...] = (add, push, overlay, inside, tools, build, follow)
+PARTS: tuple[Callable[[MixedArchitectures], None], ...] = (add, push, overlay, inside, tools, build, follow)

@@ -53,7 +53,7 @@ for vni in range(1 << 23, (1 << 23) + 16) if sys.argv[3:] else ():
 
 
 @dataclass
-class Swarm:
+class MixedDebianSwarm:
     """A manager with Debian 12, a worker with Debian 13, and the laptop from which they were set up."""
 
     typed: Typing
@@ -81,7 +81,7 @@ def bare_tree(suite: str) -> Path:
     return minimal_tree(f"bare-{suite}", [*BARE, "busybox-static"], suite, pool_hooks(dependencies()))
 
 
-def set_up(typed: Typing, machines: Machines) -> Swarm:
+def set_up(typed: Typing, machines: Machines) -> MixedDebianSwarm:
     """Create a swarm of two machines. The worker has a second network, with IP forwarding off."""
     laptop, key = laptop_with_key(machines)
     manager, worker = both = [machines.boot("m1", bare_tree("bookworm")), machines.boot("w1", bare_tree("trixie"))]
@@ -91,7 +91,7 @@ def set_up(typed: Typing, machines: Machines) -> Swarm:
             machine.inside("sh", "-c", "echo path-exclude=/usr/bin/crun >/etc/dpkg/dpkg.cfg.d/no-crun")
     worker.inside("sh", "-c", "echo 0 >/proc/sys/net/ipv4/ip_forward")
     before = [set(machine.inside("sh", "-c", SERVICES).split()) for machine in both]
-    swarm = Swarm(typed, machines, laptop, manager, worker)
+    swarm = MixedDebianSwarm(typed, machines, laptop, manager, worker)
     swarm.ann(f"flota node add --init {with_user(manager, key)} {with_user(worker, key)}")
     for machine, former in zip(both, before, strict=True):
         changed = sorted(former ^ set(machine.inside("sh", "-c", SERVICES).split()))
@@ -106,7 +106,7 @@ def set_up(typed: Typing, machines: Machines) -> Swarm:
     return swarm
 
 
-def networks(swarm: Swarm) -> None:
+def networks(swarm: MixedDebianSwarm) -> None:
     """An image from another node, a secret, an encrypted network, names, and a network policy."""
     swarm.ann("flota network create --opt encrypted private && flota network create --subnet 10.77.0.0/24 open")
     swarm.ann("echo hidden | flota secret create word -")
@@ -118,7 +118,7 @@ def networks(swarm: Swarm) -> None:
     swarm.create("cache", swarm.worker, f"{both} --allow-from friend:80 {SERVER}")
 
 
-def one_offs(swarm: Swarm) -> None:
+def one_offs(swarm: MixedDebianSwarm) -> None:
     """One-off commands: in a new task, next to a running task, and through a forwarded port."""
     expect(swarm.ann("flota run api busybox cat /run/secrets/word"), "hidden")
     expect(swarm.ann("flota debug api.1 --image busybox:latest -- busybox ps"), "httpd")
@@ -126,7 +126,7 @@ def one_offs(swarm: Swarm) -> None:
     expect(swarm.ann(f"flota forward api 8000:80 >/dev/null 2>&1 & {fetch} | head -n 1; kill $!"), "200 OK")
 
 
-def routes(swarm: Swarm) -> None:
+def routes(swarm: MixedDebianSwarm) -> None:
     """HTTPS routes with a password and with an allow list."""
     hashed = swarm.manager.inside("openssl", "passwd", "-apr1", "sesame").strip()
     swarm.ann("flota swarm update --internal-domain corp.test >/dev/null")
@@ -135,14 +135,14 @@ def routes(swarm: Swarm) -> None:
     swarm.prints("flota swarm ca --internal | tee root.pem", "BEGIN CERTIFICATE")
 
 
-def git(swarm: Swarm) -> None:
+def git(swarm: MixedDebianSwarm) -> None:
     """A stack that a node builds from a repository."""
     swarm.laptop.inside("su", "-", "ann", "-c", REPOSITORY)
     swarm.ann(f"flota stack follow shop --git git://{swarm.laptop.address}/shop | tail -n 1")
     swarm.prints(f"curl -sm 5 http://{swarm.worker.address}:8081", "built")
 
 
-def volumes(swarm: Swarm) -> None:
+def volumes(swarm: MixedDebianSwarm) -> None:
     """A volume with a copy is moved, backed up and restored, and its service's logs are read."""
     write = "[ -e /data/file ] || echo precious >/data/file; busybox cat /data/file; exec sleep 1000000"
     mount = "--mount source=data,target=/data,copies=2"
@@ -160,7 +160,7 @@ def volumes(swarm: Swarm) -> None:
     expect(swarm.typed(target, "cat /var/lib/flota/volumes/restored/_data/file"), "changed")
 
 
-def guards(swarm: Swarm) -> None:
+def guards(swarm: MixedDebianSwarm) -> None:
     """Forbidden requests are refused, and the same requests from permitted clients succeed."""
     fetch = "busybox timeout 5 busybox wget -qO /dev/null http://{}/busybox"
     for client, server in (("friend", "cache"), ("other", "api")):
@@ -175,7 +175,7 @@ def guards(swarm: Swarm) -> None:
     _forged_packets(swarm)
 
 
-def _forged_packets(swarm: Swarm) -> None:
+def _forged_packets(swarm: MixedDebianSwarm) -> None:
     def in_task(service: str, line: str) -> str:
         return swarm.manager.inside("flota", "exec", service, "sh", "-c", line).strip()
 
@@ -199,7 +199,7 @@ def _forged_packets(swarm: Swarm) -> None:
     swarm.typed.say("# A stranger's VXLAN frame and a task's packet with another's address are dropped.")
 
 
-def after_reboot(swarm: Swarm) -> None:
+def after_reboot(swarm: MixedDebianSwarm) -> None:
     """The package's kernel parameters are applied again, before the daemon starts."""
     # A new network namespace inherits the host's setting, whereas a real machine boots with 0.
     swarm.worker.inside("sh", "-c", "echo net.ipv4.ip_forward=0 >/etc/sysctl.d/00-default.conf")

@@ -14,7 +14,7 @@ from tests.vm.adding import bare_laptop, expect, install_commands
 from tests.vm.debian import LATEST, ROOT, Transcript, Wrong, need, package, package_index, released_package, run
 from tests.vm.machines import NODES, Machines, Typing
 from tests.vm.selections import selections
-from tests.vm.stock_checks import Swarm, fetch, same, until
+from tests.vm.stock_checks import StockSwarm, fetch, same, until
 from tests.vm.stock_machines import StockMachine, booted, make_disks, stock_tree
 
 # A plausible unit hardening that keeps the daemon from loading an AppArmor profile. Labs have no units or AppArmor.
@@ -136,7 +136,7 @@ def prepare(suite: str, build: Callable[[], Path | None]) -> tuple[Path, Path | 
 @contextmanager
 def swarm_of_two(
     transcript: Transcript, suite: str, build: Callable[[], Path] = package, files: dict[str, str] | None = None
-) -> Iterator[Swarm]:
+) -> Iterator[StockSwarm]:
     """Run a manager and a worker, with the service `web` on both, during the block."""
     with Machines([]) as machines:
         with step(transcript, f"The package installs on the disk of a machine with {suite}."):
@@ -147,7 +147,7 @@ def swarm_of_two(
             transcript.say(f"# Two machines boot {manager.sh('uname -sr')}.\n  ({time.monotonic() - start:.0f} s)")
             with step(transcript, "Their daemons start, and form a swarm."):
                 form([manager, worker], "worker", machines.where / "busybox.tar")
-            swarm = Swarm(transcript, machines.client, manager, worker)
+            swarm = StockSwarm(transcript, machines.client, manager, worker)
             perform(swarm, [checks.deployment])
             yield swarm
 
@@ -174,7 +174,7 @@ def form(nodes: Sequence[StockMachine], role: str, image: Path) -> None:
         until(f"{node.name} loads the image", partial(node.flota, f"image load --input {image}"))
 
 
-def perform(swarm: Swarm, steps: Sequence[Callable[[Swarm], None]]) -> None:
+def perform(swarm: StockSwarm, steps: Sequence[Callable[[StockSwarm], None]]) -> None:
     for check in steps:
         with step(swarm.transcript, check.__doc__):
             check(swarm)

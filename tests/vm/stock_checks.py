@@ -33,7 +33,7 @@ GROUP_OF = "/sys/fs/cgroup$(cut -d: -f3 /proc/{}/cgroup)"
 
 
 @dataclass
-class Swarm:
+class StockSwarm:
     transcript: Transcript
     client: Client
     manager: StockMachine
@@ -90,14 +90,14 @@ def same(what: str, found: object, wanted: object) -> None:
         raise Wrong(f"{what}: expected {wanted!r}, found {found!r}")
 
 
-def deployment(swarm: Swarm) -> None:
+def deployment(swarm: StockSwarm) -> None:
     """The published port and the route of each node reach the tasks on both."""
     swarm.flota("network create --opt encrypted private")
     swarm.flota(f"service create --detach --no-resolve-image {WEB}")
     _wait_for_pages(swarm)
 
 
-def _wait_for_pages(swarm: Swarm) -> None:
+def _wait_for_pages(swarm: StockSwarm) -> None:
     def has_both(url: str) -> bool:
         return set(fetch(*[url] * 6).splitlines()) == {f"page of {node.name}" for node in swarm.nodes}
 
@@ -105,14 +105,14 @@ def _wait_for_pages(swarm: Swarm) -> None:
         until(f"both tasks answer at {url}", partial(has_both, url))
 
 
-def confinement(swarm: Swarm) -> None:
+def confinement(swarm: StockSwarm) -> None:
     """AppArmor confines containers and `exec`."""
     for node in swarm.nodes:
         same(f"the AppArmor profile of web on {node.name}", node.sh(f"cat /proc/{SERVER_PID}/attr/current"), CONFINED)
     same("the AppArmor profile of exec", swarm.execute(swarm.worker, "cat /proc/self/attr/current"), CONFINED)
 
 
-def encryption(swarm: Swarm) -> None:
+def encryption(swarm: StockSwarm) -> None:
     """The kernel's WireGuard carries an encrypted network."""
     same("WireGuard", swarm.flota("node inspect --format {{.Description.WireGuard}} m1 w1").split(), ["kernel"] * 2)
     script = (
@@ -124,7 +124,7 @@ def encryption(swarm: Swarm) -> None:
     same("the encrypted network's requests are readable on the wire", b"confidential" in packets, False)
 
 
-def limits(swarm: Swarm) -> None:
+def limits(swarm: StockSwarm) -> None:
     """Limits and memory protection are set under cgroup v2, also after a reload of systemd."""
     swarm.worker.sh("systemctl daemon-reload")
     task = GROUP_OF.format(SERVER_PID)
@@ -138,7 +138,7 @@ def limits(swarm: Swarm) -> None:
         same(file, line, str(value))
 
 
-def leaks(swarm: Swarm) -> None:
+def leaks(swarm: StockSwarm) -> None:
     """A task that leaks is killed, at its own limit or the node's, although swap is free. Its neighbour is not."""
 
     def outcome(name: str) -> str:
@@ -157,7 +157,7 @@ def leaks(swarm: Swarm) -> None:
     swarm.flota("service rm limited leak")
 
 
-def route_changes(swarm: Swarm, count: int = 3) -> None:
+def route_changes(swarm: StockSwarm, count: int = 3) -> None:
     """Changes of routes keep open connections. Every HAProxy has a memory limit, and is killed before the daemon."""
     node, visitors = swarm.manager, []
     with ExitStack() as stack:
@@ -179,12 +179,12 @@ def route_changes(swarm: Swarm, count: int = 3) -> None:
         node_memory(swarm)
 
 
-def many_route_changes(swarm: Swarm) -> None:
+def many_route_changes(swarm: StockSwarm) -> None:
     """After 100 changes of routes, each under a new open connection, the nodes still fit into their reserves."""
     route_changes(swarm, 100)
 
 
-def node_memory(swarm: Swarm) -> None:
+def node_memory(swarm: StockSwarm) -> None:
     """An idle node fits into the memory that it reserves for the system."""
     for node in swarm.nodes:
         limit = int(node.sh("cat /sys/fs/cgroup/flota/memory.max")) // MIB
@@ -201,14 +201,14 @@ def node_memory(swarm: Swarm) -> None:
             raise Wrong(f"the processes of {node.name} exceed its reserve")
 
 
-def daemon_restart(swarm: Swarm) -> None:
+def daemon_restart(swarm: StockSwarm) -> None:
     """A restart of the worker's daemon stops no container, and loses no request."""
     with swarm.undisturbed(*swarm.nodes):
         swarm.worker.sh("systemctl restart flota")
         same("the output of exec", swarm.execute(swarm.worker, "echo yes"), "yes")
 
 
-def host_changes(swarm: Swarm) -> None:
+def host_changes(swarm: StockSwarm) -> None:
     """The worker repairs an unloaded AppArmor profile and lowered sysctls, and starts a replaced HAProxy."""
     node = swarm.worker
     with swarm.undisturbed(*swarm.nodes):
@@ -224,7 +224,7 @@ def host_changes(swarm: Swarm) -> None:
         until("the unconfined container is a problem", lambda: "unconfined" in _status(swarm))
 
 
-def _status(swarm: Swarm) -> str:
+def _status(swarm: StockSwarm) -> str:
     try:
         return swarm.flota("status")
     except Wrong as wrong:
@@ -236,7 +236,7 @@ def _wait_for_new_proxy(node: StockMachine) -> None:
     until(f"{node.name} runs the new HAProxy", lambda: "(deleted)" not in node.sh(mapped))
 
 
-def reboot(swarm: Swarm) -> None:
+def reboot(swarm: StockSwarm) -> None:
     """`node reboot` of the worker loses no request to the manager, and the worker serves again."""
     boot_id = "cat /proc/sys/kernel/random/boot_id"
     before = swarm.worker.sh(boot_id)
@@ -251,7 +251,7 @@ def reboot(swarm: Swarm) -> None:
         same(f"the failed units of {node.name}", node.sh("systemctl list-units --failed --no-legend 'flota*'"), "")
 
 
-def package_update(swarm: Swarm) -> None:
+def package_update(swarm: StockSwarm) -> None:
     """apt replaces HAProxy, crun, conmon, AppArmor, the C library and systemd, and no request is lost."""
     install = f"apt-get install -qy --reinstall haproxy crun conmon {' '.join(REPLACEABLE)}"
     with swarm.undisturbed(*swarm.nodes):
@@ -261,7 +261,7 @@ def package_update(swarm: Swarm) -> None:
         confinement(swarm)
 
 
-def upgrade(swarm: Swarm) -> None:
+def upgrade(swarm: StockSwarm) -> None:
     """`flota upgrade` stops no container, and loses no request."""
     file = package()
     with swarm.undisturbed(*swarm.nodes):

@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.vm.stock_checks import GROUP_OF, MIB, SERVER_PID, Swarm, same, until
+from tests.vm.stock_checks import GROUP_OF, MIB, SERVER_PID, StockSwarm, same, until
 
 TOPS = ("flota", "flota-stack-monitors")
 SECONDS = 15
@@ -17,7 +17,7 @@ ORDERS = "/var/tmp/orders"
 MANY = 4
 
 
-def layout(swarm: Swarm) -> None:
+def layout(swarm: StockSwarm) -> None:
     """A task and its monitor run in groups of their stack, whose weight and memory protection follow reservations."""
     node = swarm.worker
     task, monitor = GROUP_OF.format(SERVER_PID), GROUP_OF.format("$(pgrep -ox conmon)")
@@ -35,7 +35,7 @@ def layout(swarm: Swarm) -> None:
         same(file, line, str(value))
 
 
-def shares(swarm: Swarm) -> None:
+def shares(swarm: StockSwarm) -> None:
     """The share of the processor and the disk that a stack with one busy container gets beside a stack with four."""
     node = swarm.worker
     node.sh(f"""
@@ -53,7 +53,7 @@ def shares(swarm: Swarm) -> None:
 
 
 @contextmanager
-def _stack(swarm: Swarm, name: str, replicas: int, flags: str) -> Iterator[None]:
+def _stack(swarm: StockSwarm, name: str, replicas: int, flags: str) -> Iterator[None]:
     """Run a stack on the worker during the block. Its groups must disappear with it."""
     swarm.flota(
         f"service create --detach --no-resolve-image --name {name}_load --label com.docker.stack.namespace={name} "
@@ -69,7 +69,7 @@ def _stack(swarm: Swarm, name: str, replicas: int, flags: str) -> Iterator[None]
     until(f"the groups of {name} are removed", lambda: f"stack-{name}" not in swarm.worker.sh(listing).split())
 
 
-def _measure(swarm: Swarm) -> None:
+def _measure(swarm: StockSwarm) -> None:
     node, scheduler = swarm.worker, "/sys/block/vda/queue/scheduler"
 
     def report(title: str, order: str, counter: str, unit: str) -> None:

@@ -8,7 +8,7 @@ import click
 
 from flota.cli import completion
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(
@@ -19,7 +19,7 @@ from flota.cli.session import Session, talks
 @click.option("--detach-keys", metavar="KEYS", help="Key sequence that detaches from the task (ctrl-p,ctrl-q).")
 @click.option("--sig-proxy/--no-sig-proxy", default=True, help="Forward signals to a task without a terminal (on).")
 @click.argument("task", metavar="TASK|SERVICE[.SLOT]", shell_complete=completion.tasks)
-@talks
+@with_session
 async def attach(session: Session, task: str, no_stdin: bool, detach_keys: str | None, sig_proxy: bool) -> None:
     """Connect to the input and output of a task's main process. The exit status is the program's.
 

@@ -11,7 +11,7 @@ from flota.cli.arguments.options import format_option, quiet_option, row_filter_
 from flota.cli.groups import Command
 from flota.cli.output.screen import is_for_people
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 _COLUMNS = (
     Column("Time", "TIME"),
@@ -39,7 +39,7 @@ _TERMINAL_COLUMNS = (*_COLUMNS[:3], Column("Action", "ACTION"), *_COLUMNS[5:])
 @row_filter_option("who", "address", "call", "subject", "result")
 @format_option
 @quiet_option("Print only the subjects.")
-@talks
+@with_session
 async def audit(
     session: Session, since: str | None, user: str | None, form: str | None, filters: Filters, quiet: bool
 ) -> None:

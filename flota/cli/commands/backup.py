@@ -19,7 +19,7 @@ from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import checked_address
 from flota.cli.volumes import backups
 
@@ -57,7 +57,7 @@ def backup() -> None:
 )
 @backups.new_repository_option
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
-@talks
+@with_session
 async def create(session: Session, file: Path | None, target: str | None, new_repository: bool) -> None:
     """Write services, secrets, nodes, the root key and all other state of the swarm to FILE. Nothing is interrupted.
 
@@ -162,7 +162,7 @@ def checked_options(
 @restore_options
 @result_format_option
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@talks
+@with_session
 async def restore(
     session: Session,
     file: Path,

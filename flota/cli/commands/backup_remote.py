@@ -16,7 +16,7 @@ from flota.cli.commands.backup_target import server_keys_option
 from flota.cli.failures import BadFlag, CommandFailed, require_linux
 from flota.cli.groups import Command
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.volumes import backups
 from flota.client.lines import multiline
 
@@ -66,7 +66,7 @@ def access_of(
 @row_filter_option(*backups.SNAPSHOT_FILTERS)
 @format_option
 @quiet_option()
-@talks
+@with_session
 async def ls(session: Session, target: str, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the backups of the swarm's state at a target."""
     from flota.v1.backups_pb2 import BackupLocation
@@ -80,7 +80,7 @@ async def ls(session: Session, target: str, form: str | None, quiet: bool, filte
 @backups.from_option
 @force_option
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
-@talks
+@with_session
 async def rm(session: Session, ids: tuple[str, ...], target: str, force: bool) -> None:
     """Delete backups of the swarm's state at a target."""
     from flota.v1.backups_pb2 import BackupLocation

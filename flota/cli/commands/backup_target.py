@@ -15,7 +15,7 @@ from flota.cli.failures import CommandFailed
 from flota.cli.groups import Group
 from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 if TYPE_CHECKING:
     from flota.v1.backups_pb2 import BackupTarget
@@ -71,7 +71,7 @@ def _settings(function: F) -> F:
 @_settings
 @click.argument("name")
 @click.argument("url")
-@talks
+@with_session
 async def create(session: Session, /, name: str, **flags: Any) -> None:
     """Define a target. URL is /DIRECTORY, sftp://USER@HOST[:PORT]/DIRECTORY or s3:https://HOST/BUCKET[/PREFIX].
 
@@ -93,7 +93,7 @@ async def create(session: Session, /, name: str, **flags: Any) -> None:
 @_settings
 @click.option("--url", metavar="URL", help="New location; existing backups are not moved.")
 @click.argument("name", shell_complete=completion.backup_targets)
-@talks
+@with_session
 async def update(session: Session, /, name: str, **flags: Any) -> None:
     """Change a target. Existing backups keep the password that they were made with."""
     from flota.client.formatting import suggestion
@@ -154,7 +154,7 @@ async def _targets(session: Session) -> list[BackupTarget]:
 @row_filter_option("name", "url")
 @format_option
 @quiet_option("Print only names.")
-@talks
+@with_session
 async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the targets."""
     from flota.specs.volumes.backup_syntax import plan_text
@@ -173,7 +173,7 @@ async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) 
 
 @target.command("rm", examples=["flota backup target rm nas"])
 @click.argument("name", shell_complete=completion.backup_targets)
-@talks
+@with_session
 async def rm(session: Session, name: str) -> None:
     """Remove a target that no service uses. Its backups stay where they are."""
     from flota.v1.backups_pb2 import RemoveBackupTargetRequest

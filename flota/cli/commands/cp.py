@@ -8,7 +8,7 @@ from click.shell_completion import CompletionItem
 from flota.cli import completion
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 def _complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
@@ -29,7 +29,7 @@ def _complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> li
 @click.option("-L", "--follow-link", is_flag=True, help="If SOURCE is a symbolic link, copy its target.")
 @click.argument("source", metavar="[TASK:]SOURCE", shell_complete=_complete)
 @click.argument("destination", metavar="[TASK:]DESTINATION", shell_complete=_complete)
-@talks
+@with_session
 async def cp(session: Session, source: str, destination: str, archive: bool, follow_link: bool) -> None:
     """Copy a file or directory from or to a running task on any node, as `docker cp` does.
 

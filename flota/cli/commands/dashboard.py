@@ -9,7 +9,7 @@ import click
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import options_only_of
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 @click.option("--no-browser", is_flag=True, help="Only print the link.")
 @click.option("--link", is_flag=True, help="Print a link that logs you in at the host of --route.")
 @options_only_of("dashboard")
-@talks
+@with_session
 async def dashboard(session: Session, /, port: int, no_browser: bool, link: bool, **settings: Any) -> None:
     """Serve a web page that shows and manages the cluster, until Ctrl-C.
 

@@ -10,7 +10,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.process import process_options, read_process
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(
@@ -27,7 +27,7 @@ from flota.cli.session import Session, talks
 @process_options
 @click.argument("task", metavar="TASK|SERVICE[.SLOT]", shell_complete=completion.tasks)
 @click.argument("command", nargs=-1, metavar="[-- COMMAND [ARG]...]")
-@talks
+@with_session
 async def debug(session: Session, /, task: str, image: str, command: tuple[str, ...], **options: Any) -> None:
     """Run a container in a task's network and process namespaces, with the task's user and capabilities.
 

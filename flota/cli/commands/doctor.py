@@ -11,7 +11,7 @@ import click
 
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 if TYPE_CHECKING:
     from flota.cli.doctor.finding import Finding
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     cls=Command, examples=["flota doctor", "flota doctor --format json | jq '.[] | select(.verdict != \"ok\")'"]
 )
 @data_format_option
-@talks
+@with_session
 async def doctor(session: Session, form: str | None) -> None:
     """Check this machine and its node for problems, and say how to fix them.
 

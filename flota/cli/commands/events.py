@@ -7,7 +7,7 @@ import click
 from flota.base.wall_time import seconds_until, wall_time
 from flota.cli.arguments.options import filter_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 _KINDS = (
     "service",
@@ -44,7 +44,7 @@ _FILTERS = (
 @click.option(
     "--format", "form", metavar="FORMAT", help="json, yaml, or a Go template such as '{{.Type}} {{.Action}}'."
 )
-@talks
+@with_session
 async def events(
     session: Session, since: str | None, until: str | None, filters: tuple[str, ...], form: str | None
 ) -> None:

@@ -11,7 +11,7 @@ from flota.cli import completion
 from flota.cli.arguments.process import process_options, read_command, read_process
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(
@@ -35,7 +35,7 @@ from flota.cli.session import Session, talks
 @click.option("--privileged", is_flag=True, help="Run with all capabilities.")
 @click.argument("task", metavar="TASK|SERVICE[.SLOT]", shell_complete=completion.tasks)
 @click.argument("command", nargs=-1, required=True, metavar="[--] COMMAND [ARG]...")
-@talks
+@with_session
 async def exec_command(
     session: Session,
     /,

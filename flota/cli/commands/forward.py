@@ -10,7 +10,7 @@ import click
 from flota.cli import completion
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(
@@ -30,7 +30,7 @@ from flota.cli.session import Session, talks
 )
 @click.argument("task", metavar="TASK|SERVICE[.SLOT]", shell_complete=completion.tasks)
 @click.argument("ports", nargs=-1, required=True, metavar="[LOCAL_PORT:]PORT...")
-@talks
+@with_session
 async def forward(session: Session, task: str, ports: tuple[str, ...], addresses: tuple[str, ...]) -> None:
     """Forward local TCP ports to a task on any node, until interrupted.
 

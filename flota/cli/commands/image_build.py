@@ -11,7 +11,7 @@ from flota.cli.arguments.content import read_content
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 # BuildKit's limit.
 _LARGEST_SECRET = 500 << 10
@@ -92,7 +92,7 @@ def _secrets(given: tuple[str, ...]) -> dict[str, bytes]:
 @click.option("--network", default="", metavar="default|host|none", help="Network of RUN instructions.")
 @click.option("-q", "--quiet", is_flag=True, help="Print the image's ID only.")
 @click.argument("directory", type=click.Path(path_type=Path))
-@talks
+@with_session
 async def build(
     session: Session,
     directory: Path,

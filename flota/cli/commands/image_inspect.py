@@ -11,7 +11,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each, uses_of
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.errors import ClientError, Missing
 from flota.client.names import suggestion_from
 
@@ -28,7 +28,7 @@ _USES_TIMEOUT = 2.0
 )
 @inspect_format_option
 @click.argument("images", nargs=-1, required=True, metavar="IMAGE...", shell_complete=completion.images)
-@talks
+@with_session
 async def inspect(session: Session, images: tuple[str, ...], form: str | None) -> None:
     """Show images as JSON in the format of Docker's API."""
     await inspect_each(session, images, _find, _shape, form, uses=partial(_uses, session))
@@ -90,7 +90,7 @@ def _shape(found: InspectImageResponse) -> dict[str, Any]:
 @click.command(cls=Command, examples=["flota image tag shop/web:1.1 registry:5000/shop/web:1.1"])
 @click.argument("source", metavar="IMAGE", shell_complete=completion.images)
 @click.argument("target", metavar="NAME[:TAG]")
-@talks
+@with_session
 async def tag(session: Session, source: str, target: str) -> None:
     """Add a name to an image."""
     from flota.v1.local_pb2 import TagImageRequest

@@ -17,7 +17,7 @@ from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2 import Image, ImportImageRequest, LoadImageRequest
@@ -47,7 +47,7 @@ def _shape(image: Image) -> dict[str, object]:
 @click.option("-i", "--input", "path", default="-", metavar="FILE", help="Archive to read (default: standard input).")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing.")
 @result_format_option
-@talks
+@with_session
 async def load(session: Session, path: str, quiet: bool, form: str | None) -> None:
     """Load images from a tar of an OCI layout or of `docker save`, plain or compressed."""
     from flota.v1.local_pb2 import LoadImageRequest
@@ -95,7 +95,7 @@ async def load(session: Session, path: str, quiet: bool, form: str | None) -> No
 @result_format_option
 @click.argument("file")
 @click.argument("reference", required=False, metavar="[NAME[:TAG]]", default="")
-@talks
+@with_session
 async def import_(
     session: Session, file: str, reference: str, changes: tuple[str, ...], platform: str | None, form: str | None
 ) -> None:
@@ -140,7 +140,7 @@ async def import_(
     "-o", "--output", "path", default="-", metavar="FILE", help="Archive to write (default: standard output)."
 )
 @click.argument("images", nargs=-1, required=True, metavar="IMAGE...", shell_complete=completion.images)
-@talks
+@with_session
 async def save(session: Session, images: tuple[str, ...], path: str) -> None:
     """Write images to a tar that is both an OCI layout and readable by `docker load`.
 

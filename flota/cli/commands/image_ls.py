@@ -16,7 +16,7 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
 from flota.client.lines import multiline
@@ -57,7 +57,7 @@ _NONE = "<none>"
 @no_trunc_option
 @quiet_option()
 @click.argument("reference", required=False, metavar="[NAME[:TAG]]", shell_complete=completion.images)
-@talks
+@with_session
 async def ls(
     session: Session,
     reference: str | None,
@@ -143,7 +143,7 @@ def _parts(reference: str) -> tuple[str, str]:
 @click.command(cls=Command, examples=["flota image rm shop/web:1.1", "flota image rm --force 2f1a6c0d"])
 @click.option("-f", "--force", is_flag=True, help="Remove an image even if it has several names or is in use.")
 @click.argument("images", nargs=-1, required=True, metavar="IMAGE...", shell_complete=completion.images)
-@talks
+@with_session
 async def rm(session: Session, images: tuple[str, ...], force: bool) -> None:
     """Untag images, and remove those that have no tag left."""
     import grpc

@@ -10,7 +10,7 @@ from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
 
@@ -27,7 +27,7 @@ _FILTERS = ("until", "label")
 @click.option("--all-nodes", is_flag=True, help="Prune on all nodes.")
 @force_option
 @node_option
-@talks
+@with_session
 async def prune(
     session: Session,
     everything: bool,

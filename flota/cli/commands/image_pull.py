@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import result_format_option
 from flota.cli.groups import Command
 from flota.cli.output.progress_bar import ProgressBar
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(
@@ -20,7 +20,7 @@ from flota.cli.session import Session, talks
 @click.option("--platform", default="", metavar="OS/ARCHITECTURE", help="Platform of the image (default: this node's).")
 @result_format_option
 @click.argument("image", metavar="NAME[:TAG|@DIGEST]", shell_complete=completion.images)
-@talks
+@with_session
 async def pull(session: Session, image: str, quiet: bool, all_tags: bool, platform: str, form: str | None) -> None:
     """Pull an image from its registry to this node, with the credentials of `flota login` or `docker login`.
 
@@ -66,7 +66,7 @@ def _check_untagged(image: str) -> None:
 @click.option("-a", "--all-tags", is_flag=True, help="Push every tag that the image has here.")
 @click.option("-q", "--quiet", is_flag=True, help="Print the name and digest only.")
 @click.argument("image", metavar="NAME[:TAG]", shell_complete=completion.images)
-@talks
+@with_session
 async def push(session: Session, image: str, all_tags: bool, quiet: bool) -> None:
     """Push an image from this node to the registry in its name.
 

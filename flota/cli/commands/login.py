@@ -10,7 +10,7 @@ from flota.cli.arguments.content import read_limited
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 _HUB = "docker.io"
 
@@ -28,7 +28,7 @@ _HUB = "docker.io"
 )
 @click.option("--password-stdin", is_flag=True, help="Read the password from standard input.")
 @click.argument("server", required=False, default=_HUB, metavar="[HOST[:PORT]]")
-@talks
+@with_session
 async def login(
     session: Session, server: str, username: str | None, password: str | None, password_stdin: bool
 ) -> None:

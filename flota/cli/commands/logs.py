@@ -9,7 +9,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.log_options import LogFlags, log_options
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.streams.log_actions import purge_logs, show_logs
 from flota.client import lookup
 from flota.client.errors import Missing, status_of
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 )
 @log_options
 @click.argument("name", metavar="SERVICE|STACK|TASK", shell_complete=completion.services_and_stacks)
-@talks
+@with_session
 async def logs(session: Session, /, name: str, **given: Any) -> None:
     """Show the logs of a service, a stack or a task, in chronological order.
 

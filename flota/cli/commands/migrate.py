@@ -10,13 +10,13 @@ from flota.cli.arguments.options import data_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.lines import multiline
 from flota.client.retry import retry_on_conflict
 from flota.client.session import failure_of
 
 if TYPE_CHECKING:
-    from flota.docker_api.migration import Plan, Step
+    from flota.docker_api.migration import MigrationPlan, Step
     from flota.v1.specs_pb2 import ClusterSpec
 
 # SwarmKit's limit.
@@ -42,7 +42,7 @@ _TOO_LARGE = 500 << 10
 @click.option("--apply", is_flag=True, help="Create what the plan shows. Without it nothing is changed.")
 @click.option("--dry-run", is_flag=True, help="Only show the plan, which is the default.")
 @data_format_option
-@talks
+@with_session
 async def migrate(
     session: Session, source: str, secret: tuple[str, ...], apply: bool, dry_run: bool, form: str | None
 ) -> None:
@@ -111,7 +111,7 @@ def _step_data(step: Step) -> dict[str, object]:
     return {"kind": step.kind, "name": step.name, "action": action, "reason": step.why, "notes": list(step.notes)}
 
 
-def _lines(plan: Plan) -> list[str]:
+def _lines(plan: MigrationPlan) -> list[str]:
     lines = []
     for step in plan.steps:
         mark = "=" if step.there else "!" if step.spec is None else "+"
@@ -122,7 +122,7 @@ def _lines(plan: Plan) -> list[str]:
     return lines or ["there is nothing to copy"]
 
 
-async def _make(session: Session, plan: Plan) -> None:
+async def _make(session: Session, plan: MigrationPlan) -> None:
     import grpc
 
     for step in plan.steps:
@@ -136,7 +136,7 @@ async def _make(session: Session, plan: Plan) -> None:
     await _name_closed_routes(session, plan)
 
 
-async def _name_closed_routes(session: Session, plan: Plan) -> None:
+async def _name_closed_routes(session: Session, plan: MigrationPlan) -> None:
     """Print new route warnings. This runs last, because a route may use a middleware of a service created later."""
     from flota.cli.output.routes import listing_if_known
     from flota.v1.specs_pb2 import ServiceSpec

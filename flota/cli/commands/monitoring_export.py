@@ -11,7 +11,7 @@ import click
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.errors import NodeOnly
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 )
 @click.option("-f", "--force", is_flag=True, help="Overwrite files that differ.")
 @click.argument("directory", metavar="[DIR]", default="monitoring", type=click.Path(file_okay=False, path_type=Path))
-@talks
+@with_session
 async def export(session: Session, directory: Path, discovery: str, force: bool) -> None:
     """Write scrape configuration, alert rules and dashboards to DIR (monitoring), and a stack that uses them."""
     import grpc.aio

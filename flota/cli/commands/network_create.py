@@ -11,7 +11,7 @@ from flota.cli.arguments.options import label_option, refused_option, result_for
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 if TYPE_CHECKING:
     from flota.v1.specs_pb2 import NetworkSpec
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 @click.option("--scope", type=click.Choice(["swarm"]), help="Accepted for compatibility; always swarm.")
 @result_format_option
 @click.argument("name")
-@talks
+@with_session
 async def create(session: Session, /, name: str, form: str | None, **flags: Any) -> None:
     """Create a network with the given NAME. Services on it find each other by name."""
     from flota.v1.control_pb2 import CreateNetworkRequest

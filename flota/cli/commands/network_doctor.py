@@ -6,12 +6,12 @@ import click
 
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(cls=Command, examples=["flota network doctor", "flota lab exec m1 -- flota network doctor"])
 @data_format_option
-@talks
+@with_session
 async def doctor(session: Session, form: str | None) -> None:
     """Check networks for problems from every node. Run it on a manager.
 

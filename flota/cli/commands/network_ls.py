@@ -21,7 +21,7 @@ from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each, uses_of
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, reads, talks
+from flota.cli.session import Session, reads, with_session
 from flota.client import lookup
 from flota.client.errors import Missing
 
@@ -121,7 +121,7 @@ def _row(network: Network, use: str, no_trunc: bool) -> dict[str, str]:
 @inspect_format_option
 @click.option("-v", "--verbose", is_flag=True, help="Add its services, with the addresses of their tasks.")
 @click.argument("networks", nargs=-1, required=True, metavar="NETWORK...", shell_complete=completion.networks)
-@talks
+@with_session
 async def inspect(session: Session, networks: tuple[str, ...], form: str | None, verbose: bool) -> None:
     """Show networks as JSON in the format of Docker's API."""
     from flota.specs.docker_api import responses as docker_api
@@ -147,7 +147,7 @@ async def inspect(session: Session, networks: tuple[str, ...], form: str | None,
 @click.command(cls=Command, examples=["flota network rm backend", "flota network rm --force old older"])
 @click.option("-f", "--force", is_flag=True, help="Ignore missing networks, and do not ask for confirmation.")
 @click.argument("networks", nargs=-1, required=True, metavar="NETWORK...", shell_complete=completion.networks)
-@talks
+@with_session
 async def rm(session: Session, networks: tuple[str, ...], force: bool) -> None:
     """Remove networks that no service uses.
 

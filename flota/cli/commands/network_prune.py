@@ -9,7 +9,7 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import confirmed, filter_option, force_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.session import failure_of
 
 _FILTERS = ("until", "label")
@@ -18,7 +18,7 @@ _FILTERS = ("until", "label")
 @click.command(cls=Command, examples=["flota network prune", "flota network prune --force --filter label=team=shop"])
 @filter_option(*_FILTERS, short=False)
 @force_option
-@talks
+@with_session
 async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None:
     """Remove networks that no service and no task uses, except the default and the ingress network.
 

@@ -9,7 +9,7 @@ import click
 
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 if TYPE_CHECKING:
     from flota.cli.provisioning.adding import Wanted
@@ -62,7 +62,7 @@ def add(**flags: Any) -> None:
     if flags["init"]:
         asyncio.run(adding.add(None, wanted))
     else:
-        talks(to_swarm)()
+        with_session(to_swarm)()
 
 
 def _wanted(flags: dict[str, Any]) -> Wanted:

@@ -6,7 +6,7 @@ import click
 
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(cls=Command, examples=["flota node handover", "flota node handover --cancel"])
@@ -18,7 +18,7 @@ from flota.cli.session import Session, talks
     help="Time for replacements to start elsewhere before tasks are stopped here (1m).",
 )
 @click.option("--cancel", is_flag=True, help="Cancel the handover: the node accepts tasks again.")
-@talks
+@with_session
 async def handover(session: Session, limit: str, cancel: bool) -> None:
     """Prepare this machine for shutdown: move its tasks to other nodes and stop all containers.
 

@@ -11,7 +11,7 @@ from flota.cli.arguments.options import data_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 from flota.client.lines import multiline
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 @click.option("--timeout", "within", metavar="DURATION", help="Time limit for each step of each node (15m).")
 @data_format_option
 @click.argument("nodes", nargs=-1, metavar="[NODE...]", shell_complete=completion.nodes)
-@talks
+@with_session
 async def reboot(
     session: Session,
     nodes: tuple[str, ...],

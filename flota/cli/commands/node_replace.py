@@ -10,7 +10,7 @@ from flota.cli import completion
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 @click.command(cls=Command, examples=["flota node replace w3", "flota node replace w3 w7"])
 @click.argument("old", shell_complete=completion.nodes)
 @click.argument("new", required=False, shell_complete=completion.nodes)
-@talks
+@with_session
 async def replace(session: Session, old: str, new: str | None) -> None:
     """Give the labels of the node OLD, which is down, to NEW, and remove OLD.
 

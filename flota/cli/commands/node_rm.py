@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.batch import remove_each
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 from flota.client.errors import Missing
 from flota.client.nodes import remove as remove_node
@@ -34,7 +34,7 @@ from flota.client.nodes import remove as remove_node
     help="With --uninstall: SSH destination (default: the one used by node add, else root at the node's address).",
 )
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=completion.nodes)
-@talks
+@with_session
 async def rm(session: Session, nodes: tuple[str, ...], force: bool, uninstall: bool, destination: str) -> None:
     """Remove nodes that are down. The swarm then rejects their certificates.
 

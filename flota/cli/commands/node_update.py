@@ -12,7 +12,7 @@ from flota.cli.batch import for_each
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 from flota.client.nodes import change
 
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 @click.option("--wait-timeout", metavar="DURATION", help="Like --timeout, but 0s ends the wait at once.")
 @data_format_option
 @click.argument("node", shell_complete=completion.nodes)
-@talks
+@with_session
 async def update(
     session: Session,
     node: str,
@@ -135,7 +135,7 @@ def _time_limit(timeout: str | None, wait_timeout: str | None) -> float | None:
 
 @click.command(cls=Command, examples=["flota node promote w1 w2"])
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=completion.nodes)
-@talks
+@with_session
 async def promote(session: Session, nodes: tuple[str, ...]) -> None:
     """Make nodes managers."""
     from flota.v1.types_pb2 import NodeRole
@@ -153,7 +153,7 @@ async def promote(session: Session, nodes: tuple[str, ...]) -> None:
 
 @click.command(cls=Command, examples=["flota node demote m2 m3"])
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=completion.nodes)
-@talks
+@with_session
 async def demote(session: Session, nodes: tuple[str, ...]) -> None:
     """Make nodes workers."""
     from flota.client.reconnect import until_answered

@@ -14,7 +14,7 @@ from flota.cli.completion import one_of
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.specs.notifications import CHOICES, DEPLOYED, HEARTBEAT, TOPICS, status_text, topics_text
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def notify() -> None:
     shell_complete=one_of(CHOICES),
 )
 @click.argument("url")
-@talks
+@with_session
 async def add(session: Session, url: str, name: str, on: tuple[str, ...]) -> None:
     """Report each problem to URL when it begins and when it ends. - reads the URL from standard input.
 
@@ -67,7 +67,7 @@ async def add(session: Session, url: str, name: str, on: tuple[str, ...]) -> Non
 @click.command(cls=Command, examples=["flota notify heartbeat - < ping-url.txt"])
 @click.option("--name", default="", metavar="NAME", help="Name of the heartbeat (default: heartbeat).")
 @click.argument("url")
-@talks
+@with_session
 async def heartbeat(session: Session, url: str, name: str) -> None:
     """Have the leader send a GET request to URL every minute while it has a quorum. - reads it from standard input.
 
@@ -95,7 +95,7 @@ async def _listed(session: Session) -> list[Notifier]:
 @row_filter_option("name", "on", "status")
 @format_option
 @quiet_option("Print only the names.")
-@talks
+@with_session
 async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the notifiers, and whether their messages are delivered."""
     from flota.client.formatting import since
@@ -118,7 +118,7 @@ async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) 
 @row_filter_option("id", "topic")
 @format_option
 @quiet_option()
-@talks
+@with_session
 async def alerts(session: Session, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the unresolved alerts that were sent to any notifier, oldest first."""
     from flota.client.formatting import since
@@ -139,7 +139,7 @@ async def alerts(session: Session, form: str | None, filters: Filters, quiet: bo
 
 @click.command(cls=Command, examples=["flota notify test slack"])
 @click.argument("name", shell_complete=completion.notifiers)
-@talks
+@with_session
 async def test(session: Session, name: str) -> None:
     """Have the leader send a message to the notifier NAME now. Fails if it is not delivered."""
     from flota.v1.notifications_pb2 import TestNotifierRequest
@@ -150,7 +150,7 @@ async def test(session: Session, name: str) -> None:
 
 @click.command(cls=Command, examples=["flota notify rm slack"])
 @click.argument("names", nargs=-1, required=True, metavar="NAME...", shell_complete=completion.notifiers)
-@talks
+@with_session
 async def rm(session: Session, names: tuple[str, ...]) -> None:
     """Remove notifiers, and the secrets with their URLs."""
     from flota.v1.notifications_pb2 import RemoveNotifierRequest

@@ -9,7 +9,7 @@ import click
 from flota.cli import completion
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 if TYPE_CHECKING:
     from flota.v1.problems_pb2 import AcknowledgeProblemsRequest
@@ -36,7 +36,7 @@ def problem() -> None:
 @click.option("--reason", required=True, metavar="TEXT", help="Reason, shown with the problem and in the audit log.")
 @click.argument("code", shell_complete=completion.problems)
 @click.argument("name", default="", shell_complete=completion.problems)
-@talks
+@with_session
 async def ack(session: Session, code: str, name: str, duration: str, reason: str) -> None:
     """Acknowledge the problems with this CODE, or only those of the object NAME.
 
@@ -58,7 +58,7 @@ async def ack(session: Session, code: str, name: str, duration: str, reason: str
 @click.command(cls=Command, examples=["flota problem unack node-down w3"])
 @click.argument("code", shell_complete=completion.problems)
 @click.argument("name", default="", shell_complete=completion.problems)
-@talks
+@with_session
 async def unack(session: Session, code: str, name: str) -> None:
     """Withdraw the acknowledgement of the problems with this CODE, or only of those of the object NAME."""
     from flota.v1.problems_pb2 import AcknowledgeProblemsRequest

@@ -12,7 +12,7 @@ from flota.cli.commands.backup import checked_options, restore_options
 from flota.cli.commands.backup_remote import access_of, access_options
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(
@@ -47,7 +47,7 @@ from flota.cli.session import Session, talks
 @restore_options
 @format_option
 @click.argument("url", required=False)
-@talks
+@with_session
 async def recover(
     session: Session,
     /,

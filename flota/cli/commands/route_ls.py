@@ -9,7 +9,7 @@ from flota.cli.arguments.options import data_format_option, format_option, quiet
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 _COLUMNS = tuple(Column(name, name.upper()) for name in ("Route", "Service", "Port", "Guards", "Certificate", "State"))
 
@@ -18,7 +18,7 @@ _COLUMNS = tuple(Column(name, name.upper()) for name in ("Route", "Service", "Po
 @row_filter_option("route", "service", "port", "state")
 @format_option
 @quiet_option("Print only hosts and paths.")
-@talks
+@with_session
 async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the routes of all services. The reason why a route is closed goes to standard error."""
     from flota.cli.output import routes
@@ -46,7 +46,7 @@ async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) 
 @click.option("--client", default="", metavar="ADDRESS", help="The client's address.")
 @data_format_option
 @click.argument("url")
-@talks
+@with_session
 async def explain(
     session: Session, url: str, method: str, headers: tuple[str, ...], client: str, form: str | None
 ) -> None:

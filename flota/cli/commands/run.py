@@ -14,7 +14,7 @@ from flota.cli.arguments.process import process_options, read_command, read_proc
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ _OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes", "--
 @process_options
 @click.argument("service", shell_complete=completion.services)
 @click.argument("command", nargs=-1, metavar="[--] COMMAND [ARG]...")
-@talks
+@with_session
 async def run(
     session: Session,
     /,

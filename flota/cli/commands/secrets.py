@@ -20,7 +20,7 @@ from flota.cli.arguments.options import (
 )
 from flota.cli.groups import Command, Group
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, reads, talks
+from flota.cli.session import Session, reads, with_session
 from flota.client import lookup
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ def _create(kind: Kind) -> click.Command:
     @result_format_option
     @click.argument("name")
     @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
-    @talks
+    @with_session
     async def create(
         session: Session, name: str, file: str, labels: tuple[str, ...], template_driver: str, form: str | None
     ) -> None:
@@ -146,7 +146,7 @@ def _inspect(kind: Kind) -> click.Command:
     @inspect_format_option
     @pretty_option
     @_names(kind)
-    @talks
+    @with_session
     async def inspect(session: Session, names: tuple[str, ...], form: str | None, pretty: bool) -> None:
         from flota.cli.inspection import inspect_each, uses_of
         from flota.cli.output.secrets import pretty_file
@@ -186,7 +186,7 @@ def _rm(kind: Kind) -> click.Command:
         "-f", "--force", is_flag=True, help="Remove it even if a followed stack or the reverse proxy needs it."
     )
     @_names(kind)
-    @talks
+    @with_session
     async def rm(session: Session, names: tuple[str, ...], force: bool) -> None:
         from flota.cli.batch import remove_each
         from flota.v1.control_pb2 import RemoveConfigRequest, RemoveSecretRequest

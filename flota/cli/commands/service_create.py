@@ -10,7 +10,7 @@ import click
 from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.service.options import create_options
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 if TYPE_CHECKING:
     from flota.v1.specs_pb2 import ServiceSpec
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 @create_options
 @click.argument("image", shell_complete=completion.images)
 @click.argument("arguments", nargs=-1, metavar="[COMMAND] [ARG]...")
-@talks
+@with_session
 async def create(session: Session, /, image: str, arguments: tuple[str, ...], **flags: Any) -> None:
     """Create a service from IMAGE. Each of its tasks runs COMMAND, or the image's own command."""
     from flota.cli.arguments.environment import read_environment

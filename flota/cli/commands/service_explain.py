@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(
@@ -23,7 +23,7 @@ from flota.cli.session import Session, talks
 @click.option("--nodes", is_flag=True, help="Show for each node whether it could take another task.")
 @data_format_option
 @click.argument("service", shell_complete=completion.services)
-@talks
+@with_session
 async def explain(session: Session, service: str, history: bool, nodes: bool, form: str | None) -> None:
     """Explain why each task of SERVICE runs on its node, or why it is pending: by node and scheduling filter."""
     from flota.cli.output.explanation import explanation, explanation_data

@@ -12,7 +12,7 @@ from flota.cli.arguments.options import data_format_option, format_option, quiet
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.services import revisions_of
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ _MAX_KEYS = 3
 @format_option
 @quiet_option("Print only revision numbers.")
 @click.argument("service", shell_complete=completion.services)
-@talks
+@with_session
 async def history(session: Session, service: str, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the revisions of the spec of SERVICE, newest first. * marks the current one."""
     from flota.cli.output.tables import Column, print_rows
@@ -69,7 +69,7 @@ def _in_short(changes: tuple[Change, ...]) -> str:
 @click.argument("service", shell_complete=completion.services)
 @click.argument("old", required=False, metavar="[A]", type=int, shell_complete=completion.service_revisions)
 @click.argument("new", required=False, metavar="[B]", type=int, shell_complete=completion.service_revisions)
-@talks
+@with_session
 async def diff(session: Session, service: str, old: int | None, new: int | None, form: str | None) -> None:
     """Show the differences between revisions A and B of SERVICE; by default the previous and the current one."""
     from flota.stacks.plan import differences

@@ -9,7 +9,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.log_options import LogFlags, log_options
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.streams.log_actions import purge_logs, show_logs
 from flota.client import lookup
 
@@ -25,7 +25,7 @@ from flota.client import lookup
 )
 @log_options
 @click.argument("service", metavar="SERVICE|TASK", shell_complete=completion.services)
-@talks
+@with_session
 async def logs(session: Session, /, service: str, **given: Any) -> None:
     """Show the logs of a service's tasks, or of one task, in chronological order.
 
@@ -53,7 +53,7 @@ async def logs(session: Session, /, service: str, **given: Any) -> None:
 )
 @log_options
 @click.argument("tasks", nargs=-1, required=True, metavar="TASK...", shell_complete=completion.tasks)
-@talks
+@with_session
 async def task_logs(session: Session, /, tasks: tuple[str, ...], **given: Any) -> None:
     """Show the logs of tasks, in chronological order. Name a task by its ID, its name, or SERVICE.SLOT."""
     from flota.v1.logs_pb2 import LogSelector

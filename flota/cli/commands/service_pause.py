@@ -9,7 +9,7 @@ from flota.cli.arguments.options import detach_option, quiet_option, timeout_opt
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.service.outcome import FollowOptions
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 
 _services = click.argument(
@@ -19,7 +19,7 @@ _services = click.argument(
 
 @click.command(cls=Command, examples=["flota service pause web"])
 @_services
-@talks
+@with_session
 async def pause(session: Session, services: tuple[str, ...]) -> None:
     """Pause the update or rollback of services. Slots in progress finish; the others keep their version."""
     from flota.v1.control_pb2 import PauseUpdateRequest
@@ -34,7 +34,7 @@ async def pause(session: Session, services: tuple[str, ...]) -> None:
 @timeout_option
 @quiet_option("Do not show progress.")
 @_services
-@talks
+@with_session
 async def resume(
     session: Session, services: tuple[str, ...], detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:

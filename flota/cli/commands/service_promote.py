@@ -10,7 +10,7 @@ from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.service.outcome import FollowOptions, change
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 
 
@@ -20,7 +20,7 @@ from flota.client import lookup
 @timeout_option
 @quiet_option("Do not show progress.")
 @click.argument("service", shell_complete=completion.services)
-@talks
+@with_session
 async def promote(
     session: Session, service: str, step: bool, detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:
@@ -40,7 +40,7 @@ async def promote(
 @timeout_option
 @quiet_option("Do not show progress.")
 @click.argument("service", shell_complete=completion.services)
-@talks
+@with_session
 async def abort(session: Session, service: str, detach: bool, stall_timeout: float | None, quiet: bool) -> None:
     """Abort the unfinished update or canary of SERVICE, and roll back to the previous version."""
     from flota.specs.rollout import updates

@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 
 
@@ -19,7 +19,7 @@ from flota.client import lookup
 @click.option("--dry-run", is_flag=True, help="Show what would be moved, without moving it.")
 @format_option
 @click.argument("services", nargs=-1, metavar="[SERVICE...]", shell_complete=completion.services)
-@talks
+@with_session
 async def rebalance(session: Session, services: tuple[str, ...], dry_run: bool, form: str | None) -> None:
     """Move as few tasks of services (default: all) as needed to balance them across nodes.
 

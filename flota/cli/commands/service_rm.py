@@ -7,13 +7,13 @@ import click
 from flota.cli import completion
 from flota.cli.batch import remove_each
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 
 
 @click.command(cls=Command, examples=["flota service rm web worker"])
 @click.argument("services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=completion.services)
-@talks
+@with_session
 async def rm(session: Session, services: tuple[str, ...]) -> None:
     """Remove services and their tasks."""
     from flota.client.findings import findings_of

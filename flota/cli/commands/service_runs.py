@@ -14,7 +14,7 @@ from flota.cli.arguments.options import format_option, quiet_option, row_filter_
 from flota.cli.failures import FAILED, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ TIMED_OUT = 124
 @quiet_option("Do not show the run's output.")
 @wait_limit_option
 @click.argument("service", shell_complete=completion.services)
-@talks
+@with_session
 async def run(session: Session, service: str, detach: bool, quiet: bool, limit: float | None) -> None:
     """Run the scheduled job SERVICE now, wait for it to finish, show its output and exit with its status.
 
@@ -79,7 +79,7 @@ async def run(session: Session, service: str, detach: bool, quiet: bool, limit: 
 @format_option
 @quiet_option("Print only the names of the runs.")
 @click.argument("service", shell_complete=completion.services)
-@talks
+@with_session
 async def runs(
     session: Session, service: str, logs_of: str | None, form: str | None, quiet: bool, filters: Filters
 ) -> None:

@@ -11,7 +11,7 @@ from flota.cli.arguments.options import detach_option, quiet_option, result_form
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.service.outcome import FollowOptions, change, change_each
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 from flota.client.errors import InvalidInput
 
@@ -43,7 +43,7 @@ async def go_back(session: Session, service: str, options: FollowOptions, to: in
 @quiet_option("Do not show progress.")
 @result_format_option
 @click.argument("service", shell_complete=completion.services)
-@talks
+@with_session
 async def rollback(
     session: Session,
     service: str,
@@ -63,7 +63,7 @@ async def rollback(
 @result_format_option
 @quiet_option("Do not show progress.")
 @click.argument("scales", nargs=-1, required=True, metavar="SERVICE=REPLICAS...", shell_complete=completion.scales)
-@talks
+@with_session
 async def scale(
     session: Session, scales: tuple[str, ...], detach: bool, stall_timeout: float | None, form: str | None, quiet: bool
 ) -> None:

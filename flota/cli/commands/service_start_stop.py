@@ -12,7 +12,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import detach_option, quiet_option, timeout_option
 from flota.cli.groups import Command
 from flota.cli.service.outcome import FollowOptions, change_each
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 from flota.client.services import restart_tasks, start_tasks, stop_tasks
 
@@ -41,7 +41,7 @@ _services = click.argument(
 @timeout_option
 @quiet_option("Do not show progress.")
 @_services
-@talks
+@with_session
 async def restart(
     session: Session, services: tuple[str, ...], detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:
@@ -54,7 +54,7 @@ async def restart(
 @timeout_option
 @quiet_option("Do not show progress.")
 @_services
-@talks
+@with_session
 async def stop(
     session: Session, services: tuple[str, ...], detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:
@@ -67,7 +67,7 @@ async def stop(
 @timeout_option
 @quiet_option("Do not show progress.")
 @_services
-@talks
+@with_session
 async def start(
     session: Session, services: tuple[str, ...], detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:

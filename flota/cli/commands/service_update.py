@@ -11,7 +11,7 @@ from flota.cli import completion
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.service.options import update_options
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client import lookup
 
 # Flags that control the command, not the service's spec.
@@ -39,7 +39,7 @@ _CONTROL = {
 )
 @update_options
 @click.argument("service", shell_complete=completion.services)
-@talks
+@with_session
 async def update(session: Session, /, service: str, **flags: Any) -> None:
     """Change SERVICE; tasks that no longer match its spec are replaced by a rolling update."""
     from flota.cli.arguments.environment import read_environment

@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import detach_option, timeout_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.stack.project import file_options, load_stack, ship_option
 
 
@@ -50,7 +50,7 @@ from flota.cli.stack.project import file_options, load_stack, ship_option
 @timeout_option
 @click.option("-q", "--quiet", is_flag=True, help="Do not show progress.")
 @click.argument("name", required=False, metavar="[STACK]", shell_complete=completion.stacks)
-@talks
+@with_session
 async def deploy(
     session: Session,
     files: tuple[str, ...],

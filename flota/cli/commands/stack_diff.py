@@ -7,7 +7,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.stack.project import file_options, load_stack, ship_option
 
 
@@ -23,7 +23,7 @@ from flota.cli.stack.project import file_options, load_stack, ship_option
 @click.option("--prune", is_flag=True, help="Compare as `stack deploy --prune` would.")
 @data_format_option
 @click.argument("name", required=False, metavar="[STACK]", shell_complete=completion.stacks)
-@talks
+@with_session
 async def diff(
     session: Session,
     files: tuple[str, ...],

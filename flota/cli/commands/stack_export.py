@@ -8,14 +8,14 @@ from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.names import no_such_stack
 
 
 @click.command(cls=Command, examples=["flota stack export shop > compose.yml"])
 @data_format_option
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
-@talks
+@with_session
 async def export(session: Session, name: str, form: str | None) -> None:
     """Print the running STACK as a Compose file.
 

@@ -13,7 +13,7 @@ from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.service.options import Decorator
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 if TYPE_CHECKING:
     from flota.v1.following_pb2 import FollowedStack
@@ -70,7 +70,7 @@ def _secret(flag: str, text: str) -> Decorator:
 @detach_option
 @wait_limit_option
 @_stack
-@talks
+@with_session
 async def follow(
     session: Session,
     /,
@@ -126,7 +126,7 @@ async def follow(
 @detach_option
 @wait_limit_option
 @_stack
-@talks
+@with_session
 async def sync(session: Session, name: str, detach: bool, limit: float | None) -> None:
     """Deploy the newest commit of STACK's branch now, even if that commit failed or the stack was changed manually."""
     from flota.v1.following_pb2 import SyncStackRequest
@@ -138,7 +138,7 @@ async def sync(session: Session, name: str, detach: bool, limit: float | None) -
 
 @click.command(cls=Command, examples=["flota stack suspend shop"])
 @_stack
-@talks
+@with_session
 async def suspend(session: Session, name: str) -> None:
     """Stop deploying commits and reverting manual changes of STACK until `flota stack resume`.
 
@@ -155,7 +155,7 @@ async def suspend(session: Session, name: str) -> None:
 @detach_option
 @wait_limit_option
 @_stack
-@talks
+@with_session
 async def resume(session: Session, name: str, detach: bool, limit: float | None) -> None:
     """Follow the branch of a suspended STACK again, and deploy the changes committed in the meantime."""
     from flota.v1.following_pb2 import SuspendStackRequest
@@ -167,7 +167,7 @@ async def resume(session: Session, name: str, detach: bool, limit: float | None)
 
 @click.command(cls=Command, examples=["flota stack unfollow shop"])
 @_stack
-@talks
+@with_session
 async def unfollow(session: Session, name: str) -> None:
     """Stop deploying commits as STACK. The stack keeps running unchanged."""
     from flota.v1.following_pb2 import UnfollowStackRequest

@@ -18,7 +18,7 @@ from flota.cli.arguments.options import (
 )
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.names import suggestion_from
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ _LONGEST = 60
 @no_trunc_option
 @quiet_option("Print only revision numbers.")
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
-@talks
+@with_session
 async def history(session: Session, name: str, form: str | None, no_trunc: bool, quiet: bool, filters: Filters) -> None:
     """List the revisions of STACK, the newest first.
 
@@ -124,7 +124,7 @@ def _row(kept: Revision, no_trunc: bool) -> dict[str, Any]:
 @timeout_option
 @click.option("-q", "--quiet", is_flag=True, help="Do not show progress.")
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
-@talks
+@with_session
 async def rollback(
     session: Session,
     name: str,

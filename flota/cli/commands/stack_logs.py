@@ -9,7 +9,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.log_options import LogFlags, log_options
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.streams.log_actions import purge_logs, show_logs
 from flota.client.names import no_such_stack
 
@@ -17,7 +17,7 @@ from flota.client.names import no_such_stack
 @click.command(cls=Command, examples=["flota stack logs shop", "flota stack logs --follow --tail 20 shop"])
 @log_options
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
-@talks
+@with_session
 async def logs(session: Session, /, name: str, **given: Any) -> None:
     """Show the logs of all services of STACK, in chronological order.
 

@@ -11,7 +11,7 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, format_option, no_trunc_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, reads, talks
+from flota.cli.session import Session, reads, with_session
 from flota.client.names import suggestion_from
 
 _FILTERS = ("id", "label", "mode", "name")
@@ -22,7 +22,7 @@ _MODES = ("replicated", "global", "replicated-job", "global-job")
 @row_filter_option("name", "state")
 @format_option
 @quiet_option("Print only names.")
-@talks
+@with_session
 async def ls(session: Session, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the stacks that have services or follow a repository."""
     from flota.cli.output.tables import Column, print_rows

@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import detach_option, quiet_option, wait_limit_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 _stack = click.argument("name", metavar="STACK", shell_complete=completion.stacks)
 
@@ -18,7 +18,7 @@ _stack = click.argument("name", metavar="STACK", shell_complete=completion.stack
 @quiet_option("Do not show progress.")
 @wait_limit_option
 @_stack
-@talks
+@with_session
 async def promote(session: Session, name: str, detach: bool, quiet: bool, limit: float | None) -> None:
     """Continue the held release of STACK: accept its canaries, and resume its paused updates."""
     await _decide(session, name, detach, quiet, limit, aborts=False)
@@ -29,7 +29,7 @@ async def promote(session: Session, name: str, detach: bool, quiet: bool, limit:
 @quiet_option("Do not show progress.")
 @wait_limit_option
 @_stack
-@talks
+@with_session
 async def abort(session: Session, name: str, detach: bool, quiet: bool, limit: float | None) -> None:
     """Roll back the unfinished release of STACK.
 

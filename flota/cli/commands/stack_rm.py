@@ -9,7 +9,7 @@ from flota.cli.arguments.options import wait_limit_option
 from flota.cli.failures import fail_with
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.names import suggestion_from
 
 
@@ -22,7 +22,7 @@ from flota.client.names import suggestion_from
 )
 @wait_limit_option
 @click.argument("names", nargs=-1, required=True, metavar="STACK...", shell_complete=completion.stacks)
-@talks
+@with_session
 async def rm(session: Session, names: tuple[str, ...], detach: bool, limit: float | None) -> None:
     """Remove stacks: their services, networks, secrets and configs. Volumes and generated secrets stay."""
     failures: list[str] = []

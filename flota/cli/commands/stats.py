@@ -9,7 +9,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(
@@ -24,7 +24,7 @@ from flota.cli.session import Session, talks
 @click.option("--no-trunc", is_flag=True, help="Do not shorten IDs.")
 @format_option
 @click.argument("tasks", nargs=-1, metavar="[TASK|SERVICE.SLOT...]", shell_complete=completion.tasks)
-@talks
+@with_session
 async def stats(session: Session, tasks: tuple[str, ...], no_stream: bool, no_trunc: bool, form: str | None) -> None:
     """Show the resource usage of tasks: CPU, memory, network, disks, processes. Default: all running tasks."""
     from flota.cli.streams.stats import Board, once, watch

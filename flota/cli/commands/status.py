@@ -11,7 +11,7 @@ import click
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 if TYPE_CHECKING:
     from flota.v1.problems_pb2 import Problem
@@ -42,7 +42,7 @@ def status(form: str | None, everything: bool, check: bool) -> None:
     _show(form, everything)
 
 
-@talks
+@with_session
 async def _show(session: Session, form: str | None, everything: bool) -> None:
     from flota.cli.output.objects import print_object
     from flota.cli.output.problems import problem_data

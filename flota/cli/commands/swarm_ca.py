@@ -12,7 +12,7 @@ from flota.cli.arguments.options import data_format_option, quiet_option, refuse
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.retry import retry_on_conflict
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ _TOO_LARGE = 1 << 20
 @quiet_option("Do not show progress.")
 @wait_limit_option
 @data_format_option
-@talks
+@with_session
 async def ca(
     session: Session,
     rotate: bool,

@@ -12,7 +12,7 @@ from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import address_options, checked_address, cluster_options, unlock_words
 from flota.specs.settings.swarm import SWARM_SETTINGS
 
@@ -46,7 +46,7 @@ _LARGEST_PEM = 1 << 20
 @click.option("--ca-cert", metavar="FILE", help="Root certificate, PEM (default: generated).")
 @click.option("--ca-key", metavar="FILE", help="Its private key, PEM: ECDSA or RSA, unencrypted.")
 @result_format_option
-@talks
+@with_session
 async def init(session: Session, /, form: str | None, **flags: Any) -> None:
     """Create a swarm; this node becomes its first manager."""
     from flota.cli.service.scalars import apply_settings, read_settings

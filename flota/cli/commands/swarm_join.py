@@ -8,7 +8,7 @@ from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import address_options, checked_address
 
 # A token has 85 characters; the limit keeps an endless device from being read for ever.
@@ -37,7 +37,7 @@ _TOO_LONG = 4096
 )
 @result_format_option
 @click.argument("managers", nargs=-1, required=True, metavar="MANAGER...")
-@talks
+@with_session
 async def join(
     session: Session,
     managers: tuple[str, ...],
@@ -113,7 +113,7 @@ def _token(given: str | None, file: str | None) -> str:
 
 @click.command(cls=Command, examples=["flota swarm leave", "flota swarm leave --force"])
 @click.option("-f", "--force", is_flag=True, help="Leave even as a manager, and even if the others lose quorum.")
-@talks
+@with_session
 async def leave(session: Session, force: bool) -> None:
     """Make this node leave its swarm; its tasks stop."""
     from flota.v1.local_pb2 import LeaveRequest

@@ -11,13 +11,13 @@ from flota.cli.arguments.options import data_format_option, quiet_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import unlock_words
 from flota.client.retry import retry_on_conflict
 
 
 @click.command(cls=Command, examples=["flota swarm unlock", "flota swarm unlock < key-file"])
-@talks
+@with_session
 async def unlock(session: Session) -> None:
     """Unlock this manager after a restart. Prompts for the unlock key, or reads it from standard input."""
     from flota.v1.local_pb2 import InfoRequest, InfoResponse, UnlockRequest
@@ -47,7 +47,7 @@ def _asked() -> str:
 @click.option("--rotate", is_flag=True, help="Replace the key; managers that are down still need the old one.")
 @quiet_option("Print only the key.")
 @data_format_option
-@talks
+@with_session
 async def unlock_key(session: Session, rotate: bool, quiet: bool, form: str | None) -> None:
     """Show the unlock key that managers need after a restart."""
     from flota.cli.output.objects import print_data

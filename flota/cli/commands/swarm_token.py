@@ -8,7 +8,7 @@ from flota.cli.arguments.options import quiet_option, result_format_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.retry import retry_on_conflict
 
 
@@ -25,7 +25,7 @@ from flota.client.retry import retry_on_conflict
 @quiet_option("Print only the token.")
 @result_format_option
 @click.argument("role", type=click.Choice(["worker", "manager"]))
-@talks
+@with_session
 async def join_token(session: Session, role: str, rotate: bool, quiet: bool, form: str | None) -> None:
     """Show the command that joins a node as a worker or manager."""
     from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, UpdateClusterRequest

@@ -9,7 +9,7 @@ import click
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import cluster_options, options_only_of, unlock_words
 from flota.cli.swarm.subnets import report_renumbering, subnet_change, subnet_options
 from flota.client.retry import retry_on_conflict
@@ -36,7 +36,7 @@ _SUBNET_FLAGS = ("default_addr_pool", "default_addr_pool_mask_length", "ingress_
 @cluster_options
 @subnet_options
 @options_only_of("swarm update")
-@talks
+@with_session
 async def update(session: Session, /, **flags: Any) -> None:
     """Change the swarm's configuration."""
     from flota.cli.service.scalars import apply_settings, read_settings

@@ -11,7 +11,7 @@ import click
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.errors import ClientError
 from flota.client.session import failure_of
 
@@ -51,7 +51,7 @@ def _architecture(machine: str) -> str:
 
 @click.command(cls=Command, examples=["flota version", "flota version --format '{{.Server.Version}}'"])
 @inspect_format_option
-@talks
+@with_session
 async def version(session: Session, form: str | None) -> None:
     """Show the versions of this command and of the daemon."""
     import grpc
@@ -91,7 +91,7 @@ async def version(session: Session, form: str | None) -> None:
 
 @click.command(cls=Command, examples=["flota info", "flota info --format '{{.Swarm.LocalNodeState}}'"])
 @inspect_format_option
-@talks
+@with_session
 async def info(session: Session, form: str | None) -> None:
     """Show information about this node, its role and the swarm. With a user's certificate, the leader is shown."""
     import grpc

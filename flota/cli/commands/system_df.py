@@ -11,7 +11,7 @@ from flota.cli.groups import Command, Group
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, talks, warn
+from flota.cli.session import Session, warn, with_session
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2 import GetDiskUsageResponse
@@ -46,7 +46,7 @@ def system() -> None:
 @click.option("-v", "--verbose", is_flag=True, help="Also show the usage by stack, service and volume.")
 @click.option("--by", type=click.Choice(["node", *_BREAKDOWNS]), help="Show only this table (default: node).")
 @format_option
-@talks
+@with_session
 async def df(session: Session, verbose: bool, by: str | None, form: str | None) -> None:
     """Show the disk usage of each node. On a worker, show only that worker's."""
     import grpc

@@ -7,14 +7,14 @@ import click
 from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.session import failure_of
 
 
 @click.command(cls=Command, examples=["flota task kill web.2", "flota task kill --signal HUP 3k1q8w2v0c9d"])
 @click.option("-s", "--signal", default="KILL", metavar="SIGNAL", help="Signal to send, by name or number (KILL).")
 @click.argument("tasks", nargs=-1, required=True, metavar="TASK|SERVICE.SLOT...", shell_complete=completion.tasks)
-@talks
+@with_session
 async def kill(session: Session, tasks: tuple[str, ...], signal: str) -> None:
     """Send a signal to the main processes of tasks.
 

@@ -9,7 +9,7 @@ from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.output.tables import table_lines
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(
@@ -20,7 +20,7 @@ from flota.cli.session import Session, talks
 @format_option
 @click.argument("task", metavar="TASK|SERVICE[.SLOT]", shell_complete=completion.tasks)
 @click.argument("arguments", nargs=-1, metavar="[PS OPTIONS]", type=click.UNPROCESSED)
-@talks
+@with_session
 async def top(session: Session, task: str, arguments: tuple[str, ...], form: str | None) -> None:
     """Show the processes of a task, as ps on its node shows them (ps -ef unless other options are given)."""
     from flota.cli.output.tables import Column, print_rows

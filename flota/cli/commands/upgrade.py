@@ -14,7 +14,7 @@ from flota.cli.arguments.options import format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.lines import multiline
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
     help="Stop if a node is not ready again within this time.",
 )
 @format_option
-@talks
+@with_session
 async def upgrade(
     session: Session,
     check: bool,
@@ -105,7 +105,7 @@ async def upgrade(
     from flota.cli.packaging.libraries import PROCESSORS
     from flota.cli.packaging.versions import own_version
     from flota.cli.upgrade.packages import distribute, own_package, package_folder, read_files
-    from flota.cli.upgrade.plan import Plan, hindrance, in_order, is_done, name_of
+    from flota.cli.upgrade.plan import UpgradePlan, hindrance, in_order, is_done, name_of
     from flota.cli.upgrade.protections import print_missing_protections
     from flota.cli.upgrade.run import RealSwarm, Stopped, carry_out
     from flota.v1.upgrades_pb2 import NodeRelease, Package
@@ -160,7 +160,7 @@ async def upgrade(
             await distribute(session, sent, receivers, snapshot.releases)
         former = {node.id: snapshot.releases[node.id].running for node in due}
         try:
-            await carry_out(Plan(target, former, timeout_seconds), swarm)
+            await carry_out(UpgradePlan(target, former, timeout_seconds), swarm)
         except Stopped as stop:
             release = snapshot.releases.get(stop.node.id, NodeRelease())
             from_file = bool(sent) or any(kept.version == target for kept in release.packages)

@@ -19,7 +19,7 @@ from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.addresses import TCP, address_of, machines_of
 from flota.client.files import read_file
 from flota.client.lines import multiline
@@ -123,7 +123,7 @@ def user() -> None:
 @manager_option
 @click.argument("name")
 @click.argument("directory", metavar="[DIR]", required=False, type=click.Path(file_okay=False, path_type=Path))
-@talks
+@with_session
 async def create(
     session: Session,
     name: str,
@@ -175,7 +175,7 @@ async def create(
 @click.option("--expires", default=_LIFE_FOR_CI, show_default=True, metavar="DURATION", help="Validity period.")
 @manager_option
 @click.argument("name", shell_complete=completion.users)
-@talks
+@with_session
 async def credentials(session: Session, name: str, expires: str, managers: tuple[str, ...]) -> None:
     """Print a new value of FLOTA_CREDENTIALS for a user.
 
@@ -256,7 +256,7 @@ def _write(place: Path, files: dict[str, bytes]) -> None:
 @row_filter_option("name", "role", "stack")
 @format_option
 @quiet_option()
-@talks
+@with_session
 async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the users."""
     from flota.v1.users_pb2 import ListUsersRequest, UserRole

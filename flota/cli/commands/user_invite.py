@@ -11,7 +11,7 @@ from flota.cli.commands.user import ROLES, duration_of, manager_option, managers
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 if TYPE_CHECKING:
     from flota.v1.users_pb2 import UserRole
@@ -43,7 +43,7 @@ def _role(word: str | None) -> UserRole.ValueType:
 @click.option("--expires", metavar="DURATION", help="How long the invitation can be accepted (1h; at most 168h).")
 @manager_option
 @click.argument("name", shell_complete=completion.users)
-@talks
+@with_session
 async def invite(
     session: Session,
     name: str,
@@ -103,7 +103,7 @@ async def invite(
 )
 @click.option("--all-stacks", is_flag=True, help="Let an operator change all stacks.")
 @click.argument("name", shell_complete=completion.users)
-@talks
+@with_session
 async def update(
     session: Session,
     name: str,

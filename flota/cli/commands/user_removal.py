@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.client.lines import multiline
 from flota.specs.delegations import described, removal_effects
 
@@ -22,7 +22,7 @@ from flota.specs.delegations import described, removal_effects
     help="First give the users' schedules, followed stacks and followed images to this user.",
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True, shell_complete=completion.users)
-@talks
+@with_session
 async def rm(session: Session, names: tuple[str, ...], successor: str | None) -> None:
     """Remove users, and list the objects that ran with their rights. All managers reject the users at once."""
     from flota.cli.batch import remove_each
@@ -44,7 +44,7 @@ async def rm(session: Session, names: tuple[str, ...], successor: str | None) ->
 @click.command(cls=Command, examples=["flota user transfer ann ben"])
 @click.argument("name", shell_complete=completion.users)
 @click.argument("successor", metavar="USER", shell_complete=completion.users)
-@talks
+@with_session
 async def transfer(session: Session, name: str, successor: str) -> None:
     """Give the schedules, followed stacks and followed images of NAME to USER. NAME may have been removed.
 

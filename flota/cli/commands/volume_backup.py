@@ -24,7 +24,7 @@ from flota.cli.arguments.options import (
 )
 from flota.cli.groups import Command, Group
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.volumes import backups
 from flota.client import lookup
 
@@ -73,7 +73,7 @@ def backup() -> None:
 @backups.new_repository_option
 @result_format_option
 @_volume
-@talks
+@with_session
 async def create(
     session: Session,
     volume: str,
@@ -112,7 +112,7 @@ async def create(
 @format_option
 @quiet_option()
 @click.argument("volume", required=False, default="", shell_complete=completion.volumes)
-@talks
+@with_session
 async def ls(
     session: Session, volume: str, target: str, node: str, form: str | None, quiet: bool, filters: tuple[str, ...]
 ) -> None:
@@ -151,7 +151,7 @@ async def ls(
 @wait_limit_option
 @_volume
 @click.argument("name", required=False, default="", metavar="[NEW_VOLUME]")
-@talks
+@with_session
 async def restore(
     session: Session,
     volume: str,
@@ -244,7 +244,7 @@ async def _wait_for_restart(session: Session, service_ids: Sequence[str]) -> Non
 @backups.command_option
 @data_format_option
 @_volume
-@talks
+@with_session
 async def verify(session: Session, volume: str, target: str, node: str, command: str, form: str | None) -> None:
     """Test that VOLUME's service starts from the newest backup. The service and its volumes are not touched.
 
@@ -269,7 +269,7 @@ async def verify(session: Session, volume: str, target: str, node: str, command:
 @backups.command_option
 @data_format_option
 @_volume
-@talks
+@with_session
 async def verify_copy(session: Session, volume: str, node: str, command: str, form: str | None) -> None:
     """Test that VOLUME's service starts from a copy. The service, its volumes and their copies are not touched.
 
@@ -289,7 +289,7 @@ async def verify_copy(session: Session, volume: str, node: str, command: str, fo
 @force_option
 @_volume
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
-@talks
+@with_session
 async def rm(session: Session, volume: str, ids: tuple[str, ...], target: str, node: str, force: bool) -> None:
     """Delete backups of VOLUME."""
     if confirmed(f"This deletes backups of volume {volume} for good.", force):

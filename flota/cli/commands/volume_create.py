@@ -8,7 +8,7 @@ from flota.cli.arguments.options import label_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.volumes import actions as volumes
 from flota.cli.volumes.options import node_option
 
@@ -29,7 +29,7 @@ from flota.cli.volumes.options import node_option
 @label_option
 @node_option
 @click.argument("name", required=False, default="", metavar="[NAME]")
-@talks
+@with_session
 async def create(
     session: Session, name: str, driver: str, options: tuple[str, ...], accept: bool, labels: tuple[str, ...], node: str
 ) -> None:

@@ -11,7 +11,7 @@ from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 _COLUMNS = tuple(Column(name, name.upper()) for name in ("Volumes", "From", "To", "Cause", "State", "Details"))
 
@@ -39,7 +39,7 @@ _COLUMNS = tuple(Column(name, name.upper()) for name in ("Volumes", "From", "To"
 @wait_limit_option
 @click.argument("name", shell_complete=completion.volumes)
 @click.argument("node", required=False, shell_complete=completion.nodes)
-@talks
+@with_session
 async def move(
     session: Session,
     name: str,
@@ -86,7 +86,7 @@ async def move(
 @row_filter_option("volume", "from", "to", "cause", "state")
 @format_option
 @quiet_option("Print only the names of the volumes.")
-@talks
+@with_session
 async def moves(session: Session, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the moves in progress, and the last one of each volume."""
     from flota.cli.volumes import moves as moving

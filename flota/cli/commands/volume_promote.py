@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.volumes.homes import age_of
 from flota.client import lookup
 
@@ -31,7 +31,7 @@ from flota.client import lookup
 @click.option("--dry-run", is_flag=True, help="Only show the chosen copy and its age.")
 @data_format_option
 @click.argument("name", metavar="VOLUME", shell_complete=completion.volumes)
-@talks
+@with_session
 async def promote(session: Session, name: str, node: str, dry_run: bool, form: str | None) -> None:
     """Promote a copy of VOLUME after its home node is lost. The volume's task then starts on the copy's node.
 

@@ -12,7 +12,7 @@ from flota.cli.failures import BadFlag, fail_with
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 from flota.cli.volumes import actions as volumes
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
@@ -23,7 +23,7 @@ from flota.client.session import failure_of
 @click.option("-f", "--force", is_flag=True, help="Do not fail if the volume does not exist.")
 @node_option
 @click.argument("names", nargs=-1, required=True, metavar="VOLUME...", shell_complete=completion.volumes)
-@talks
+@with_session
 async def rm(session: Session, names: tuple[str, ...], force: bool, node: str) -> None:
     """Remove volumes and their data.
 
@@ -49,7 +49,7 @@ async def rm(session: Session, names: tuple[str, ...], force: bool, node: str) -
 @filter_option("label", short=False)
 @force_option
 @node_option
-@talks
+@with_session
 async def prune(
     session: Session, filters: tuple[str, ...], force: bool, node: str, all_nodes: bool, everything: bool
 ) -> None:

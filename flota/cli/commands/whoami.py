@@ -9,12 +9,12 @@ import click
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, with_session
 
 
 @click.command(cls=Command, examples=["flota whoami", "flota whoami --format '{{.Role}}'"])
 @inspect_format_option
-@talks
+@with_session
 async def whoami(session: Session, form: str | None) -> None:
     """Show who you are to the swarm, what you may do, and where commands go."""
     from flota.cli.output.objects import print_object

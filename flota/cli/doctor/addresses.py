@@ -23,7 +23,7 @@ def own_address(info: InfoResponse) -> Iterator[Finding]:
         yield ok("address", f"{info.node_address}, as the managers know it")
 
 
-def moved_without_word(nodes: Iterable[Node], reports: Iterable[NetworkReport]) -> Iterator[Finding]:
+def stale_advertised_addresses(nodes: Iterable[Node], reports: Iterable[NetworkReport]) -> Iterator[Finding]:
     """Report workers of an earlier release whose address changed: they still advertise the old, unreachable one."""
     from flota.v1.node_addresses import node_address
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import grpc
 
 from flota.cli.doctor import connectivity, network, subnets
-from flota.cli.doctor.addresses import mixed_versions, moved_without_word, without_ipv6
+from flota.cli.doctor.addresses import mixed_versions, stale_advertised_addresses, without_ipv6
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.node_tunnels import node_tunnels
 from flota.client.compat.calls import is_unimplemented
@@ -156,7 +156,7 @@ async def _check_all(session: Session) -> _Checked:
     found = [
         *subnets.subnets(cluster, networks.networks, nodes, tasks),
         *network.unchecked_nodes(nodes, reports, names),
-        *moved_without_word(nodes, polled),
+        *stale_advertised_addresses(nodes, polled),
         *mixed_versions(node for node in nodes if node.id in ranges),
         *without_ipv6(nodes, networks.networks, polled),
         *between_nodes(polled, names, encrypts, is_cut=any(cuts(nodes, cluster.spec.node_tunnels))),

@@ -53,7 +53,7 @@ _SOURCES = {
 
 
 @dataclass
-class Plan:
+class RecoveryPlan:
     """A recovery that has not started yet. `file` is the content of the swarm's backup."""
 
     recovery: Recovery
@@ -73,7 +73,7 @@ async def make_plan(
     unlock_key_file: TextIO | None,
     asked: Mapping[str, Sequence[str]],
     drill: bool,
-) -> Plan:
+) -> RecoveryPlan:
     """Fetch the swarm's backup and plan its recovery. Raises ResticError, FlotaError (invalid file), CommandFailed."""
     contents = await read_contents(access)
     if not contents.swarm:
@@ -110,7 +110,7 @@ async def make_plan(
     warnings = [*_gaps(state, recovery, catalog), *failed_tests(state, recovery, catalog)]
     if read.header.stale:
         warnings.append(f"the swarm's backup may lack the newest changes: {read.header.stale}")
-    return Plan(recovery, backup, file, key, state, targets, catalog, warnings)
+    return RecoveryPlan(recovery, backup, file, key, state, targets, catalog, warnings)
 
 
 async def _fetch(access: BackupRepository, backup: BackupSnapshot) -> tuple[bytes, Backup]:
@@ -153,7 +153,7 @@ async def signs_of_life(access: BackupRepository, contents: Contents, cluster_id
     return ""
 
 
-def obstacles(plan: Plan, mapping: Mapping[str, str], own: NodeDescription) -> Iterator[str]:
+def obstacles(plan: RecoveryPlan, mapping: Mapping[str, str], own: NodeDescription) -> Iterator[str]:
     """Yield the reasons why services would not start with only this machine and the nodes in `mapping`."""
     recovery, nodes = plan.recovery, [Node(description=own, role=NodeRole.NODE_ROLE_MANAGER)]
     for id, hostname in mapping.items():
@@ -212,7 +212,7 @@ def possible_survivors(volume: LostVolume, state: State, mapping: Mapping[str, s
     return places
 
 
-def print_plan(plan: Plan, mapping: Mapping[str, str], form: str | None = None) -> None:
+def print_plan(plan: RecoveryPlan, mapping: Mapping[str, str], form: str | None = None) -> None:
     """Print the plan. `mapping` maps the IDs of lost nodes to the hostnames of their replacements."""
     recovery, state = plan.recovery, plan.state
     kind = "drill" if recovery.drill else "recovery"

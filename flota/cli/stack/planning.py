@@ -16,7 +16,7 @@ from flota.client.formatting import ellipsis
 from flota.specs.findings import Finding, Severity, at_least, grouped
 
 if TYPE_CHECKING:
-    from flota.stacks.plan import Action, Change, Plan, Step
+    from flota.stacks.plan import Action, Change, DeployPlan, Step
 
 CHANGES = 2
 _SIGNS = {"create": "+", "change": "~", "remove": "-", "refuse": "!", "keep": "·"}
@@ -32,7 +32,7 @@ def warn_of_files(warnings: Iterable[str]) -> list[Finding]:
     return findings
 
 
-def show_plan(made: Plan, warnings: Collection[str], form: str | None, shown: Collection[str] = ()) -> None:
+def show_plan(made: DeployPlan, warnings: Collection[str], form: str | None, shown: Collection[str] = ()) -> None:
     """Print a plan, and the warnings that are not `shown` yet. Raises click's Exit with status 2 if it has changes."""
     for warning in grouped(warning for warning in warnings if warning not in shown):
         warn(warning)
@@ -44,7 +44,7 @@ def show_plan(made: Plan, warnings: Collection[str], form: str | None, shown: Co
         raise click.exceptions.Exit(CHANGES)
 
 
-def lines(plan: Plan) -> Iterable[str]:
+def lines(plan: DeployPlan) -> Iterable[str]:
     """The plan as text."""
     shown = [step for step in plan.steps if step.action != "same"]
     if not plan.changes:
@@ -68,7 +68,7 @@ def step_lines(step: Step) -> Iterable[str]:
         yield from map(_change, condensed(step.changes) if is_for_people() else step.changes)
 
 
-def _summary(plan: Plan) -> str:
+def _summary(plan: DeployPlan) -> str:
     counts = Counter(step.action for step in plan.changes)
     words: tuple[tuple[Action, str], ...] = (
         ("create", "to create"),
@@ -116,7 +116,7 @@ def _short(text: str) -> str:
     return ellipsis(text, _LONGEST)
 
 
-def as_data(plan: Plan) -> dict[str, object]:
+def as_data(plan: DeployPlan) -> dict[str, object]:
     """The plan as data: every step, also those without changes."""
     return {"stack": plan.stack, "changes": len(plan.changes), "steps": [step_data(step) for step in plan.steps]}
 

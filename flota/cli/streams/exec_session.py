@@ -104,14 +104,14 @@ class Conversation:
                 return 0
             if self._tty and start.stdin:
                 with terminal.raw():
-                    return await self._converse()
-            return await self._converse()
+                    return await self._relay()
+            return await self._relay()
         finally:
             for task in self._tasks:
                 task.cancel()
             self._call.cancel()
 
-    async def _converse(self) -> int:
+    async def _relay(self) -> int:
         handlers: dict[signal.Signals, Any] = {signal.SIGHUP: self._abort}
         if self._tty:
             handlers[signal.SIGWINCH] = self._resized

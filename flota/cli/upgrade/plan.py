@@ -121,7 +121,7 @@ def _state(node: Node) -> str:
     return NodeState.Name(node.status.state).removeprefix("NODE_STATE_").lower()
 
 
-class Plan:
+class UpgradePlan:
     """One rolling upgrade."""
 
     def __init__(self, target: str, ids: Iterable[str], limit: float) -> None:

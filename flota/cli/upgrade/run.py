@@ -15,7 +15,7 @@ import grpc.aio
 
 from flota.cli.failures import CommandFailed
 from flota.cli.output.screen import echo
-from flota.cli.upgrade.plan import Do, Plan, Snapshot, name_of
+from flota.cli.upgrade.plan import Do, Snapshot, UpgradePlan, name_of
 from flota.client.session import failure_of, unreachable
 from flota.v1.control_pb2 import (
     GetClusterRequest,
@@ -116,7 +116,7 @@ class RealSwarm:
         return ""
 
 
-async def carry_out(plan: Plan, swarm: Swarm, say: Callable[[str], None] = echo) -> None:
+async def carry_out(plan: UpgradePlan, swarm: Swarm, say: Callable[[str], None] = echo) -> None:
     """Upgrade node after node. Raises Stopped at the first that does not recover in time."""
     clock = asyncio.get_running_loop().time
     began, said = clock(), ""

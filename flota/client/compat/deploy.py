@@ -34,7 +34,7 @@ from flota.stacks import changes as planned
 from flota.stacks import records
 from flota.stacks.additions import apply_additions
 from flota.stacks.fingerprint import same_secret
-from flota.stacks.plan import Plan
+from flota.stacks.plan import DeployPlan
 from flota.stacks.plan import plan as make_plan
 from flota.v1 import control_pb2 as api
 from flota.v1.stack_pb2 import StackChange, StackEvent
@@ -49,7 +49,7 @@ _VERBS = {planned.CREATE: "Create", planned.UPDATE: "Update", planned.REMOVE: "R
 _REFUSAL = re.compile(r"(service|network|secret|config) (\S+): (.*)", re.DOTALL)
 
 
-async def plan(session: Session, stack: Stack, options: Options, keep_objects: bool = False) -> Plan:
+async def plan(session: Session, stack: Stack, options: Options, keep_objects: bool = False) -> DeployPlan:
     """The plan, with the managers' refusal if there is one."""
     made, _, refusal = await _plan(session, stack, options, keep_objects)
     return made.with_refusal(*refusal) if refusal else made
@@ -95,7 +95,7 @@ async def remove(session: Session, name: str, detach: bool, reporter: Reporter) 
 
 async def _plan(
     session: Session, stack: Stack, options: Options, keep_objects: bool
-) -> tuple[Plan, list[StackChange], tuple[str, str, str] | None]:
+) -> tuple[DeployPlan, list[StackChange], tuple[str, str, str] | None]:
     """Return the plan, its changes, and the first change that the managers would refuse, as (kind, name, reason)."""
     for spec in stack.services:
         await fit_to_managers(session.control, spec)

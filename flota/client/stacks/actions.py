@@ -26,7 +26,7 @@ from flota.client.stacks.reporting import Options, Reporter, SessionReporter
 from flota.specs.findings import Finding, Severity, at_least
 from flota.stacks.additions import apply_additions
 from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
-from flota.stacks.plan import Plan
+from flota.stacks.plan import DeployPlan
 from flota.stacks.records import stack_of
 from flota.stacks.translation.names import IMAGE
 from flota.v1 import features
@@ -41,7 +41,7 @@ _DEFAULTS = Options()
 _ON_FAILURE = {"": api.ON_FAILURE_UNSPECIFIED, "rollback": api.ON_FAILURE_ROLLBACK, "hold": api.ON_FAILURE_HOLD}
 
 
-async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[Plan, list[str]]:
+async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[DeployPlan, list[str]]:
     """Return the plan for deploying `stack`, and its findings."""
     stack, warnings = await _with_digests(session, stack, options)
     warnings[:0] = await _of_files(session, stack)
@@ -53,7 +53,7 @@ async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> 
     return made, list(dict.fromkeys(warnings + more))
 
 
-async def plan_rollback(session: Session, name: str, revision: api.StackRevision) -> tuple[Plan, list[str]]:
+async def plan_rollback(session: Session, name: str, revision: api.StackRevision) -> tuple[DeployPlan, list[str]]:
     """Return the plan for a rollback to `revision`, and warnings."""
     stack = stack_of(name, revision)
     if not stack.is_too_large_for_leader and await leader_deploys(session):
@@ -255,9 +255,9 @@ async def _check_external(session: Session, stack: Stack, why: str) -> None:
             raise Missing(f"{kind} {name!r} {why}, but it does not exist: create it first ({hint})") from None
 
 
-async def _ask_for_plan(session: Session, name: str, given: api.DeployInput) -> tuple[Plan, list[str]]:
+async def _ask_for_plan(session: Session, name: str, given: api.DeployInput) -> tuple[DeployPlan, list[str]]:
     answer = await session.control.PlanStack(api.PlanStackRequest(name=name, input=given))
-    return Plan.from_message(name, answer.plan), list(findings_of(answer.plan, "the deploy"))
+    return DeployPlan.from_message(name, answer.plan), list(findings_of(answer.plan, "the deploy"))
 
 
 def _input(stack: Stack, options: Options) -> api.DeployInput:

@@ -25,7 +25,7 @@ async def agents(channel: grpc.aio.Channel, names: Iterable[str]) -> AsyncIterat
 
     def answering(name: str) -> Any:
         def begin(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            task = asyncio.create_task(_converse(channel, name, reader, writer), name="an SSH agent's client")
+            task = asyncio.create_task(_proxy_connection(channel, name, reader, writer), name="an SSH agent's client")
             conversations.add(task)
             task.add_done_callback(conversations.discard)
 
@@ -59,7 +59,7 @@ async def _has(channel: grpc.aio.Channel, name: str) -> bool:
     return True
 
 
-async def _converse(
+async def _proxy_connection(
     channel: grpc.aio.Channel, name: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
     """Proxy one connection to the client's SSH agent."""

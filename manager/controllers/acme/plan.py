@@ -46,7 +46,7 @@ class Failure:
 
 
 @dataclass(frozen=True)
-class Plan:
+class CertificatePlan:
     """The host that needs a certificate now, or else the time of the next check, if any."""
 
     host: str = ""
@@ -79,15 +79,17 @@ def due_times(hosts: Iterable[str], certificates: Iterable[Facts], now: float) -
     return {host: max((one.renew_at for one in index.covering(host)), default=now) for host in hosts}
 
 
-def plan(hosts: Iterable[str], certificates: Iterable[Facts], failures: Mapping[str, Failure], now: float) -> Plan:
+def plan(
+    hosts: Iterable[str], certificates: Iterable[Facts], failures: Mapping[str, Failure], now: float
+) -> CertificatePlan:
     """Return the first host that is due at `now`, or else the next due time."""
     wake: list[float] = []
     for host, due in due_times(hosts, certificates, now).items():
         at = max(due, failures[host].again_at) if host in failures else due
         if at <= now:
-            return Plan(host)
+            return CertificatePlan(host)
         wake.append(at)
-    return Plan(wake_at=min(wake, default=None))
+    return CertificatePlan(wake_at=min(wake, default=None))
 
 
 def time_in_window(ari_id: str, start: float, end: float) -> float:

@@ -28,7 +28,7 @@ _SUCCESSORS = 2
 
 
 @dataclass(frozen=True)
-class Plan:
+class LeasePlan:
     """The addresses to store, and the time of the next check (None = at the next change)."""
 
     addresses: list[FloatingAddress]
@@ -72,7 +72,7 @@ class Grants:
         grant: int,
         now: float,
         unsure: Collection[str] = (),
-    ) -> Plan:
+    ) -> LeasePlan:
         """Compute the next assignments. `nodes` maps eligible nodes to their subnets, and `grant` numbers new leases.
 
         `unsure` lists nodes that have not reported recently. They get no new address, but keep the leases that they
@@ -108,7 +108,7 @@ class Grants:
                 self._confirmed[_key(given)] = now
                 result.append(given)
                 wakes.append(self._free_at(given))
-        return Plan(result, min((at for at in wakes if at > now), default=None))
+        return LeasePlan(result, min((at for at in wakes if at > now), default=None))
 
     def _stays(
         self, one: FloatingAddress, fit: bool, wanted: bool, target: str, load: Mapping[str, int], now: float

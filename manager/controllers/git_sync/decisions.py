@@ -9,7 +9,7 @@ from flota.base.backoff import doubled
 from flota.manager.clock import timestamp
 from flota.specs.services.hooks import has_release_task
 from flota.specs.stack_releases import is_active, yields_to_commit
-from flota.stacks.plan import Plan
+from flota.stacks.plan import DeployPlan
 from flota.stacks.translation.names import IMAGE
 from flota.v1.following_pb2 import FollowSpec, FollowStatus
 from flota.v1.image_references import ImageReference
@@ -165,7 +165,7 @@ def versions(services: Iterable[Service]) -> str:
     return hashlib.sha256(repr(states).encode()).hexdigest()[:16]
 
 
-def drift_of(plan: Plan, paused: Collection[str] = ()) -> list[str]:
+def drift_of(plan: DeployPlan, paused: Collection[str] = ()) -> list[str]:
     """Describe the drift from a revision, given the plan that would restore it and the services with paused updates."""
     lines = []
     for step in plan.changes:

@@ -6,13 +6,13 @@ from flota.manager.store import Store
 from flota.rpc.errors import FailedPrecondition
 from flota.stacks.model import StackState
 from flota.stacks.orphaned_data import orphaned_data
-from flota.stacks.plan import Plan
+from flota.stacks.plan import DeployPlan
 from flota.stacks.records import CONVERGED
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
 
 
-async def check_data_kept(store: Store, plan: Plan, state: StackState, *, is_rollback: bool) -> list[str]:
+async def check_data_kept(store: Store, plan: DeployPlan, state: StackState, *, is_rollback: bool) -> list[str]:
     """Return warnings about data that the plan would orphan. Raises FailedPrecondition if a remedy exists.
 
     A rollback is never refused, because it must always be possible.

@@ -15,7 +15,7 @@ from flota.specs.services.hooks import has_release_task
 from flota.specs.services.service_tasks import has_job_mode, is_scheduled
 from flota.specs.volumes.writers import written_storage
 from flota.stacks.changes import CREATE, REMOVE, dependency_wait
-from flota.stacks.plan import Plan
+from flota.stacks.plan import DeployPlan
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec
@@ -28,7 +28,7 @@ _STAGE_WORDS = {Gate.STAGE_RELEASE: "release command", Gate.STAGE_CANARY: "canar
 
 
 def in_release_order(
-    changes: Sequence[StackChange], plan: Plan, live: Mapping[str, Service], *, detach: bool
+    changes: Sequence[StackChange], plan: DeployPlan, live: Mapping[str, Service], *, detach: bool
 ) -> list[StackChange]:
     """Reorder the result of `deploy_changes`. `live` has the stack's services by name."""
     end = [change.action for change in changes].index(_RECORD)
@@ -77,7 +77,9 @@ def independent_first(rest: Sequence[StackChange], blocker: str) -> list[StackCh
 class _Order:
     """Builds the ordered changes of one release, and tracks the stage that each service has reached."""
 
-    def __init__(self, writes: Sequence[StackChange], plan: Plan, live: Mapping[str, Service], detach: bool) -> None:
+    def __init__(
+        self, writes: Sequence[StackChange], plan: DeployPlan, live: Mapping[str, Service], detach: bool
+    ) -> None:
         self._writes, self._live, self._detach = {change.name: change for change in writes}, live, detach
         steps = [step for step in plan.steps if step.kind == "service" and step.name in self._writes]
         unfinished = {name for name in self._writes if name in live and _is_unfinished(live[name])}

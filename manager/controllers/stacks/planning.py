@@ -30,7 +30,7 @@ from flota.stacks.difference import Baseline
 from flota.stacks.fingerprint import LABEL
 from flota.stacks.model import MAX_OBJECTS, Stack, StackState
 from flota.stacks.one_shots import run_once
-from flota.stacks.plan import Plan, plan
+from flota.stacks.plan import DeployPlan, plan
 from flota.stacks.records import CONVERGED, stack_of, unpack
 from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
 from flota.v1 import features
@@ -50,7 +50,7 @@ class Planned:
 
     stack: Stack
     state: StackState
-    plan: Plan
+    plan: DeployPlan
     warnings: list[str]
     # Whether this is a rollback to a revision that was deployed completely. See StackChange.has_run.
     has_run: bool = False
@@ -155,7 +155,7 @@ async def make_plan(
     leaves_jobs = rollback and since is None
     completed = {one.number for one in past if one.outcome in ("", CONVERGED) and not one.incomplete}
 
-    def work() -> Plan:
+    def work() -> DeployPlan:
         seen.tasks = {key: sum(map(is_wanted, filter(is_replica, own))) for key, own in tasks.items()}
         jobs = run_once(stack.services) & {key for key, one in state.services.items() if not is_scheduled(one)}
         seen.failed_jobs = {key for key in jobs if has_failed_for_good(state.services[key], tasks[key], nodes)}

@@ -25,7 +25,7 @@ from flota.manager.orchestrator.rebalance.tied_followers import requests_to_retu
 from flota.manager.orchestrator.relocation import begin
 from flota.manager.orchestrator.relocation_policy import starts_first
 from flota.manager.orchestrator.slots import World
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.scheduler.affinity import broken_affinities
 from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
 from flota.manager.scheduler.node_snapshot import snapshot_of
@@ -181,7 +181,7 @@ class Rebalancer(WatchLoop):
     def _has_turn(self, service: Service, now: float) -> bool:
         """Whether the service's earlier moves have passed their delay and their monitor time."""
         tasks = self._store.tasks.by("service", service.id)
-        calm = max((ran_since(task) for task in tasks if task.moves), default=0.0) + Plan.of(service).delay
+        calm = max((ran_since(task) for task in tasks if task.moves), default=0.0) + UpdatePlan.of(service).delay
         if calm > now:
             self._alarm = min(self._alarm, calm)
             return False
@@ -203,7 +203,7 @@ def _is_ready(task: Task) -> bool:
 
 def _batch_size(service: Service) -> int:
     """How many tasks of the service may be moved at the same time. Whatever the parallelism, not all of them stop."""
-    parallelism = Plan.of(service).parallelism or MAX_MOVES
+    parallelism = UpdatePlan.of(service).parallelism or MAX_MOVES
     return parallelism if starts_first(service) else min(parallelism, max(replicas_of(service) - 1, 1))
 
 

@@ -18,7 +18,7 @@ from flota.manager.orchestrator.rollout.gate_failure import failed
 from flota.manager.orchestrator.slots import Decision, World, drop, has_ended, new_slot_task
 from flota.manager.orchestrator.tasks import is_node_ready, with_traffic
 from flota.manager.orchestrator.update import update_status
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue, usual_run, why_failed
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
@@ -52,7 +52,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     usual = usual_run(service, tasks)
     for task in own:
         is_by_design = classify(task) is Phase.COMPLETED or (is_terminal(task) and (ran_for(task) or 0.0) >= usual)
-        period = max(Plan.of(service).trial, MONITOR_SECONDS) if is_by_design else math.inf
+        period = max(UpdatePlan.of(service).trial, MONITOR_SECONDS) if is_by_design else math.inf
         if monitor(task, period, world.now, since=0.0).result is Result.FAILED:
             return failed(service, f"{name_of(task)} {why_failed(task, world.node(task.node_id))}", task.id, world)
     live = [task for task in own if is_wanted(task) and _is_of_use(service, task, world)]
@@ -105,12 +105,12 @@ def _start(service: Service, live: list[Task], needed: int, world: World, decisi
     for task in live:
         if task.node_id and not is_node_ready(world.node(task.node_id)):
             decision.wake(world.now + _RECHECK_INTERVAL)
-        if task.on_trial and decision.has_started(task, Plan.of(service).trial, world):
+        if task.on_trial and decision.has_started(task, UpdatePlan.of(service).trial, world):
             decision.groups.append(Group(service.id, update=[with_traffic(task, world.now)]))
 
 
 def _wait_for_tasks(service: Service, starting: list[Task], world: World, decision: Decision) -> Service:
-    gate, plan = service.gate, Plan.of(service)
+    gate, plan = service.gate, UpdatePlan.of(service)
     if not gate.HasField("counted_since"):
         service = gate_status.telling(service, f"{_step(service)}: its tasks start", world.now)
     if not starting or update_status.is_paused(service):
@@ -144,7 +144,7 @@ def _count_requests(service: Service, ready: list[Task], world: World, decision:
     unconfirmed = [task for task in ready if not decision.has_confirmation(task, end, world)]
     if not unconfirmed:
         return _end_step(service, ready[0].id, world)
-    if is_overdue(service, end, Plan.of(service).deadline, world, decision):
+    if is_overdue(service, end, UpdatePlan.of(service).deadline, world, decision):
         task = unconfirmed[0]
         return failed(service, f"{name_of(task)} was not confirmed as running by its node", task.id, world)
     return service

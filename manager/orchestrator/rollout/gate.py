@@ -7,7 +7,7 @@ from flota.manager.clock import timestamp
 from flota.manager.orchestrator.rollout import canary, gate_status, release_command
 from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.orchestrator.update import update_status
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.stalls import stall_for_others
 from flota.manager.orchestrator.update.verdicts import is_overdue
 from flota.manager.store import tasks_of
@@ -48,7 +48,7 @@ def _advance(service: Service, world: World, decision: Decision) -> Service:
         return _unless_new(gate_status.at_step(service, service.gate.step, "", world.now), world)
     if world.held and not release_command.has_begun(service, world) and not service.gate.HasField("counted_since"):
         service = gate_status.telling(service, f"waits for {world.held}", world.now)
-        stall = stall_for_others(service, Plan.of(service), world)
+        stall = stall_for_others(service, UpdatePlan.of(service), world)
         if is_overdue(service, stall.since, stall.limit, world, decision) and not update_status.is_paused(service):
             return release_command.fail(service, stall.reason, "", world, stall.cause)
         return service

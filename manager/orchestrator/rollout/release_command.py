@@ -14,7 +14,7 @@ from flota.manager.orchestrator.rollout.gate_failure import failed
 from flota.manager.orchestrator.slots import Decision, World, drop, new_slot_task
 from flota.manager.orchestrator.tasks import is_node_ready, is_over_for_good, make_command
 from flota.manager.orchestrator.update import update_status
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
 from flota.specs.rollout.lifecycle import should_run, was_assigned
@@ -48,7 +48,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
         return service
     if not all(is_over_for_good(other, world.node(other.node_id)) for other in world.in_slot(service.id, RELEASE_SLOT)):
         service = gate_status.telling(service, "waits for the previous release command to end", world.now)
-        limit = Plan.of(service).deadline + _timeout(service)
+        limit = UpdatePlan.of(service).deadline + _timeout(service)
         if is_overdue(service, seconds(service.gate.since), limit, world, decision):
             return fail(service, f"the previous release command has not ended within {duration(limit)}", "", world)
         return service
@@ -58,7 +58,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
 
 def fail(service: Service, failure: str, task_id: str, world: World, cause: Cause = TASK_FAILED) -> Service:
     """Pause or roll back the update. The failure action `continue` is treated as `pause`."""
-    rolls_back = Plan.of(service).action == UpdateConfig.FAILURE_ACTION_ROLLBACK
+    rolls_back = UpdatePlan.of(service).action == UpdateConfig.FAILURE_ACTION_ROLLBACK
     return failed(service, failure, task_id, world, cause, roll_back=rolls_back)
 
 
@@ -92,7 +92,7 @@ def _fault_of(service: Service, task: Task, world: World, decision: Decision) ->
         return "was lost with its node, and may have run"
     runs = task.HasField("running_since")
     since = seconds(task.running_since if runs else task.meta.created_at)
-    limit = _timeout(service) if runs else Plan.of(service).deadline
+    limit = _timeout(service) if runs else UpdatePlan.of(service).deadline
     if should_run(task) and not is_overdue(service, since, limit, world, decision):
         return ""
     if was_assigned(task) and not is_node_ready(node):

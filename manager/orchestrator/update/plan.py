@@ -15,7 +15,7 @@ _RATIO_ROUNDING = 1e-7
 
 
 @dataclass(frozen=True)
-class Plan:
+class UpdatePlan:
     """The effective update configuration. Times are in seconds, and a parallelism of 0 means unlimited."""
 
     parallelism: int
@@ -38,7 +38,7 @@ class Plan:
         return failed > 0 and failed / concerned > self.ratio + _RATIO_ROUNDING
 
     @classmethod
-    def of(cls, service: Service) -> "Plan":
+    def of(cls, service: Service) -> "UpdatePlan":
         """Return the service's update configuration, or its rollback configuration during a rollback."""
         rolling_back = is_rolling_back(service)
         spec = service.spec

@@ -12,7 +12,7 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.replacement import awaits_images, is_prepared, supports_standby
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.tasks import must_leave
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
 from flota.manager.store import ReadTables
@@ -52,7 +52,7 @@ def missing(service: Service, tables: ReadTables) -> set[str]:
 class Prefetch:
     """The state of the image prefetch, as seen by one update decision."""
 
-    def __init__(self, service: Service, plan: Plan, world: World) -> None:
+    def __init__(self, service: Service, plan: UpdatePlan, world: World) -> None:
         self._service, self._plan, self._world = service, plan, world
         self._missing = missing(service, world.tables)
         self._failed = answers(service).failed

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.slots import Decision, Slot, World
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_last_resort, is_up
 from flota.specs.rollout.monitoring import is_crash_looping, launched_at, stopped_at
 from flota.v1.listening_ports import has_open_target
@@ -17,7 +17,7 @@ from flota.v1.objects_pb2 import Service, Task
 _RECOVERY_TIME = 60.0
 
 
-def may_seek_peers(task: Task, slots: Iterable[Slot], plan: Plan, world: World, decision: Decision) -> bool:
+def may_seek_peers(task: Task, slots: Iterable[Slot], plan: UpdatePlan, world: World, decision: Decision) -> bool:
     """Whether a new task waits for ports or, while no replica is ready, has waited a while for its health check."""
     if classify(task) is not Phase.STARTING or not task.status.container.pid:
         return False

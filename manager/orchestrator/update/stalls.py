@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.slots import Slot, World
 from flota.manager.orchestrator.tasks import is_node_ready
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.update_status import Cause, is_under_way
 from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable, duration
 from flota.manager.store import tasks_of
@@ -37,7 +37,7 @@ def is_excluded(service: Service, slot: Slot, world: World) -> bool:
     return node is not None and not may_run_on(service.spec.task, node)
 
 
-def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, world: World) -> Stall | None:
+def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: UpdatePlan, world: World) -> Stall | None:
     """Return the reason why the update cannot start any slot in `to_do`, or None if it can."""
     began = seconds(service.update_status.started_at)
     if mode_of(service.spec) == "global" and all(is_excluded(service, slot, world) for slot in live):
@@ -60,7 +60,7 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     return Stall(reason, since, limit, RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE)
 
 
-def stall_for_others(service: Service, plan: Plan, world: World) -> Stall:
+def stall_for_others(service: Service, plan: UpdatePlan, world: World) -> Stall:
     """Return the stall of an update that is waiting for its dependencies."""
     # A running job that the service depends on extends the default deadline, but not an explicit deadline.
     progress = _last_progress(service, world, with_jobs=not service.spec.update.HasField("deadline"))

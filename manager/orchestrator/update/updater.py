@@ -35,7 +35,7 @@ from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
 from flota.manager.orchestrator.tasks import is_gone
 from flota.manager.orchestrator.update import quorum, update_status
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.prefetch import Prefetch
 from flota.manager.orchestrator.update.stalls import is_excluded, stall_of
 from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
@@ -115,7 +115,7 @@ class _Step:
     def __post_init__(self) -> None:
         service, live, world, decision = self.service, self.live, self.world, self.decision
         self.plan = replace(
-            Plan.of(service), usual_run=usual_run(service, world.tables.tasks.by("service", service.id))
+            UpdatePlan.of(service), usual_run=usual_run(service, world.tables.tasks.by("service", service.id))
         )
         self.prefetch = Prefetch(service, self.plan, world)
         judged = [(slot, verdict) for slot in live if (verdict := judge(service, slot, self.plan, world, decision))]
@@ -359,7 +359,7 @@ def _has_healthy_task(slot: Slot) -> bool:
     return any(map(is_up, slot.live))
 
 
-def _turn(slot: Slot, plan: Plan, world: World) -> tuple[bool, ...]:
+def _turn(slot: Slot, plan: UpdatePlan, world: World) -> tuple[bool, ...]:
     """The sort key for slots: the least reliable come first, and working slots on paused nodes last.
 
     A task in a crash loop runs part of the time, but is ranked as failing. Otherwise each new bad version could replace

@@ -18,7 +18,7 @@ from flota.manager.orchestrator.lost_nodes.replacing import lost_after
 from flota.manager.orchestrator.restart import STOP_TIMEOUT, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.tasks import is_node_ready, must_leave
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.volumes.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
@@ -80,14 +80,14 @@ class Verdict:
         return self.outcome in (Outcome.FAILED, Outcome.LATE)
 
 
-def first_new_task(service: Service, slot: Sequence[Task], plan: Plan | None = None) -> Task | None:
+def first_new_task(service: Service, slot: Sequence[Task], plan: UpdatePlan | None = None) -> Task | None:
     """Return the task that determines a slot's outcome in an unfinished update. `slot` is sorted oldest first."""
     if not is_open(service):
         return None
     began = seconds(service.update_status.started_at)
     new = [task for task in slot if seconds(task.meta.created_at) >= began and _is_of_new_version(service, task)]
     counted = [task for task in new if not _is_excused(service, task)]
-    if len(counted) > 1 and (plan := plan or Plan.of(service)).strict:
+    if len(counted) > 1 and (plan := plan or UpdatePlan.of(service)).strict:
         for task in counted:
             if classify(task) is not Phase.COMPLETED and _observe(service, task, plan, 0.0).result is Result.FAILED:
                 return task
@@ -95,7 +95,7 @@ def first_new_task(service: Service, slot: Sequence[Task], plan: Plan | None = N
 
 
 def usual_run(service: Service, tasks: Iterable[Task]) -> float:
-    """Return `Plan.usual_run`. Runs that end after a number of requests vary, so half of an earlier run is enough."""
+    """Return `UpdatePlan.usual_run`. Runs that end after a number of requests vary, so half an earlier run suffices."""
     crashed = (task for task in tasks if is_terminal(task) and classify(task) is Phase.FAILED and is_replica(task))
     # A program does not kill itself by design.
     runs = (
@@ -106,7 +106,7 @@ def usual_run(service: Service, tasks: Iterable[Task]) -> float:
     return min((min(run / 2, _LONG_RUN) for run in runs if run >= STABLE_AFTER), default=math.inf)
 
 
-def _observe(service: Service, task: Task, plan: Plan, now: float) -> Observation:
+def _observe(service: Service, task: Task, plan: UpdatePlan, now: float) -> Observation:
     strict = plan.strict and not (is_terminal(task) and (ran_for(task) or 0.0) >= plan.usual_run)
     return monitor(task, plan.monitor, now, strict=strict, since=seconds(service.update_status.retried_at))
 
@@ -124,7 +124,7 @@ def _is_excused(service: Service, task: Task) -> bool:
     return stopped_at(task) < seconds(service.update_status.retried_at) and not ended_as_expected(service, task)
 
 
-def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> Verdict | None:
+def judge(service: Service, slot: Slot, plan: UpdatePlan, world: World, decision: Decision) -> Verdict | None:
     """Return the slot's current outcome, or None if it has no task that the update must monitor."""
     task = first_new_task(service, slot.tasks, plan)
     if task is not None and (verdict := _judge_task(service, slot, task, plan, world, decision)):
@@ -142,7 +142,7 @@ def is_unproven(task: Task, period: float, at: float) -> bool:
     return bool(task.replaces) and monitor(task, period, at).result is not Result.PASSED
 
 
-def _inherited_task(service: Service, slot: Slot, plan: Plan, world: World) -> Task | None:
+def _inherited_task(service: Service, slot: Slot, plan: UpdatePlan, world: World) -> Task | None:
     """Return the slot's up-to-date task from an earlier attempt, if the task had not yet passed the monitor time.
 
     The task counts as part of this update's first batch.
@@ -159,7 +159,7 @@ def _inherited_task(service: Service, slot: Slot, plan: Plan, world: World) -> T
 
 
 def _judge_task(
-    service: Service, slot: Slot, task: Task, plan: Plan, world: World, decision: Decision
+    service: Service, slot: Slot, task: Task, plan: UpdatePlan, world: World, decision: Decision
 ) -> Verdict | None:
     if _is_excused(service, task):
         if is_wanted(task):
@@ -215,7 +215,7 @@ def _has_lost_task(slot: Slot, task: Task, world: World) -> bool:
     return not former or not (ended_by_itself(former[-1]) or former[-1].evicted or former[-1].status.lost)
 
 
-def _without_successor(service: Service, task: Task, plan: Plan, world: World, decision: Decision) -> Verdict:
+def _without_successor(service: Service, task: Task, plan: UpdatePlan, world: World, decision: Decision) -> Verdict:
     """Judge a lost task that has no replacement. A presumed-lost task resumes if its node returns in time."""
     node = world.node(task.node_id)
     if not is_presumed_lost(task) or is_terminal(task) or node is None or is_given_up(node):
@@ -224,7 +224,7 @@ def _without_successor(service: Service, task: Task, plan: Plan, world: World, d
     return Verdict(Outcome.LOST if is_overdue(service, since, limit, world, decision) else Outcome.AWAY, task)
 
 
-def deadline_while_unreachable(service: Service, plan: Plan, world: World) -> float:
+def deadline_while_unreachable(service: Service, plan: UpdatePlan, world: World) -> float:
     """Return the deadline for a slot whose node is unreachable.
 
     The new version is not at fault, so a short deadline is extended to wait for the node or a replacement task, unless
@@ -234,7 +234,7 @@ def deadline_while_unreachable(service: Service, plan: Plan, world: World) -> fl
     return plan.deadline if never else max(plan.deadline, UPDATE_DEADLINE_SECONDS)
 
 
-def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: Decision) -> Outcome | None:
+def proof_of(service: Service, task: Task, plan: UpdatePlan, world: World, decision: Decision) -> Outcome | None:
     """Return the outcome of a task that has run. None while it starts, or while its node cannot vouch for it."""
     if ended_as_expected(service, task):
         return Outcome.PROVEN
@@ -267,7 +267,7 @@ def is_overdue(service: Service, since: float, limit: float, world: World, decis
     return decision.has_passed(max(since + limit, world.leads_since + NEW_LEADER_GRACE), world)
 
 
-def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
+def in_words(verdict: Verdict, plan: UpdatePlan, world: World) -> str:
     """Return a human-readable description of a slot's failure."""
     task = verdict.task
     node = world.node(task.node_id)
@@ -303,7 +303,7 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
     return f"{name} did not start within {duration(plan.deadline)}: {short_name(task.status.state).lower()}, {note}"
 
 
-def _way_forward(task: Task, plan: Plan, world: World) -> str:
+def _way_forward(task: Task, plan: UpdatePlan, world: World) -> str:
     """A task that needs an old task's lock, or a peer of its own version, looks like a hung one. The user can tell."""
     tasks = list(filter(is_wanted, world.tables.tasks.by("service", task.service_id)))
     slots = len(set(map(place_of, filter(is_replica, tasks))))

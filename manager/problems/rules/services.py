@@ -7,7 +7,7 @@ from itertools import islice
 from flota.manager.availability import may_be_paused
 from flota.manager.clock import seconds
 from flota.manager.operations.statuses import status_of
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_service
 from flota.manager.problems.rules.deploys import failed_update_id
@@ -220,7 +220,7 @@ def _taken_by_update(service: Service) -> float:
     """Return how many replicas a rolling update may make unavailable. A canary makes none unavailable."""
     if not is_under_way(service) or service.gate.stage in (Gate.STAGE_CANARY, Gate.STAGE_WAITING):
         return 0
-    return Plan.of(service).parallelism or math.inf
+    return UpdatePlan.of(service).parallelism or math.inf
 
 
 def _is_running(view: View, task: Task) -> bool:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from flota.manager.clock import seconds
 from flota.manager.confirmations import is_confirmed
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.store import ReadTables
 from flota.manager.volumes.moves.groups import Group
 from flota.manager.volumes.moves.targets import name_of, slot_name
@@ -68,7 +68,7 @@ def _of_slot(
     if not wanted:
         # Either the restart policy allows no further attempt, or the slot was removed by scaling down.
         return _failure(failed[-1], "failed", move, tables) if failed and replicas_of(service) else None
-    task, plan = wanted[-1], Plan.of(service)
+    task, plan = wanted[-1], UpdatePlan.of(service)
     started = started_at(task, min(plan.trial, _MAX_MONITOR)) if task.node_id == move.target_id else math.inf
     timeout = plan.deadline if math.isfinite(plan.deadline) else UPDATE_DEADLINE_SECONDS
     if started < math.inf:

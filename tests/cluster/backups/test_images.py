@@ -13,7 +13,7 @@ from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, SaveVolumeReq
 from flota.v1.images_pb2 import HeldImages
 from flota.v1.local_pb2 import SaveImageMessage
 from flota.v1.objects_pb2 import Service
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 
 pytestmark = [pytest.mark.needs("restic"), pytest.mark.slow]
 BUILT, PULLED, DIGEST = (f"sha256:{digit * 64}" for digit in "123")
@@ -32,7 +32,7 @@ class Node:
 
 
 async def test_an_image_is_uploaded_once_and_stays_in_backups_after_its_node_loses_it(tmp_path):
-    swarm, node, holders = Cluster(), Node(), ImageHolders(Random(1), lambda node_id: "192.0.2.1")
+    swarm, node, holders = ControlPlane(), Node(), ImageHolders(Random(1), lambda node_id: "192.0.2.1")
     node_id = await swarm.begin()
     for name, digest in (("built", BUILT), ("pulled", DIGEST)):
         spec = {"annotations": {"name": name}, "task": {"container": {"image": f"{name}@{digest}"}}}

@@ -10,7 +10,7 @@ from flota.base.restic.repository import Repository, choose
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.v1.backups_pb2 import BackupRepository, BackupStatus, SaveVolumeRequest
 from flota.v1.types_pb2 import VolumeHistory
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 
 pytestmark = pytest.mark.needs("restic")
 
@@ -22,7 +22,7 @@ async def test_the_last_backup_is_chosen_after_the_clock_was_set_back(tmp_path, 
     restic, wrapper = shutil.which("restic"), tmp_path / "restic"
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     wrapper.touch(0o755)
-    cluster, access = Cluster(), BackupRepository(url=str(tmp_path), password=b"secret")
+    cluster, access = ControlPlane(), BackupRepository(url=str(tmp_path), password=b"secret")
     await cluster.begin()
     for year in (2031, 2030):
         dated = f'case " $* " in *" backup "*) set -- "$@" --time "{year}-01-01 00:00:00";; esac'

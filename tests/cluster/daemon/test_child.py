@@ -25,7 +25,7 @@ def told(word: str) -> Callable[[], WorkerConfig]:
     return lambda: WorkerConfig(hostname=word)
 
 
-class World:
+class SupervisedChild:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.argv = [sys.executable, "-S", str(PROGRAM), str(directory)]
@@ -63,17 +63,17 @@ def alive(pid: int) -> bool:
 
 
 @pytest.fixture
-async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SupervisedChild]:
     # Give children enough time to exit gracefully, even on a busy machine.
     monkeypatch.setattr(processes, "_TIMEOUT", 60.0)
-    world = World(tmp_path)
+    world = SupervisedChild(tmp_path)
     yield world
     await world.child.stop()
     await world.child.discard_spare()
     assert not [pid for pid, _ in world.lines if alive(pid)]
 
 
-async def test_a_child_is_stopped_by_closing_its_stdin(world: World) -> None:
+async def test_a_child_is_stopped_by_closing_its_stdin(world: SupervisedChild) -> None:
     await world.child.start(told("well"))
     [(pid, _)] = world.lines
     assert world.child.running
@@ -87,7 +87,7 @@ async def test_a_child_is_stopped_by_closing_its_stdin(world: World) -> None:
         _ = world.child.channel
 
 
-async def test_a_dead_child_is_restarted_with_the_current_configuration(world: World) -> None:
+async def test_a_dead_child_is_restarted_with_the_current_configuration(world: SupervisedChild) -> None:
     word = "well"
     await world.child.start(lambda: WorkerConfig(hostname=word))
     word = "better"
@@ -99,14 +99,14 @@ async def test_a_dead_child_is_restarted_with_the_current_configuration(world: W
     assert world.child.error == ""
 
 
-async def test_a_failed_start_raises_the_childs_message_and_is_not_retried(world: World) -> None:
+async def test_a_failed_start_raises_the_childs_message_and_is_not_retried(world: SupervisedChild) -> None:
     with pytest.raises(ChildFailed, match=r"^there is no room$"):
         await world.child.start(told("refuse"))
     assert not world.child.wanted
     assert len(world.lines) == 1
 
 
-async def test_an_exit_before_readiness_is_reported_with_its_status(world: World) -> None:
+async def test_an_exit_before_readiness_is_reported_with_its_status(world: SupervisedChild) -> None:
     with pytest.raises(ChildFailed, match=r"^the worker process ended before it was ready \(exit status 7\)$"):
         await world.child.start(told("crash"))
 
@@ -119,7 +119,9 @@ async def test_a_missing_program_is_named_in_the_error(tmp_path: Path) -> None:
         await child.start(told("well"))
 
 
-async def test_ensure_running_retries_and_reports_the_last_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ensure_running_retries_and_reports_the_last_error(
+    world: SupervisedChild, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(supervisor, "_FIRST_PAUSE", 0.01)
     word = "refuse"
     await world.child.ensure_running(lambda: WorkerConfig(hostname=word))
@@ -132,7 +134,7 @@ async def test_ensure_running_retries_and_reports_the_last_error(world: World, m
     assert world.child.error == ""
 
 
-async def test_restarts_back_off_exponentially(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restarts_back_off_exponentially(world: SupervisedChild, monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
     sleep = asyncio.sleep
 
@@ -149,7 +151,7 @@ async def test_restarts_back_off_exponentially(world: World, monkeypatch: pytest
     assert pauses[:9] == pytest.approx([0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 10.0, 10.0])
 
 
-async def test_start_uses_the_prestarted_process(world: World) -> None:
+async def test_start_uses_the_prestarted_process(world: SupervisedChild) -> None:
     await world.child.prestart()
     spare = world.child._spare
     assert spare is not None
@@ -159,7 +161,7 @@ async def test_start_uses_the_prestarted_process(world: World) -> None:
     assert world.lines == [(spare.pid, "well")]
 
 
-async def test_a_spare_that_died_is_not_used(world: World) -> None:
+async def test_a_spare_that_died_is_not_used(world: SupervisedChild) -> None:
     await world.child.prestart()
     spare = world.child._spare
     assert spare is not None
@@ -169,7 +171,7 @@ async def test_a_spare_that_died_is_not_used(world: World) -> None:
     assert world.lines[0][0] != spare.pid
 
 
-async def test_reconfigure_keeps_the_process(world: World) -> None:
+async def test_reconfigure_keeps_the_process(world: SupervisedChild) -> None:
     await world.child.start(told("well"))
     await world.child.reconfigure(told("better"))
     assert [word for _, word in world.lines] == ["well", "better"]
@@ -178,26 +180,28 @@ async def test_reconfigure_keeps_the_process(world: World) -> None:
     assert (await world.until_lines(3))[2][1] == "better"
 
 
-async def test_a_failed_reconfiguration_raises_the_childs_message(world: World) -> None:
+async def test_a_failed_reconfiguration_raises_the_childs_message(world: SupervisedChild) -> None:
     await world.child.start(told("well"))
     with pytest.raises(ChildFailed, match="there is no room"):
         await world.child.reconfigure(told("refuse"))
 
 
 @pytest.mark.parametrize("word", ["deaf", "stubborn"])
-async def test_a_child_that_does_not_exit_is_killed(world: World, word: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_child_that_does_not_exit_is_killed(
+    world: SupervisedChild, word: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(processes, "_TIMEOUT", 0.2)
     await world.child.start(told(word))
     await world.child.stop()
     assert not alive(world.lines[0][0])
 
 
-async def test_excess_output_does_not_block_a_child(world: World) -> None:
+async def test_excess_output_does_not_block_a_child(world: SupervisedChild) -> None:
     await world.child.start(told("chatty"))
     await until((world.directory / "said").exists)
 
 
-async def test_a_start_fails_cleanly_if_the_pid_file_cannot_be_written(world: World) -> None:
+async def test_a_start_fails_cleanly_if_the_pid_file_cannot_be_written(world: SupervisedChild) -> None:
     (world.directory / "worker.pid").mkdir()
     with pytest.raises(ChildFailed, match="Is a directory"):
         await world.child.start(told("well"))
@@ -207,7 +211,7 @@ async def test_a_start_fails_cleanly_if_the_pid_file_cannot_be_written(world: Wo
     assert len(world.lines) == 1
 
 
-async def test_a_cancelled_start_leaves_no_process(world: World) -> None:
+async def test_a_cancelled_start_leaves_no_process(world: SupervisedChild) -> None:
     starting = asyncio.create_task(world.child.start(told("well")))
     await world.until_lines(1)
     starting.cancel()
@@ -232,7 +236,7 @@ async def test_children_exit_when_their_daemon_is_killed(tmp_path: Path) -> None
         "    await asyncio.sleep(3600)\n"
         "asyncio.run(main())\n"
     )
-    world = World(tmp_path)
+    world = SupervisedChild(tmp_path)
     daemon = spawn(sys.executable, "-c", owner, str(tmp_path), *world.argv, stdout=subprocess.PIPE)
     assert daemon.stdout is not None
     spare = int(await asyncio.to_thread(daemon.stdout.readline))

@@ -6,12 +6,12 @@ import grpc
 
 from flota.v1.control_pb2 import CreateConfigRequest
 from tests.cluster.problems.labs import table_lab
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 
 def test_the_nodes_take_tasks_from_the_new_leader(tmp_path):
-    with table_lab("managers", tmp_path) as lab, Swarm(lab) as swarm:
+    with table_lab("managers", tmp_path) as lab, LabSwarm(lab) as swarm:
 
         def leaders(via):
             with suppress(grpc.RpcError):

@@ -10,7 +10,7 @@ import pytest
 from flota.base.memory_budgets import PROGRAMS, PROXY
 from tests.cluster.memory_groups import memory_group
 from tests.cluster.reverse_proxy.swarms import HAPROXY, HOST, Visitor, asked
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 # Starts a leaking helper as the worker and the manager do, under a limit that is reached quickly.
@@ -28,7 +28,7 @@ print(done.output.strip(), done.code)
 @pytest.mark.needs("haproxy")
 def test_helpers_run_within_limits_that_are_restored(make_lab, monkeypatch):
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{HAPROXY}")
-    with Swarm(make_lab(1, 0)) as swarm:
+    with LabSwarm(make_lab(1, 0)) as swarm:
         m1, groups = swarm.lab.nodes["m1"], memory_group(swarm, "m1") / "flota-helpers"
         m1.flota("service", "create", "-d", "--name", "web", "--route", HOST, "busybox:latest", "httpd", "-f")
         wait_until(lambda: asked(Visitor(), m1.address, "/etc/hostname")[0] == 200, "the route answers")

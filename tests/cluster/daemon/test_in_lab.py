@@ -8,20 +8,20 @@ import pytest
 from flota.lab import Lab, LabNode
 from flota.v1.control_pb2 import ListTasksRequest
 from flota.v1.local_pb2 import InfoRequest
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 DAEMON = "[f]lota.node --"
 
 
 @pytest.fixture
-def machines(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
+def machines(make_lab: Callable[..., Lab]) -> Iterator[LabSwarm]:
     """m1 and w1, in no cluster yet."""
-    with Swarm(make_lab(1, 1, swarm=False)) as swarm:
+    with LabSwarm(make_lab(1, 1, swarm=False)) as swarm:
         yield swarm
 
 
-def begin(swarm: Swarm, *flags: str) -> tuple[LabNode, LabNode]:
+def begin(swarm: LabSwarm, *flags: str) -> tuple[LabNode, LabNode]:
     """Form a cluster of m1 and w1 without specifying an advertise address."""
     m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
     m1.flota("swarm", "init", *flags)
@@ -39,7 +39,7 @@ def containers(node: LabNode) -> list[str]:
     return processes(node, "^sleep 7777")
 
 
-def running_containers(swarm: Swarm, node: str) -> int:
+def running_containers(swarm: LabSwarm, node: str) -> int:
     """Return the worker's container count, or 0 if the worker does not respond."""
     try:
         return swarm.containers(node)
@@ -47,7 +47,7 @@ def running_containers(swarm: Swarm, node: str) -> int:
         return 0
 
 
-def run_service(swarm: Swarm, node: LabNode) -> list[str]:
+def run_service(swarm: LabSwarm, node: LabNode) -> list[str]:
     """Run two containers on a node, and return their PIDs."""
     swarm.lab.nodes["m1"].flota(
         "service", "create", "--detach", "--name", "web", "--replicas", "2",
@@ -57,7 +57,7 @@ def run_service(swarm: Swarm, node: LabNode) -> list[str]:
     return sorted(containers(node))
 
 
-def test_advertise_addresses_are_detected(machines: Swarm) -> None:
+def test_advertise_addresses_are_detected(machines: LabSwarm) -> None:
     m1, w1 = begin(machines)
     for name, node in machines.nodes().items():
         assert node.status.address == machines.lab.nodes[name].address
@@ -71,7 +71,7 @@ def test_advertise_addresses_are_detected(machines: Swarm) -> None:
     assert "Worker nodes can't be used to view or modify cluster state." in refused.stderr
 
 
-def test_an_interface_name_is_accepted_as_an_address(machines: Swarm) -> None:
+def test_an_interface_name_is_accepted_as_an_address(machines: LabSwarm) -> None:
     m1 = machines.lab.nodes["m1"]
     assert f" {m1.address}:4999" in m1.flota("swarm", "init", "--advertise-addr", "eth0", "--listen-addr", "eth0:4999")
     m1.flota("swarm", "leave", "--force")
@@ -80,7 +80,7 @@ def test_an_interface_name_is_accepted_as_an_address(machines: Swarm) -> None:
     assert f"multiple addresses on interface eth0 ({m1.address}, 192.0.2.77) - specify one with" in refused.stderr
 
 
-def test_containers_survive_a_daemon_restart(machines: Swarm) -> None:
+def test_containers_survive_a_daemon_restart(machines: LabSwarm) -> None:
     _, w1 = begin(machines)
     before, tasks = run_service(machines, w1), {task.id for task in machines.tasks("web")}
     [daemon] = processes(w1, DAEMON)
@@ -97,7 +97,7 @@ COUNT = "i=0; while true; do echo $i; i=$((i+1)); sleep 0.5; done"
 END = "while ! test -e /door/open; do sleep 0.1; done; exit 7"
 
 
-def test_fifty_containers_outlive_a_killed_daemon(machines: Swarm) -> None:
+def test_fifty_containers_outlive_a_killed_daemon(machines: LabSwarm) -> None:
     """The containers keep their PIDs, and no log line or exit code is lost while the daemon is down."""
     # A killed daemon announces nothing, and these tasks have no network on which they could answer probes.
     m1, w1 = begin(machines, "--dispatcher-heartbeat", "30s")
@@ -131,7 +131,7 @@ def test_fifty_containers_outlive_a_killed_daemon(machines: Swarm) -> None:
         assert said
 
 
-def test_a_node_that_leaves_stops_its_containers(machines: Swarm) -> None:
+def test_a_node_that_leaves_stops_its_containers(machines: LabSwarm) -> None:
     m1, w1 = begin(machines)
     assert len(run_service(machines, w1)) == 2
     assert w1.flota("swarm", "leave", "--force") == "Node left the swarm.\n"
@@ -144,7 +144,7 @@ def test_a_node_that_leaves_stops_its_containers(machines: Swarm) -> None:
     wait_until(lambda: machines.running("web")["w1"] == 2, "its tasks run there again", 60)
 
 
-def test_a_worker_with_containers_is_promoted_and_demoted(machines: Swarm) -> None:
+def test_a_worker_with_containers_is_promoted_and_demoted(machines: LabSwarm) -> None:
     m1, w1 = begin(machines)
     before = run_service(machines, w1)
     m1.flota("node", "promote", "w1")
@@ -164,7 +164,7 @@ def test_a_worker_with_containers_is_promoted_and_demoted(machines: Swarm) -> No
     wait_until(lambda: processes(w1, "[f]lota.manager") == [], "no manager process is left")
 
 
-def test_a_killed_manager_process_is_restarted(machines: Swarm) -> None:
+def test_a_killed_manager_process_is_restarted(machines: LabSwarm) -> None:
     m1, _ = begin(machines)
     [manager] = processes(m1, "[f]lota.manager")
     m1.exec(["kill", "-KILL", manager])
@@ -172,7 +172,7 @@ def test_a_killed_manager_process_is_restarted(machines: Swarm) -> None:
     wait_until(lambda: machines.ready() == {"m1", "w1"}, "both nodes are READY")
 
 
-def test_a_removed_node_reports_its_removal_and_can_rejoin(machines: Swarm) -> None:
+def test_a_removed_node_reports_its_removal_and_can_rejoin(machines: LabSwarm) -> None:
     m1, w1 = begin(machines)
     before = machines.nodes()["w1"].id
     m1.flota("node", "rm", "--force", "w1")
@@ -188,7 +188,7 @@ def test_a_removed_node_reports_its_removal_and_can_rejoin(machines: Swarm) -> N
     assert machines.nodes()["w1"].id != before
 
 
-def test_a_worker_without_managers_reports_it_and_keeps_its_containers(machines: Swarm) -> None:
+def test_a_worker_without_managers_reports_it_and_keeps_its_containers(machines: LabSwarm) -> None:
     _, w1 = begin(machines)
     run_service(machines, w1)
     machines.lab.kill("m1")
@@ -207,7 +207,7 @@ def test_a_worker_without_managers_reports_it_and_keeps_its_containers(machines:
     assert len(containers(w1)) == 2
 
 
-def test_a_node_is_ready_at_its_new_address_after_a_restart(machines: Swarm) -> None:
+def test_a_node_is_ready_at_its_new_address_after_a_restart(machines: LabSwarm) -> None:
     _, w1 = begin(machines)
     number = int(w1.address.rpartition(".")[2]) + 100
     moved = f"{w1.address.rpartition('.')[0]}.{number}"

@@ -44,7 +44,7 @@ with socket.create_connection(("127.0.0.1", port), 120) as one:
 
 
 @dataclass
-class Scene:
+class LabWithLaptop:
     lab: Lab
     laptop: Laptop
 
@@ -69,10 +69,10 @@ class Scene:
 
 
 @pytest.fixture(scope="module")
-def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
+def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LabWithLaptop]:
     folder = tmp_path_factory.mktemp("laptop")
     with lab_up(3, 2, sites=["home=w2"]) as lab, laptop_of(lab, folder) as laptop:
-        scene = Scene(lab, laptop)
+        scene = LabWithLaptop(lab, laptop)
         (folder / "key").write_text("hidden")
         scene.root("network", "create", "net")
         scene.root("secret", "create", "key", str(folder / "key"))
@@ -86,7 +86,7 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
         yield scene
 
 
-def test_run_uses_the_services_settings_and_returns_all_output_and_the_exit_status(scene: Scene) -> None:
+def test_run_uses_the_services_settings_and_returns_all_output_and_the_exit_status(scene: LabWithLaptop) -> None:
     script = "echo $COLOUR $(cat /run/secrets/key) $(cat); ping -c1 -W1 shop_web 2>&1 | grep -c bad; seq 30000; exit 7"
     done = scene.ann("run", "-i", "shop_web", "sh", "-c", script, input="typed")
     assert (done.returncode, done.stderr) == (7, "")
@@ -99,7 +99,7 @@ def test_run_uses_the_services_settings_and_returns_all_output_and_the_exit_stat
 
 
 @pytest.mark.parametrize("words", ["exec", "run", "debug --image busybox"])
-def test_exec_run_and_debug_share_their_options_and_exit_statuses(scene: Scene, words: str) -> None:
+def test_exec_run_and_debug_share_their_options_and_exit_statuses(scene: LabWithLaptop, words: str) -> None:
     script = "echo $COLOUR $(id -u) $PWD; seq 200000"
     cut_off = f"flota -c ann {words} -e COLOUR=blue -u 0 -w /tmp shop_web -- sh -c '{script}' | head -n1"
     piped = scene.laptop.node.run([*scene.laptop.env, "bash", "-o", "pipefail", "-c", cut_off], "", 180)
@@ -110,7 +110,7 @@ def test_exec_run_and_debug_share_their_options_and_exit_statuses(scene: Scene, 
     assert scene.ann(*words.split(), "shop_web", "/etc/passwd").returncode == 126
 
 
-def test_run_names_the_images_entrypoint_and_can_replace_it(scene: Scene, tmp_path: Path) -> None:
+def test_run_names_the_images_entrypoint_and_can_replace_it(scene: LabWithLaptop, tmp_path: Path) -> None:
     (tmp_path / "Dockerfile").write_text('FROM busybox:latest\nENTRYPOINT ["echo", "got"]\n')
     scene.lab.nodes["w2"].flota("image", "build", "-t", "wrapped", str(tmp_path))
     scene.root(*CREATE, *QUICK, "--name=shop_wrapped", "--replicas=0", "wrapped")
@@ -121,7 +121,7 @@ def test_run_names_the_images_entrypoint_and_can_replace_it(scene: Scene, tmp_pa
     assert (done.stdout, done.stderr) == ("/\n", "")
 
 
-def test_cp_copies_a_tree_there_and_back(scene: Scene) -> None:
+def test_cp_copies_a_tree_there_and_back(scene: LabWithLaptop) -> None:
     tree, back, content = scene.laptop.directory / "tree", scene.laptop.directory / "back", os.urandom(3_000_001)
     tree.mkdir()
     (tree / "large").write_bytes(content)
@@ -135,7 +135,7 @@ def test_cp_copies_a_tree_there_and_back(scene: Scene) -> None:
     assert scene.ann("cp", "shop_web:/proc/1/root/etc/passwd", str(back)).returncode == 1
 
 
-def test_run_has_a_volume_only_while_its_writer_is_stopped(scene: Scene) -> None:
+def test_run_has_a_volume_only_while_its_writer_is_stopped(scene: LabWithLaptop) -> None:
     without = scene.ann("run", "shop_db", "test", "!", "-e", "/data")
     assert without.returncode == 0
     assert "volume data is not mounted" in without.stderr
@@ -148,7 +148,7 @@ def test_run_has_a_volume_only_while_its_writer_is_stopped(scene: Scene) -> None
     wait_until(lambda: "shop_db.run-1, which has volume" in scene.root("service", "explain", "shop_db"), "it waits")
 
 
-def test_debug_shares_the_tasks_processes_network_and_user(scene: Scene) -> None:
+def test_debug_shares_the_tasks_processes_network_and_user(scene: LabWithLaptop) -> None:
     ours, theirs = pty.openpty()
     argv = [*scene.laptop.env, "flota", "-c", "ann", "debug", "shop_web.1", "--image", "busybox"]
     node = scene.laptop.node
@@ -167,7 +167,7 @@ def test_debug_shares_the_tasks_processes_network_and_user(scene: Scene) -> None
     assert scene.ann("exec", "shop_web.1", "true").returncode == 0
 
 
-def test_forward_survives_resets_and_task_replacement_and_passes_half_closes(scene: Scene) -> None:
+def test_forward_survives_resets_and_task_replacement_and_passes_half_closes(scene: LabWithLaptop) -> None:
     running, port = scene.forward("ann", "0:80")
     assert scene.sends(port, 0)
     assert scene.sends(port, 16)
@@ -183,7 +183,7 @@ def test_forward_survives_resets_and_task_replacement_and_passes_half_closes(sce
     assert re.search(r"Forward +shop_web:80 +done", scene.root("audit", "--user", "ann"))
 
 
-def test_psql_connects_with_tls_twenty_times(scene: Scene) -> None:
+def test_psql_connects_with_tls_twenty_times(scene: LabWithLaptop) -> None:
     """PostgreSQL resets a connection after TLS has ended."""
     for name in ("m2", "w2"):
         scene.lab.nodes[name].flota("image", "load", "-i", str(image.archive()))
@@ -210,7 +210,7 @@ def test_psql_connects_with_tls_twenty_times(scene: Scene) -> None:
             os.killpg(forward.pid, signal.SIGKILL)
 
 
-def test_ctrl_c_reaches_a_command_that_has_a_terminal_but_no_input(scene: Scene) -> None:
+def test_ctrl_c_reaches_a_command_that_has_a_terminal_but_no_input(scene: LabWithLaptop) -> None:
     script = "trap 'exit 5' INT; echo ready; while :; do sleep 0.1; done"
     command = scene.laptop.start("-c", "ann", "run", "-t", "shop_web", "sh", "-c", script)
     wait_until(lambda: "ready" in command.output, "the command runs", 60)
@@ -219,7 +219,7 @@ def test_ctrl_c_reaches_a_command_that_has_a_terminal_but_no_input(scene: Scene)
 
 
 @pytest.mark.parametrize("words", ["debug stalled.1 --image busybox -- yes", "exec -t stalled.1 yes"])
-def test_a_client_that_does_not_read_does_not_block_task_removal(scene: Scene, words: str) -> None:
+def test_a_client_that_does_not_read_does_not_block_task_removal(scene: LabWithLaptop, words: str) -> None:
     """The client stalls as with `| less`. A PID namespace ends only when all its processes are reaped."""
     scene.root(*CREATE, *QUICK, "--name=stalled", "busybox", "sleep", "1d")
     scene.root("service", "scale", "stalled=1")
@@ -243,7 +243,7 @@ def test_a_client_that_does_not_read_does_not_block_task_removal(scene: Scene, w
             os.killpg(client.pid, signal.SIGKILL)
 
 
-def test_a_command_is_killed_instead_of_seeing_eof_when_its_client_dies(scene: Scene) -> None:
+def test_a_command_is_killed_instead_of_seeing_eof_when_its_client_dies(scene: LabWithLaptop) -> None:
     argv = [*scene.laptop.env, "flota", "-c", "ssh", "run", "-i", "shop_web", "sh", "-c", "echo reading; cat"]
     node = scene.laptop.node
     with subprocess.Popen(
@@ -260,7 +260,7 @@ def test_a_command_is_killed_instead_of_seeing_eof_when_its_client_dies(scene: S
     wait_until(lambda: re.search(killed, scene.root("service", "ps", "--no-trunc", "shop_web")), "it is killed", 60, 1)
 
 
-def test_run_and_forward_survive_a_leader_failover(scene: Scene) -> None:
+def test_run_and_forward_survive_a_leader_failover(scene: LabWithLaptop) -> None:
     _, port = scene.forward("ann", "0:80")
     script = "echo before $(hostname); until [ -e /tmp/go ]; do echo waiting $((n += 1)); sleep 0.1; done; echo after"
     command = scene.laptop.start("-c", "ann", "run", "shop_web", "sh", "-c", script)

@@ -8,7 +8,7 @@ from flota.lab import Lab
 from flota.v1.control_pb2 import ListServicesRequest
 from flota.v1.types_pb2 import UpdateStatus
 from tests.cluster.memory_groups import memory_group
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 MEMORY = 512_000_000
@@ -16,18 +16,18 @@ SERVICES = 10
 
 
 @pytest.fixture
-def small(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
+def small(make_lab: Callable[..., Lab]) -> Iterator[LabSwarm]:
     """m1, in no cluster yet. Its daemon is not forked: a fork shares memory with the lab launcher."""
-    with Swarm(make_lab(1, 0, swarm=False, forked=False)) as swarm:
+    with LabSwarm(make_lab(1, 0, swarm=False, forked=False)) as swarm:
         yield swarm
 
 
-def updated(swarm: Swarm) -> int:
+def updated(swarm: LabSwarm) -> int:
     services = swarm.control("m1").ListServices(ListServicesRequest(), timeout=60).services
     return sum(one.update_status.state == UpdateStatus.STATE_COMPLETED for one in services)
 
 
-def test_a_manager_with_ten_small_services_fits_in_512_mb(small: Swarm) -> None:
+def test_a_manager_with_ten_small_services_fits_in_512_mb(small: LabSwarm) -> None:
     group = memory_group(small, "m1")
     is_unified = (group / "memory.max").exists()
     (group / ("memory.max" if is_unified else "memory.limit_in_bytes")).write_text(str(MEMORY))

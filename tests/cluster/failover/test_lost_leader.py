@@ -9,7 +9,7 @@ import pytest
 
 from tests.cluster.failover import deploys, pagers, schedules, volumes
 from tests.cluster.failover.stages import Stage
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 OPERATIONS = (
@@ -31,7 +31,7 @@ def leader(swarm):
 @pytest.mark.needs("git", "restic")
 def test_operations_continue_under_the_next_leader(make_lab, tmp_path):
     lab = make_lab(3, 1)
-    with Swarm(lab) as swarm, ExitStack() as stack, ThreadPoolExecutor(len(OPERATIONS)) as pool:
+    with LabSwarm(lab) as swarm, ExitStack() as stack, ThreadPoolExecutor(len(OPERATIONS)) as pool:
         waiting = {stack.enter_context(closing(operation(swarm, tmp_path))): Stage.PREPARE for operation in OPERATIONS}
 
         def run(stage):

@@ -7,7 +7,7 @@ from pathlib import Path
 from flota.v1.following_pb2 import ListFollowedStacksRequest
 from tests.cluster import forking
 from tests.cluster.git_sync.repository import Repository
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 COMPOSE = """
@@ -27,7 +27,7 @@ FIRST = {
 class Shop:
     """The stack `shop`, which follows a git repository on w1 with an operator's rights."""
 
-    def __init__(self, swarm: Swarm, folder: Path, *flags: str) -> None:
+    def __init__(self, swarm: LabSwarm, folder: Path, *flags: str) -> None:
         self.swarm, self.folder, self.via = swarm, folder, "m1"
         self.repository, server = Repository(folder / "served/shop"), swarm.lab.nodes["w1"]
         base = f"--base-path={folder / 'served'}"

@@ -12,7 +12,7 @@ from flota.v1.types_pb2 import UpdateStatus
 from tests.cluster.git_sync.repository import Repository
 from tests.cluster.git_sync.shop import COMPOSE, FIRST, Shop
 from tests.cluster.images.registry import Registry
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.unit.worker.images.making import MadeImage, tar
 
@@ -73,7 +73,7 @@ def check_image_is_kept_from_another_stack(shop: Shop) -> None:
 
 
 def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
-    with Swarm(make_lab(1, 1)) as swarm:
+    with LabSwarm(make_lab(1, 1)) as swarm:
         shop = Shop(swarm, tmp_path)
         first = shop.repository.commit(FIRST)
         refused = shop.as_operator("stack", "follow", "shop", "--git", shop.url, "--branch", "nope")
@@ -141,7 +141,7 @@ def test_a_new_digest_is_deployed_and_a_bad_one_is_rolled_back_once(make_lab, tm
     (tmp_path / "registries.conf").write_text(f'[[registry]]\nlocation = "{registry.address}"\ninsecure = true\n')
     registry.start()
     try:
-        with Swarm(lab) as swarm:
+        with LabSwarm(lab) as swarm:
 
             def has(digest: str, state: int) -> bool:
                 found = swarm.control().GetService(GetServiceRequest(service_id="web"), timeout=30).service

@@ -13,7 +13,7 @@ from tests.cluster.backups.servers import sshd
 from tests.cluster.dashboard.scene import chromium, dashboard, visit
 from tests.cluster.git_sync.shop import Shop
 from tests.cluster.images.registry import PASSWORD, USER, Registry
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.unit.worker.images.making import MadeImage, tar
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("git"), pytest.mark.slow]
@@ -28,7 +28,7 @@ def test_ssh_and_a_private_registry(make_lab, tmp_path: Path, monkeypatch) -> No
     (tmp_path / "registries.conf").write_text(f'[[registry]]\nlocation = "{registry.address}"\ninsecure = true\n')
     registry.start()
     try:
-        with Swarm(lab) as swarm, sshd(lab.nodes["w1"], tmp_path):
+        with LabSwarm(lab) as swarm, sshd(lab.nodes["w1"], tmp_path):
             shop, image = Shop(swarm, tmp_path), f"{registry.address}/web:1"
             digest = registry.push(MadeImage([busybox._layer(busybox.executable())], compression="gzip"), "web:1")
             build = "{context: app, pull: true}"
@@ -64,7 +64,7 @@ def test_ssh_and_a_private_registry(make_lab, tmp_path: Path, monkeypatch) -> No
 
 
 def test_an_operators_build_is_isolated_from_the_node_and_other_builds(make_lab, tmp_path: Path) -> None:
-    with Swarm(make_lab(1, 1)) as swarm:
+    with LabSwarm(make_lab(1, 1)) as swarm:
         shop = Shop(swarm, tmp_path)
         cached = "FROM busybox:latest\nRUN --mount=type=cache,target=/c "
         secret = "RUN --mount=type=secret,id=a cat /run/secrets/a >/seen || true\n"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.git_sync.shop import Shop
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("git"), pytest.mark.slow]
@@ -30,7 +30,7 @@ LIBRARIES = [path for path in ("/usr", "/lib", "/lib64") if Path(path).exists()]
 
 
 def test_a_project_keeps_its_files_and_data(make_lab, tmp_path: Path) -> None:
-    with Swarm(make_lab(1, 1)) as swarm:
+    with LabSwarm(make_lab(1, 1)) as swarm:
         shop = Shop(swarm, tmp_path)
         folder, commit = shop.repository.folder, shop.repository.commit
         deploy = ("stack", "deploy", "-c", str(folder / "compose.yml"), "shop")

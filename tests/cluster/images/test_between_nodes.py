@@ -14,7 +14,7 @@ from flota.client.errors import ClientError
 from flota.client.session import connect
 from flota.client.stacks.building import references_of
 from flota.lab import Lab
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.needs import require
 
@@ -143,7 +143,7 @@ def runs_on_three(lab: Lab) -> None:
     """The images shop and debian:bookworm-slim, which only m1 has, run on the other nodes too."""
     m1 = lab.nodes["m1"]
     docker(m1.run_directory, "service", "create", "--name", "shop", "--mode", "global", "-d", "shop")
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         wait_until(lambda: len(swarm.running("shop")) == 3, "it runs on all three")
         (image,) = {task.spec.container.image for task in swarm.tasks("shop")}
     assert image.startswith("shop:latest@sha256:")
@@ -152,7 +152,7 @@ def runs_on_three(lab: Lab) -> None:
     # Create the service on a node that has no image of that name.
     done = lab.nodes["m3"].flota("service", "create", "--name", "again", "-d", "debian:bookworm-slim", "sleep", "1000")
     assert "Warning" not in done
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         wait_until(lambda: len(swarm.running("again")) == 1, "it runs")
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from flota.cli.main import main
 from tests.cluster.small_disks import small_disk
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 COMPOSE = """services:
@@ -30,7 +30,7 @@ def test_many_deploys_on_small_disks(make_lab, tmp_path, monkeypatch, capfd, dep
     m1 = lab.nodes["m1"]
     (tmp_path / "Dockerfile").write_text("FROM busybox\nCOPY data /\n")
     (tmp_path / "compose.yml").write_text(COMPOSE)
-    with small_disk(lab, "m1", "60m") as disk, small_disk(lab, "w1", "30m"), Swarm(lab) as swarm:
+    with small_disk(lab, "m1", "60m") as disk, small_disk(lab, "w1", "30m"), LabSwarm(lab) as swarm:
         wait_until(lambda: swarm.ready() == {"m1", "w1"}, "both nodes")
         fullest = 0.0
         for number in range(deploys):

@@ -12,7 +12,7 @@ from flota.worker.images.peer_transfer.offers import Wanted
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.registry import Registry
 from tests.unit.worker.images.making import MadeImage, docker_save, parts, sha256, tar
-from tests.unit.worker.images.nodes import Cluster, cluster
+from tests.unit.worker.images.nodes import ImageNodes, cluster
 
 __all__ = ["cluster"]
 
@@ -82,7 +82,7 @@ async def test_a_node_relays_private_layers_only_for_their_own_image(store: Imag
 
 
 async def test_a_pull_does_not_reuse_private_layers_of_a_copy_in_progress(
-    cluster: Cluster, registry: Registry, monkeypatch: pytest.MonkeyPatch
+    cluster: ImageNodes, registry: Registry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
     top = tar([("top", b"")])

@@ -24,7 +24,7 @@ from tests.cluster.images.proxy import Proxy, proxy
 from tests.cluster.images.registry import Registry, registry_auth
 from tests.cluster.images.serving import served
 from tests.unit.worker.images.making import MadeImage, sha256, tar
-from tests.unit.worker.images.nodes import Cluster
+from tests.unit.worker.images.nodes import ImageNodes
 
 pytestmark = pytest.mark.needs("root")
 
@@ -59,12 +59,12 @@ def way(filled: Registry) -> Iterator[Proxy]:
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+async def cluster(tmp_path: Path) -> AsyncIterator[ImageNodes]:
     async with AsyncExitStack() as stack:
-        yield Cluster(tmp_path, stack)
+        yield ImageNodes(tmp_path, stack)
 
 
-async def nodes(cluster: Cluster, *names: str) -> list[ImageStore]:
+async def nodes(cluster: ImageNodes, *names: str) -> list[ImageStore]:
     return [await cluster.node(name, next(_HOSTS), pull_limit=60) for name in names]
 
 
@@ -92,7 +92,7 @@ async def has_app(store: ImageStore, name: str) -> bool:
 
 @pytest.mark.parametrize("pinned", [True, False])
 async def test_all_nodes_unpack_a_layer_while_the_registry_serves_it_once(
-    cluster: Cluster, way: Proxy, pinned: bool
+    cluster: ImageNodes, way: Proxy, pinned: bool
 ) -> None:
     *stores, late = await nodes(cluster, "n1", "n2", "n3", "n4", "n5")
     name = f"{way.address}/app@{APP.digest}" if pinned else f"{way.address}/app:1"
@@ -109,14 +109,14 @@ async def test_all_nodes_unpack_a_layer_while_the_registry_serves_it_once(
     assert not any(any((store.layers_directory.parent / "partial").iterdir()) for store in stores)
 
 
-async def test_a_layer_that_two_images_share_is_served_once(cluster: Cluster, way: Proxy) -> None:
+async def test_a_layer_that_two_images_share_is_served_once(cluster: ImageNodes, way: Proxy) -> None:
     one, two = await nodes(cluster, "n1", "n2")
     await one.provide(f"{way.address}/app@{APP.digest}")
     await two.provide(f"{way.address}/other@{OTHER.digest}")
     assert served(way)[sha256(PACKED)] == len(PACKED)
 
 
-async def test_other_nodes_continue_when_the_first_node_cancels_its_pull(cluster: Cluster, way: Proxy) -> None:
+async def test_other_nodes_continue_when_the_first_node_cancels_its_pull(cluster: ImageNodes, way: Proxy) -> None:
     first, *others = await nodes(cluster, "n1", "n2", "n3")
     name = f"{way.address}/app@{APP.digest}"
     go_on = hold_half(way)
@@ -135,7 +135,7 @@ async def test_other_nodes_continue_when_the_first_node_cancels_its_pull(cluster
 
 @pytest.mark.parametrize("fault", ["another layer", "endless", "half and wrong", "silent", "slow"])
 async def test_a_pull_succeeds_despite_a_faulty_relaying_node(
-    cluster: Cluster, way: Proxy, fault: str, monkeypatch: pytest.MonkeyPatch
+    cluster: ImageNodes, way: Proxy, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relaying, "_FIRST_WINDOW", 0.3)
     asked = []
@@ -167,7 +167,7 @@ async def test_a_pull_succeeds_despite_a_faulty_relaying_node(
 
 
 async def test_without_a_leader_each_node_asks_the_registry(
-    cluster: Cluster, way: Proxy, monkeypatch: pytest.MonkeyPatch
+    cluster: ImageNodes, way: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def dead(*_: object) -> None:
         raise Unavailable("no manager can be reached")
@@ -181,7 +181,7 @@ async def test_without_a_leader_each_node_asks_the_registry(
     assert served(way)[sha256(PACKED)] == 2 * len(PACKED)
 
 
-async def test_a_node_gets_only_the_layers_of_an_image_that_it_may_have(cluster: Cluster, way: Proxy) -> None:
+async def test_a_node_gets_only_the_layers_of_an_image_that_it_may_have(cluster: ImageNodes, way: Proxy) -> None:
     (one,) = await nodes(cluster, "n1")
     await one.provide(f"{way.address}/app@{APP.digest}")
     address = cluster.leader.find(APP.id, "").holders[0].address
@@ -208,7 +208,7 @@ async def test_a_node_gets_only_the_layers_of_an_image_that_it_may_have(cluster:
 
 @pytest.mark.parametrize("pinned", [True, False])
 async def test_a_task_whose_credentials_have_expired_gets_its_image_from_another_node(
-    cluster: Cluster, guarded: Registry, pinned: bool
+    cluster: ImageNodes, guarded: Registry, pinned: bool
 ) -> None:
     guarded.push(APP, "private:1")
     name = f"{guarded.address}/private:1" + (f"@{APP.digest}" if pinned else "")

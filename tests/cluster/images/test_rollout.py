@@ -13,7 +13,7 @@ from flota.v1.types_pb2 import TaskState, UpdateStatus
 from tests.cluster.images.proxy import proxy
 from tests.cluster.images.registry import Registry
 from tests.cluster.images.serving import served
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.unit.worker.images.making import MadeImage, sha256, tar
 
@@ -32,7 +32,7 @@ def test_an_update_stops_no_task_before_all_nodes_have_the_image(
     monkeypatch.setenv("CONTAINERS_REGISTRIES_CONF", str(tmp_path / "registries.conf"))
     lab = make_lab(1, 2)
     assert lab.plan is not None
-    with proxy(registry.address, lab.plan.host_address) as way, Swarm(lab) as swarm:
+    with proxy(registry.address, lab.plan.host_address) as way, LabSwarm(lab) as swarm:
         (tmp_path / "registries.conf").write_text(f'[[registry]]\nlocation = "{way.address}"\ninsecure = true\n')
 
         def flota(line: str) -> None:

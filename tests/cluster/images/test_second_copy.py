@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -39,7 +39,7 @@ def test_an_image_outlives_the_node_that_built_it(make_lab: Callable[..., Lab], 
     wait_until(lambda: has(w2, app) and has(w2, tagged), "second copies again", step=0.5)
     assert not has(w2, private), "its service may not run there"
     m1.flota("service", "scale", "-d", "app=1", "tagged=1")
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         wait_until(lambda: swarm.running("app") and swarm.running("tagged"), "both run")
 
     m1.flota("swarm", "update", "--registry-mirror", "http://127.0.0.1:9", "--insecure-registry", "10.0.0.0/8")

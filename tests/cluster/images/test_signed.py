@@ -6,7 +6,7 @@ from flota.rpc.errors import InvalidArgument
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.registry import Registry, registry_auth
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.control.signatures import require
 from tests.unit.manager.control.specs import create_service
 from tests.unit.worker.images.making import MadeImage, directory, tar
@@ -16,7 +16,7 @@ IMAGE = MadeImage([tar([directory("etc")])], {"Cmd": ["here"]}, compression="gzi
 
 
 async def test_a_service_gets_an_image_that_was_signed(store: ImageStore, guarded: Registry) -> None:
-    cluster, key = Cluster(), SigningKey()
+    cluster, key = ControlPlane(), SigningKey()
     await cluster.begin()
     cluster.control._operations.registry = store
     digest = guarded.push(IMAGE, "signed:1")

@@ -7,7 +7,7 @@ from http.client import HTTPException
 import pytest
 
 from tests.cluster.labs import lab_up
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("journeys")
@@ -43,7 +43,7 @@ def swarm(machines):
     for node in machines.nodes.values():
         if not node.running:
             machines.start(node.name)
-    with Swarm(machines) as swarm:
+    with LabSwarm(machines) as swarm:
         wait_until(lambda: swarm.ready() == set(machines.nodes), "all nodes are ready")
         yield swarm
 

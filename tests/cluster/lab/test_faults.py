@@ -20,7 +20,7 @@ import pytest
 from flota.lab import Lab, LabNode
 from flota.v1.types_pb2 import NODE_STATE_READY
 from tests.cluster import forking
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 # Both tests are sensitive to other load on the machine.
@@ -44,7 +44,7 @@ SERVE = "echo hello > /tmp/index.html; exec httpd -f -p 80 -h /tmp"
 def test_a_service_responds_during_log_floods_and_a_fork_bomb(make_lab: Callable[..., Lab]) -> None:
     lab = make_lab(managers=1, workers=1)
     node = lab.nodes["w1"]
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         create(lab, "web", "--publish", "8080:80", "busybox", "sh", "-c", SERVE)
         wait_until(lambda: answers(node), "the service answers")
         before = traces(lab, node)
@@ -102,7 +102,7 @@ def test_cpu_bound_containers_delay_neither_commands_nor_container_starts(
     def typical(what: Callable[[], float]) -> float:
         return statistics.median(what() for _ in range(5))
 
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         log = ("--log-driver", "json-file", "--log-opt", f"max-size={LOG_SIZE}")
         busy = ("--replicas", str(count), *log, "busybox", "sh", "-c", program)
         flota(lab, "service", "create", "-d", "--name", "busy", *busy)
@@ -112,7 +112,7 @@ def test_cpu_bound_containers_delay_neither_commands_nor_container_starts(
         wait_until(lambda: typical(start) < 2, "a start within two")
 
 
-def beside_floods_and_a_bomb(lab: Lab, node: LabNode, swarm: Swarm) -> None:
+def beside_floods_and_a_bomb(lab: Lab, node: LabNode, swarm: LabSwarm) -> None:
     """Run log floods and a fork bomb on w1. Its service must respond, its session hold, and a new task start."""
     had = sessions_of(node)
     # Limit the CPU, so that other tests on this machine can continue.

@@ -24,7 +24,7 @@ from flota.v1.dispatcher_pb2 import WorkerReport
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 from tests.certificates import user_channel
 from tests.cluster.mesh.web import MOUNTS, STRICT
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 MESH = Path(__file__).parents[1] / "mesh"
@@ -128,7 +128,7 @@ def test_revoked_users_and_nodes_are_refused_and_no_request_is_lost(
                 "node rm": await refusals(m3, reports, lambda: m1.flota("node", "rm", "--force", "m3")),
             }
 
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         wait_until(lambda: swarm.running("web").total() == 3, "three tasks", 90)
         before = {task.id for task in swarm.tasks("web")}
         with requests(lab) as result:

@@ -11,7 +11,7 @@ from flota.v1.local_pb2 import ListImagesRequest
 from flota.v1.objects_pb2 import ManagerStatus
 from flota.v1.specs_pb2 import ContainerSpec, ReplicatedService, ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER, Annotations
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("lab")
@@ -29,7 +29,7 @@ def sleepers(name: str, replicas: int) -> CreateServiceRequest:
     )
 
 
-def test_node_roles_and_addresses_match_the_lab(swarm: Swarm) -> None:
+def test_node_roles_and_addresses_match_the_lab(swarm: LabSwarm) -> None:
     nodes = swarm.nodes()
     assert set(nodes) == {"m1", "m2", "m3", "w1", "w2"}
     assert {name for name, node in nodes.items() if node.role == NODE_ROLE_MANAGER} == {"m1", "m2", "m3"}
@@ -37,7 +37,7 @@ def test_node_roles_and_addresses_match_the_lab(swarm: Swarm) -> None:
         assert node.status.address == swarm.lab.nodes[name].address
 
 
-def test_every_node_has_the_same_busybox(swarm: Swarm) -> None:
+def test_every_node_has_the_same_busybox(swarm: LabSwarm) -> None:
     ids = set()
     for name in swarm.lab.nodes:
         images = swarm.agent(name).ListImages(ListImagesRequest(), timeout=60).images
@@ -45,12 +45,12 @@ def test_every_node_has_the_same_busybox(swarm: Swarm) -> None:
     assert len(ids) == 1
 
 
-def test_commands_run_on_nodes(swarm: Swarm) -> None:
+def test_commands_run_on_nodes(swarm: LabSwarm) -> None:
     listed = swarm.lab.nodes["m2"].flota("node", "ls", "--format", "{{.Hostname}} {{.Status}}")
     assert sorted(listed.splitlines()) == [f"{name} Ready" for name in ("m1", "m2", "m3", "w1", "w2")]
 
 
-def test_tasks_are_rescheduled_when_a_worker_loses_power(swarm: Swarm) -> None:
+def test_tasks_are_rescheduled_when_a_worker_loses_power(swarm: LabSwarm) -> None:
     swarm.control().CreateService(sleepers("web", 10), timeout=60)
     wait_until(lambda: swarm.running("web").total() == 10, "ten tasks")
     assert swarm.running("web")["w1"] == 2
@@ -66,7 +66,7 @@ def test_tasks_are_rescheduled_when_a_worker_loses_power(swarm: Swarm) -> None:
     assert sum(map(swarm.containers, swarm.lab.nodes)) == 10
 
 
-def test_a_leader_that_is_cut_off_is_replaced_and_comes_back(swarm: Swarm) -> None:
+def test_a_leader_that_is_cut_off_is_replaced_and_comes_back(swarm: LabSwarm) -> None:
     def leader(via: str) -> str:
         try:
             managers = {name: node.manager_status for name, node in swarm.nodes(via).items()}
@@ -103,7 +103,7 @@ def test_a_leader_that_is_cut_off_is_replaced_and_comes_back(swarm: Swarm) -> No
     )
 
 
-def test_every_partitioned_manager_reports_the_lost_quorum_and_the_remedy(swarm: Swarm) -> None:
+def test_every_partitioned_manager_reports_the_lost_quorum_and_the_remedy(swarm: LabSwarm) -> None:
     managers = ("m1", "m2", "m3")
 
     def refusal(via: str) -> str:
@@ -136,7 +136,7 @@ def test_a_crashed_daemon_adopts_its_containers_after_the_restart(make_lab: Call
     def processes(name: str) -> list[str]:
         return w1.exec(["pgrep", *(["-x"] if name == "sleep" else ["-f"]), name], check=False).stdout.split()
 
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         swarm.control().CreateService(sleepers("web", 4), timeout=60)
         wait_until(lambda: swarm.running("web") == {"m1": 2, "w1": 2}, "four tasks")
         tasks, sleeps, worker = {task.id for task in swarm.tasks("web")}, processes("sleep"), processes("flota.worker")
@@ -153,7 +153,7 @@ def test_a_crashed_daemon_adopts_its_containers_after_the_restart(make_lab: Call
 
 
 def test_a_single_node_lab_runs_tasks(make_lab: Callable[..., Lab]) -> None:
-    with Swarm(make_lab(1, 0)) as swarm:
+    with LabSwarm(make_lab(1, 0)) as swarm:
         assert swarm.ready() == {"m1"}
         swarm.control().CreateService(sleepers("web", 3), timeout=60)
         wait_until(lambda: swarm.running("web")["m1"] == 3, "three tasks")

@@ -13,7 +13,7 @@ from flota.lab import Lab
 from flota.v1.ids import container_id
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
 from tests.cluster import forking
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 FLOTA = [sys.executable, "-m", "flota.cli"]
@@ -43,7 +43,7 @@ class Cli:
 
 
 @pytest.fixture
-def cli(swarm: Swarm, lab: Lab) -> Cli:
+def cli(swarm: LabSwarm, lab: Lab) -> Cli:
     run = Cli(lab)
     created = run("m1", *CREATE, "web", "busybox", "sleep", "100000")
     assert created.returncode == 0, created.stderr
@@ -51,7 +51,7 @@ def cli(swarm: Swarm, lab: Lab) -> Cli:
     return run
 
 
-def test_exec_reaches_any_task_from_a_manager_and_only_local_tasks_from_a_worker(cli: Cli, swarm: Swarm) -> None:
+def test_exec_reaches_any_task_from_a_manager_and_only_local_tasks_from_a_worker(cli: Cli, swarm: LabSwarm) -> None:
     for via, node in (("m1", "w1"), ("m2", "m3")):
         done = cli(via, "exec", f"web.{node}", "sh", "-c", "hostname; exit 3")
         assert (done.returncode, done.stderr) == (3, "")
@@ -88,7 +88,7 @@ def test_exec_restores_the_terminal_settings(cli: Cli, lab: Lab) -> None:
         os.close(theirs)
 
 
-def test_stats_and_task_ls_top_inspect_and_kill(cli: Cli, swarm: Swarm) -> None:
+def test_stats_and_task_ls_top_inspect_and_kill(cli: Cli, swarm: LabSwarm) -> None:
     stats = cli("m2", "stats", "--no-stream", "--format", "json")
     assert (stats.returncode, stats.stderr) == (0, "")
     rows = [json.loads(line) for line in stats.stdout.splitlines()]
@@ -109,7 +109,7 @@ def test_stats_and_task_ls_top_inspect_and_kill(cli: Cli, swarm: Swarm) -> None:
     wait_until(replaced, "another task in its place")
 
 
-def test_any_manager_manages_the_volumes_of_any_node(swarm: Swarm, lab: Lab) -> None:
+def test_any_manager_manages_the_volumes_of_any_node(swarm: LabSwarm, lab: Lab) -> None:
     run = Cli(lab)
 
     def there(node: str) -> set[str]:
@@ -153,7 +153,7 @@ def test_any_manager_manages_the_volumes_of_any_node(swarm: Swarm, lab: Lab) -> 
     assert missing.stderr.startswith("flota: Error response from daemon: no such volume: kept")
 
 
-def test_logs_of_all_nodes_are_merged_by_timestamp(swarm: Swarm, lab: Lab) -> None:
+def test_logs_of_all_nodes_are_merged_by_timestamp(swarm: LabSwarm, lab: Lab) -> None:
     cli = Cli(lab)
     line = "for i in 1 2 3 4 5 6 7 8 9; do echo $i; sleep 0.05; done; sleep 100000"
     cli("m1", *CREATE, "say", "busybox", "sh", "-c", line)

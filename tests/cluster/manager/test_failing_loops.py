@@ -6,7 +6,7 @@ import pytest
 
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
 from tests.cluster.manager.faults import LoopFaults, lab_with_faults
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 STACK = """
@@ -39,7 +39,7 @@ def runs_version(swarm, version):
 @pytest.mark.slow
 def test_sessions_leadership_and_deploys_survive_a_failure_of_each_controller(tmp_path):
     faults = LoopFaults(tmp_path)
-    with lab_with_faults(2, 1, tmp_path) as lab, Swarm(lab) as swarm:
+    with lab_with_faults(2, 1, tmp_path) as lab, LabSwarm(lab) as swarm:
         m1 = lab.nodes["m1"]
 
         def deploy(version, *, as_stack=True):

@@ -15,14 +15,14 @@ from flota.lab.lab import LabNode
 from flota.rpc.auth import x509_facts
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.local_pb2 import InfoRequest
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 
 @pytest.mark.timeout(600)
 def test_the_root_is_replaced_while_services_run(make_lab: Callable[..., Lab]) -> None:
     lab = make_lab(managers=3, workers=1)
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         m2, m3 = lab.nodes["m2"], lab.nodes["m3"]
         # `sleep` ignores SIGTERM as PID 1, so a leaving node would wait for the whole grace period.
         brief = ["--replicas", "4", "--stop-grace-period", "1s"]
@@ -75,7 +75,7 @@ def test_the_root_is_replaced_while_services_run(make_lab: Callable[..., Lab]) -
         assert {task.id for task in on_m3} & tasks
 
 
-def renewed(swarm: Swarm, root: bytes) -> set[str]:
+def renewed(swarm: LabSwarm, root: bytes) -> set[str]:
     """Return the nodes that report a certificate issued by `root`."""
     return {name for name, node in swarm.nodes("m2").items() if x509_facts.is_issuer(root, node.description.tls_info)}
 
@@ -100,7 +100,7 @@ def followed(node: LabNode, *argv: str) -> Iterator["subprocess.Popen[str]"]:
 
 
 @pytest.mark.timeout(600)
-def test_exec_and_log_streams_survive_a_root_rotation(lab: Lab, swarm: Swarm) -> None:
+def test_exec_and_log_streams_survive_a_root_rotation(lab: Lab, swarm: LabSwarm) -> None:
     m1 = lab.nodes["m1"]
     m1.flota("service", "create", "--name", "count", "--replicas", "4", "--update-monitor", "100ms",
              "--stop-grace-period", "1s", "busybox", "sh", "-c", COUNT)  # fmt: skip

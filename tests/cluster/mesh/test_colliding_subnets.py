@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from flota.lab import Lab, LabNode
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("lab")]
@@ -43,7 +43,7 @@ def test_renumbering_stops_no_task(make_lab: Callable[..., Lab]) -> None:
     viewer = m1.flota("user", "create", "vera", "--role", "viewer", "--ci").strip()
     seen = w1.exec(["env", f"FLOTA_CREDENTIALS={viewer}", "flota", "doctor"], check=False)
     assert (seen.returncode, "flota swarm update --renumber" in seen.stdout) == (1, True)
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         [old] = swarm.tasks("web")
         former_vip = json.loads(m1.flota("service", "inspect", "web"))[0]["Endpoint"]["VirtualIPs"][0]["Addr"]
 
@@ -141,7 +141,7 @@ def test_bridge_shares_no_subnet_while_the_pool_fills(make_lab: Callable[..., La
     wait_until(lambda: holders("10.200.3.0/24") == ["bridge"], "bridge is at the pool's end")
     ask("containers/create?name=plain", "--json", json.dumps({"Image": "busybox", "Cmd": ["busybox", "sleep", "999"]}))
     ask("containers/plain/start", "-XPOST")
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         wait_until(lambda: swarm.nodes()["m1"].description.bridge_subnets, "the managers know")
         for name in ("one", "two"):
             m1.flota("network", "create", name)

@@ -17,7 +17,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
 from tests.cluster.labs import lab_up
 from tests.cluster.mesh.web import HERE
-from tests.cluster.swarm import TIMEOUT, Swarm
+from tests.cluster.swarm import TIMEOUT, LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("connectivity")]
@@ -56,8 +56,8 @@ def is_allowed(client: str, server: str, port: int, protocol: str) -> bool:
 
 
 @pytest.fixture(scope="module")
-def swarm() -> Iterator[Swarm]:
-    with lab_up(managers=1, workers=1) as lab, Swarm(lab) as swarm:
+def swarm() -> Iterator[LabSwarm]:
+    with lab_up(managers=1, workers=1) as lab, LabSwarm(lab) as swarm:
         m1 = lab.nodes["m1"]
         for node in lab.nodes.values():
             node.exec(["nft", "-f", "-"], input=CONFINE)
@@ -75,12 +75,12 @@ def swarm() -> Iterator[Swarm]:
         yield swarm
 
 
-def running(swarm: Swarm) -> list[Task]:
+def running(swarm: LabSwarm) -> list[Task]:
     wait_until(lambda: all(swarm.runs(name, 2) for name in SERVICES), "all tasks run", 90)
     return [task for name in SERVICES for task in swarm.tasks(name) if task.status.state == TASK_STATE_RUNNING]
 
 
-def check_matrix(swarm: Swarm) -> None:
+def check_matrix(swarm: LabSwarm) -> None:
     tasks, control = running(swarm), swarm.control()
     hostnames = {node.id: name for name, node in swarm.nodes().items()}
     networks = {one.id: one.spec for one in control.ListNetworks(ListNetworksRequest(), timeout=TIMEOUT).networks}
@@ -123,18 +123,18 @@ def check_matrix(swarm: Swarm) -> None:
         assert [line for lines in pool.map(differences, tasks) for line in lines] == []
 
 
-def refused_senders(swarm: Swarm) -> set[str]:
+def refused_senders(swarm: LabSwarm) -> set[str]:
     said = swarm.lab.nodes["m1"].flota("service", "explain", "shop_db")
     assert "may not enforce" not in said
     return set(re.findall(r"^refused: (\S+) to port \d+/(?:tcp|udp), \d+ packets?$", said, re.MULTILINE))
 
 
-def test_tasks_reach_exactly_the_allowed_addresses(swarm: Swarm) -> None:
+def test_tasks_reach_exactly_the_allowed_addresses(swarm: LabSwarm) -> None:
     check_matrix(swarm)
     assert refused_senders(swarm) == set(SERVICES) - {"shop_db"}
 
 
-def test_a_short_name_resolves_within_the_callers_stack(swarm: Swarm) -> None:
+def test_a_short_name_resolves_within_the_callers_stack(swarm: LabSwarm) -> None:
     def resolved(client: str, name: str) -> list[str]:
         script = f"import socket; print(*socket.gethostbyname_ex({name!r})[2])"
         return swarm.lab.nodes["m1"].flota("exec", client, "/usr/bin/python3", "-c", script).split()
@@ -143,7 +143,7 @@ def test_a_short_name_resolves_within_the_callers_stack(swarm: Swarm) -> None:
         assert resolved(f"{stack}_web", "db") == resolved(f"{stack}_web", f"{stack}_db") != []
 
 
-def test_allow_from_admits_short_lived_job_tasks(swarm: Swarm) -> None:
+def test_allow_from_admits_short_lived_job_tasks(swarm: LabSwarm) -> None:
     swarm.lab.nodes["m1"].flota(
         "service", "create", "--quiet", "--name", "shop_job", "--network", "shared", "--mode", "replicated-job",
         "--replicas", "100", "--max-concurrent", "8", "--restart-condition", "none",
@@ -153,7 +153,7 @@ def test_allow_from_admits_short_lived_job_tasks(swarm: Swarm) -> None:
     assert refused_senders(swarm) <= set(SERVICES)
 
 
-def test_the_policy_holds_during_and_after_updates(swarm: Swarm) -> None:
+def test_the_policy_holds_during_and_after_updates(swarm: LabSwarm) -> None:
     m1 = swarm.lab.nodes["m1"]
     knock = "while true; do nc -w 1 shop_db 80 </dev/null & usleep 100000; done"
     m1.flota("service", "create", "--quiet", "--name", "intruder", "--network", "shared", "--update-monitor", "0s",

@@ -10,25 +10,25 @@ import pytest
 from flota.lab import Lab
 from flota.v1.control_pb2 import ListNetworksRequest
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture
-def swarm(make_lab: Callable[..., object]) -> Iterator[Swarm]:
+def swarm(make_lab: Callable[..., object]) -> Iterator[LabSwarm]:
     """One manager and one worker, initialized and joined through the CLI."""
     lab: Lab = make_lab(1, 1, swarm=False)  # type: ignore[assignment]
     lab.nodes["m1"].flota("swarm", "init", "--encrypt-networks")
     token = lab.nodes["m1"].flota("swarm", "join-token", "-q", "worker").strip()
     lab.nodes["w1"].flota("swarm", "join", "--token", token, lab.nodes["m1"].address)
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         wait_until(lambda: swarm.ready() == {"m1", "w1"}, "both are READY", 60)
         yield swarm
 
 
-def test_tasks_reach_each_other(swarm: Swarm) -> None:
+def test_tasks_reach_each_other(swarm: LabSwarm) -> None:
     m1 = swarm.lab.nodes["m1"]
     m1.flota("network", "create", "--ipv6", "secret")
     what = ("--name", "all", "--network", "secret", "--mode", "global", "busybox", "sleep", "9999")
@@ -92,7 +92,7 @@ def test_tasks_reach_each_other(swarm: Swarm) -> None:
     }
 
 
-def test_published_ports_are_encrypted_between_nodes(swarm: Swarm) -> None:
+def test_published_ports_are_encrypted_between_nodes(swarm: LabSwarm) -> None:
     """m1 has no task, so it forwards requests to w1 through the tunnel, in packets that fit the MTU."""
     m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
     plain = "udp dport 4789 counter"

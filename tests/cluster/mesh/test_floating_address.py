@@ -9,20 +9,20 @@ from ipaddress import ip_interface
 import pytest
 
 from flota.lab import Lab
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture
-def swarm(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
+def swarm(make_lab: Callable[..., Lab]) -> Iterator[LabSwarm]:
     """One manager and two workers."""
-    with Swarm(make_lab(1, 2)) as swarm:
+    with LabSwarm(make_lab(1, 2)) as swarm:
         yield swarm
 
 
-def on(swarm: Swarm, name: str) -> set[str]:
+def on(swarm: LabSwarm, name: str) -> set[str]:
     """A node's own addresses, with prefix length."""
     links = json.loads(swarm.lab.nodes[name].exec(["ip", "-json", "address"]).stdout)
     return {f"{one['local']}/{one['prefixlen']}" for link in links for one in link["addr_info"] if "local" in one}
@@ -49,7 +49,9 @@ def page(address: str) -> bool:
         return False
 
 
-def test_the_floating_address_moves_when_its_node_is_lost(swarm: Swarm, record_property: Callable[..., None]) -> None:
+def test_the_floating_address_moves_when_its_node_is_lost(
+    swarm: LabSwarm, record_property: Callable[..., None]
+) -> None:
     lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
     own = next(ip_interface(one) for one in on(swarm, "m1") if one.startswith(f"{m1.address}/"))
     ip = str(own.network.broadcast_address - 9)
@@ -94,7 +96,7 @@ def test_the_floating_address_moves_when_its_node_is_lost(swarm: Swarm, record_p
 def test_the_floating_address_moves_when_the_leader_that_has_it_is_lost(
     make_lab: Callable[..., Lab], record_property: Callable[..., None]
 ) -> None:
-    with Swarm(make_lab(3, 0)) as swarm:
+    with LabSwarm(make_lab(3, 0)) as swarm:
         nodes = swarm.lab.nodes
         own = next(ip_interface(one) for one in on(swarm, "m1") if one.startswith(f"{nodes['m1'].address}/"))
         ip = str(own.network.broadcast_address - 9)
@@ -123,7 +125,7 @@ def test_the_floating_address_moves_when_the_leader_that_has_it_is_lost(
         wait_until(lambda: answers(ip), "the address answers from there")
 
 
-def leaders(swarm: Swarm) -> list[str]:
+def leaders(swarm: LabSwarm) -> list[str]:
     """Return the leader's line of `node ls`."""
     listed = swarm.lab.nodes["m1"].flota("node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}")
     return [line for line in listed.splitlines() if "Leader" in line]

@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.storm import checks, flows
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_flows_follow_their_tasks_and_none_is_cut(make_lab, tmp_path):
-    with Swarm(make_lab(1, 2)) as swarm:
+    with LabSwarm(make_lab(1, 2)) as swarm:
         storm = flows.FlowStorm(swarm, tmp_path, seed=1)
         storm.script = (flows.flush_rules, flows.restart_flota, flows.recreate_stack, flows.lose_node)
         storm.run(0, ())

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from flota.lab import Lab, LabNode
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("lab")
@@ -26,7 +26,7 @@ def test_a_full_network_grows_under_running_tasks(make_lab: Callable[..., Lab]) 
     w1.flota("swarm", "join", "--token", m1.flota("swarm", "join-token", "-q", "worker").strip(), m1.address)
     # An internal network has no default route, so a task needs explicit routes to the other subnets.
     m1.flota("network", "create", "--internal", "inner")
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         what = ("--network", "inner", "--stop-signal", "KILL", "busybox", "sleep", "9999")
         m1.flota("service", "create", "--detach", "--name", "web", "--replicas", "4", *what)
         wait_until(lambda: swarm.running("web").total() == 4, "the first run", 60)

@@ -15,7 +15,7 @@ from flota.lab.layout import ipv6_of
 from flota.node.process import read_pid_file
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
 from tests.cluster.mesh.web import PROGRAM, answers
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(300)
@@ -67,7 +67,7 @@ def test_services_and_containers_have_their_own_addresses_in_the_lan(make_lab: C
     m1.flota("service", "create", "--name", "web", *here, *web, *PROGRAM)
     m1.flota("service", "create", "--name", "other", *here, "--network", "lan", "busybox", "sleep", "999")
 
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
 
         def task_of(service: str) -> str:
             return next((one.id for one in swarm.tasks(service) if one.status.state == TASK_STATE_RUNNING), "")

@@ -15,7 +15,7 @@ import pytest
 from flota.lab import LabNode
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NODE_STATE_DOWN, TASK_STATE_RUNNING
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(300)
@@ -41,9 +41,9 @@ for name in itertools.cycle(("web", "new", "old", "tasks.web")):
 
 
 @pytest.fixture
-def swarm(make_lab: Callable[..., object]) -> Iterator[Swarm]:
+def swarm(make_lab: Callable[..., object]) -> Iterator[LabSwarm]:
     """One manager and two workers."""
-    with Swarm(make_lab(1, 2)) as swarm:  # type: ignore[arg-type]
+    with LabSwarm(make_lab(1, 2)) as swarm:  # type: ignore[arg-type]
         yield swarm
 
 
@@ -53,14 +53,14 @@ def ask(node: LabNode, task: Task, *names: str) -> dict[str, list[str] | str]:
     return found
 
 
-def addresses(swarm: Swarm, service: str) -> list[str]:
+def addresses(swarm: LabSwarm, service: str) -> list[str]:
     """Return the addresses of the service's running tasks on the network `back`."""
     tasks = [task for task in swarm.tasks(service) if task.status.state == TASK_STATE_RUNNING]
     return sorted(task.networks[0].addresses[0].partition("/")[0] for task in tasks)
 
 
 @pytest.mark.parametrize("seconds", [0, pytest.param(30, marks=pytest.mark.slow)])
-def test_all_names_resolve_correctly_after_a_partition(swarm: Swarm, seconds: int) -> None:
+def test_all_names_resolve_correctly_after_a_partition(swarm: LabSwarm, seconds: int) -> None:
     lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
     m1.flota("network", "create", "back")
 

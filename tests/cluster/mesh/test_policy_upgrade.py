@@ -9,7 +9,7 @@ import pytest
 from flota.lab import Lab
 from tests.cluster.mesh.sites import go_back
 from tests.cluster.mesh.web import PROGRAM, answers, own_address
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -19,7 +19,7 @@ def test_an_older_worker_gets_no_restricted_ports_or_tasks(make_lab: Callable[..
     lab = make_lab(1, 1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     go_back(lab, "w1", tmp_path)
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         ports = ["-p", "8080:80", "-p", f"published=8081,target=80,allow={own_address(m1.address)}"]
         create = [
             "flota",

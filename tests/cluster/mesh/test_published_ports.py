@@ -13,7 +13,7 @@ import pytest
 
 from flota.lab import Lab, LabError
 from tests.cluster.mesh.web import HEALTH, HERE, MOUNTS, PROGRAM, STRICT, answers, ask, own_address
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 # Allows for starting a lab and for an update that has its own timeout.
@@ -21,23 +21,23 @@ pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture
-def swarm(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
+def swarm(make_lab: Callable[..., Lab]) -> Iterator[LabSwarm]:
     """One manager and two workers."""
-    with Swarm(make_lab(1, 2)) as swarm:
+    with LabSwarm(make_lab(1, 2)) as swarm:
         yield swarm
 
 
-def create(swarm: Swarm, *flags: str, program: tuple[str, ...] = PROGRAM) -> None:
+def create(swarm: LabSwarm, *flags: str, program: tuple[str, ...] = PROGRAM) -> None:
     swarm.lab.nodes["m1"].flota("service", "create", "--detach", "--name", "web", *flags, *HEALTH, *program)
 
 
-def nft(swarm: Swarm, node: str) -> str:
+def nft(swarm: LabSwarm, node: str) -> str:
     """The node's maps of published ports."""
     maps = ("published", "published6", "local", "local6")
     return "".join(swarm.lab.nodes[node].exec(["nft", "list", "map", "inet", "flota", name]).stdout for name in maps)
 
 
-def test_every_node_answers_and_the_task_sees_the_client(swarm: Swarm) -> None:
+def test_every_node_answers_and_the_task_sees_the_client(swarm: LabSwarm) -> None:
     nodes = swarm.lab.nodes
     create(
         swarm, "--replicas", "1", "--hostname", "{{.Task.Slot}}", "--constraint", "node.role==worker",
@@ -88,7 +88,7 @@ def test_every_node_answers_and_the_task_sees_the_client(swarm: Swarm) -> None:
         wait_until(lambda name=name: "elements" not in nft(swarm, name), f"no port is left on {name}", 90)
 
 
-def test_the_ingress_network_is_replaced(swarm: Swarm) -> None:
+def test_the_ingress_network_is_replaced(swarm: LabSwarm) -> None:
     """Replace it through the Docker API with another subnet, and again through the CLI. Ports must keep working."""
     nodes = swarm.lab.nodes
     m1 = nodes["m1"]
@@ -123,7 +123,7 @@ def test_the_ingress_network_is_replaced(swarm: Swarm) -> None:
         wait_until(lambda node=node: answers(node.ipv6_address), f"{name} answers, by IPv6 too", 90)
 
 
-def test_an_update_under_load_loses_no_request(swarm: Swarm) -> None:
+def test_an_update_under_load_loses_no_request(swarm: LabSwarm) -> None:
     """500 requests a second: through every node's published port, and through the virtual addresses of a network.
 
     Half of them by IPv6.
@@ -181,7 +181,7 @@ def test_an_update_under_load_loses_no_request(swarm: Swarm) -> None:
         assert result["answers"]["v2"] > 0
 
 
-def test_same_node_and_sticky_balancing(swarm: Swarm) -> None:
+def test_same_node_and_sticky_balancing(swarm: LabSwarm) -> None:
     nodes = swarm.lab.nodes
     create(swarm, "--replicas", "3", "--hostname", "{{.Node.Hostname}}", "-p", "8080:80", "--balance", "same-node")
     wait_until(lambda: swarm.running("web").total() == 3, "web runs", 90)

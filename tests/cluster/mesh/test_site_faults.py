@@ -10,7 +10,7 @@ import pytest
 from flota.lab import Lab
 from flota.v1.node_reach import TUNNEL_RANGES
 from tests.cluster.mesh.sites import SERVER, WATCH, faults, go_back, on_the_wire
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -28,7 +28,7 @@ def serve_everywhere(lab: Lab) -> None:
     lab.nodes["m1"].flota("service", "create", "-q", "--name", "web", "--mode", "global", "-p", "8080:80", *SERVER)
 
 
-def unanswered(swarm: Swarm) -> set[tuple[str, str]]:
+def unanswered(swarm: LabSwarm) -> set[tuple[str, str]]:
     """Return the (source, destination) node pairs whose `web` tasks cannot ping each other."""
     names = {node.id: name for name, node in swarm.nodes().items()}
     tasks = {names[task.node_id]: task for task in swarm.tasks("web") if task.status.state == task.desired_state}
@@ -52,7 +52,7 @@ def test_a_node_without_wireguard_sends_no_plaintext_and_doctor_reports_the_caus
     serve_everywhere(lab)
     w2.exec(["sh", "-c", "mount --bind /dev/null $(command -v wg)"])
     lab.upgrade("w2", Path(sys.prefix))
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         apart = {("w2", "m1"), ("w2", "w1"), ("m1", "w2"), ("w1", "w2")}
         wait_until(lambda: unanswered(swarm) == apart, "only w2 is cut off, and its task runs on")
         for name in ("m1", "w2"):
@@ -80,7 +80,7 @@ def test_required_tunnels_isolate_a_worker_of_an_earlier_release(make_lab: MakeL
     m1.flota("swarm", "update", "--node-tunnels", "off")
     earlier = go_back(lab, "w1", tmp_path)
     serve_everywhere(lab)
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         tasks = {task.id for task in swarm.tasks("web")}
         wait_until(lambda: not unanswered(swarm), "plain VXLAN passes")
         turn_on = ["flota", "swarm", "update", "--node-tunnels", "required"]
@@ -111,7 +111,7 @@ def test_a_tunnel_blocked_in_one_direction_is_abandoned_before_its_session_expir
     m1, w1, w2 = lab.nodes.values()
     m1.flota("swarm", "update", "--node-tunnels", policy)
     serve_everywhere(lab)
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         wait_until(lambda: not unanswered(swarm) and not faults(m1, "network", "doctor"), "the tunnels pass")
         wall = "add table inet wall; add chain inet wall in { type filter hook input priority 0; }"
         w2.exec(["nft", f"{wall}; add rule inet wall in ip saddr {w1.address} udp dport 51822 drop"])
@@ -128,7 +128,7 @@ def test_nodes_behind_home_routers_fail_over_to_another_relay(make_lab: MakeLab)
     w1 = lab.nodes["w1"]
     homes = ("--mode", "global", "--constraint", "node.role==worker")
     lab.nodes["m1"].flota("service", "create", "-q", "--name", "web", *homes, *SERVER)
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         at_home = swarm.nodes()["w1"].id
         here, there = sorted(swarm.tasks("web"), key=lambda task: task.node_id != at_home)
     address = there.networks[0].addresses[0].partition("/")[0]
@@ -149,7 +149,7 @@ def test_a_node_behind_a_home_router_reboots_and_a_volume_moves_through_every_si
     lab = make_lab(1, 3, sites=["nat=w1", "home=w2,w3"])
     m1 = lab.nodes["m1"]
     serve_everywhere(lab)
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         wait_until(lambda: not unanswered(swarm), "every task reaches every other")
         before = {task.id for task in swarm.tasks("web")}
         lab.kill("w2")

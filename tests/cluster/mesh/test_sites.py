@@ -11,7 +11,7 @@ from flota.lab import Lab, machine, network
 from flota.v1.node_reach import tunnel_address_of
 from tests.cluster.labs import lab_up
 from tests.cluster.mesh.sites import SERVER, WATCH
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("sites")
@@ -20,8 +20,8 @@ MTUS = (1370, 1290)
 
 
 @pytest.fixture(scope="module")
-def sites() -> Iterator[Swarm]:
-    with lab_up(1, 4, sites=["nat=w1,w2", "home=w3", "home=w4"]) as lab, Swarm(lab) as swarm:
+def sites() -> Iterator[LabSwarm]:
+    with lab_up(1, 4, sites=["nat=w1,w2", "home=w3", "home=w4"]) as lab, LabSwarm(lab) as swarm:
         network.inside(machine.find(lab.name)["switch"], ["nft", "-f", "-"], WATCH)
         flota = lab.nodes["m1"].flota
         flota("network", "create", "plain")
@@ -31,7 +31,7 @@ def sites() -> Iterator[Swarm]:
         yield swarm
 
 
-def unreached(swarm: Swarm) -> list[str]:
+def unreached(swarm: LabSwarm) -> list[str]:
     """Ping between all tasks with full-size packets on both networks, and return the failures."""
     names = {node.id: name for name, node in swarm.nodes().items()}
     tasks = [task for task in swarm.tasks("web") if task.status.state == task.desired_state]
@@ -53,7 +53,7 @@ def unreached(swarm: Swarm) -> list[str]:
     return failed
 
 
-def all_reach_all(swarm: Swarm) -> None:
+def all_reach_all(swarm: LabSwarm) -> None:
     def check() -> bool:
         print(failed := unreached(swarm))
         return not failed
@@ -67,7 +67,7 @@ def endpoints(lab: Lab, node: str) -> set[str]:
     return {row[3].rpartition(":")[0] for row in rows if row[0].startswith("fl-wg_") and len(row) == 9}
 
 
-def test_every_task_reaches_every_other_and_nothing_passes_in_the_clear(sites: Swarm) -> None:
+def test_every_task_reaches_every_other_and_nothing_passes_in_the_clear(sites: LabSwarm) -> None:
     all_reach_all(sites)
     lab = sites.lab
     for node in lab.nodes.values():
@@ -85,19 +85,19 @@ def test_every_task_reaches_every_other_and_nothing_passes_in_the_clear(sites: S
     assert {int(mtu) for mtu in re.findall(r"eth.* mtu (\d+)", links)} == set(MTUS)
 
 
-def test_doctor_finds_no_fault(sites: Swarm) -> None:
+def test_doctor_finds_no_fault(sites: LabSwarm) -> None:
     all_reach_all(sites)
     sites.lab.nodes["m1"].flota("network", "doctor")
 
 
-def test_tunnels_follow_a_routers_new_address(sites: Swarm) -> None:
+def test_tunnels_follow_a_routers_new_address(sites: LabSwarm) -> None:
     address = sites.lab.renumber("w3")
     wait_until(lambda: address in endpoints(sites.lab, "m1"), "m1 follows w3")
     all_reach_all(sites)
     wait_until(lambda: sites.nodes()["w3"].status.address == address, "w3 has a session again")
 
 
-def test_the_tunnels_expose_no_other_port_of_a_node_behind_nat(sites: Swarm) -> None:
+def test_the_tunnels_expose_no_other_port_of_a_node_behind_nat(sites: LabSwarm) -> None:
     home = tunnel_address_of(sites.nodes()["w4"].id)
     connect = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), float(sys.argv[3]))"
     m1 = sites.lab.nodes["m1"]
@@ -106,13 +106,13 @@ def test_the_tunnels_expose_no_other_port_of_a_node_behind_nat(sites: Swarm) -> 
         assert "timed out" in m1.exec([sys.executable, "-S", "-c", connect, home, port, "0.5"], check=False).stderr
 
 
-def test_a_service_cannot_publish_the_tunnel_port(sites: Swarm) -> None:
+def test_a_service_cannot_publish_the_tunnel_port(sites: LabSwarm) -> None:
     create = ["flota", "service", "create", "-d", "-p", "51822:1/udp", *SERVER]
     assert "needed for tunnels between nodes" in sites.lab.nodes["m1"].exec(create, check=False).stderr
 
 
 @pytest.mark.slow
-def test_images_logs_exec_and_volumes_between_two_homes(sites: Swarm, tmp_path: Path) -> None:
+def test_images_logs_exec_and_volumes_between_two_homes(sites: LabSwarm, tmp_path: Path) -> None:
     m1, w3 = sites.lab.nodes["m1"], sites.lab.nodes["w3"]
     (tmp_path / "Dockerfile").write_text("FROM busybox:latest\nCOPY Dockerfile /made-at-home\n")
     w3.flota("image", "build", "-t", "homemade:1", str(tmp_path))

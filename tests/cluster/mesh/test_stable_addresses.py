@@ -3,13 +3,13 @@
 import pytest
 
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("lab")
 
 
-def test_replicas_keep_their_addresses(swarm: Swarm) -> None:
+def test_replicas_keep_their_addresses(swarm: LabSwarm) -> None:
     m1 = swarm.lab.nodes["m1"]
     m1.flota("network", "create", "kept")
 

@@ -14,7 +14,7 @@ import pytest
 from flota.lab import Lab, busybox, machine, network
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
 from tests.cluster.mesh.underlays import NODES, OUTSIDE, Cabling, Underlay, host
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.examples import EXPLORED, soak
 from tests.needs import CACHE
@@ -77,11 +77,11 @@ def cabling(underlay: Underlay, monkeypatch: pytest.MonkeyPatch) -> Cabling:
 
 
 @pytest.fixture
-def swarm(cabling: Cabling, make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
+def swarm(cabling: Cabling, make_lab: Callable[..., Lab]) -> Iterator[LabSwarm]:
     """Two nodes that are in no swarm yet, and a web server outside."""
     lab = make_lab(1, 1, swarm=False)
     command = ["busybox", "httpd", "-f", "-p", "81", "-h", str(busybox.executable().parent)]
-    with subprocess.Popen([*in_the_world(lab), *command]) as outside, Swarm(lab) as swarm:
+    with subprocess.Popen([*in_the_world(lab), *command]) as outside, LabSwarm(lab) as swarm:
         try:
             yield swarm
         finally:
@@ -100,7 +100,7 @@ def fetched(lab: Lab, address: str, port: int, path: str = "/") -> str:
     return (done.stderr if done.returncode else done.stdout).splitlines()[-1].decode(errors="replace")
 
 
-def faults_at(swarm: Swarm, cabling: Cabling, node: str) -> list[str]:
+def faults_at(swarm: LabSwarm, cabling: Cabling, node: str) -> list[str]:
     """Return the checks that fail through a node or from its tasks."""
     lab, faults = swarm.lab, []
     node_id = swarm.nodes()[node].id
@@ -143,7 +143,7 @@ def alarms(lab: Lab, node: str, *command: str) -> list[str]:
     return [str(row) for row in rows if row["verdict"] != "ok" and row["area"] not in ignored]
 
 
-def check(swarm: Swarm, cabling: Cabling) -> None:
+def check(swarm: LabSwarm, cabling: Cabling) -> None:
     lab, faults = swarm.lab, ["not tried"]
     wait_until(lambda: swarm.runs("app_web", 2) and swarm.runs("app_plain", 2), "all tasks run", 120)
 
@@ -161,7 +161,7 @@ def check(swarm: Swarm, cabling: Cabling) -> None:
 
 
 @pytest.mark.parametrize("underlay", [*COVERING, *soak(one for one in MATRIX if one not in COVERING)], ids=str)
-def test_all_overlay_features_work_on_the_underlay(swarm: Swarm, cabling: Cabling) -> None:
+def test_all_overlay_features_work_on_the_underlay(swarm: LabSwarm, cabling: Cabling) -> None:
     lab, addresses = swarm.lab, cabling.advertised
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     m1.flota("swarm", "init", "--advertise-addr", addresses["m1"])

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from flota.v1.local_pb2 import ListLocalTasksRequest
-from tests.cluster.swarm import TIMEOUT, Swarm
+from tests.cluster.swarm import TIMEOUT, LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 
@@ -66,7 +66,7 @@ def test_workers_route_to_healthy_tasks_and_restart_tasks_without_a_manager(make
         *("busybox", "sh", "-c", PROGRAM),
     )
 
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
 
         def task_on(node):
             tasks = swarm.agent(node.name).ListTasks(ListLocalTasksRequest(), timeout=TIMEOUT).tasks

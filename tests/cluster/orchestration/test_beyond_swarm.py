@@ -17,21 +17,21 @@ from flota.v1.control_pb2 import ListTasksRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
 from tests.cluster.mesh.web import HEALTH, HERE, MOUNTS, STRICT, answers
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 QUICK = ("--update-monitor", "100ms", "--restart-delay", "0s", "--stop-grace-period", "1s")
 
 
 @pytest.fixture
-def swarm(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
+def swarm(make_lab: Callable[..., Lab]) -> Iterator[LabSwarm]:
     """One manager and two workers."""
-    with Swarm(make_lab(1, 2)) as swarm:
+    with LabSwarm(make_lab(1, 2)) as swarm:
         yield swarm
 
 
 @contextmanager
-def load(swarm: Swarm) -> Iterator[list[dict[str, dict[str, int]]]]:
+def load(swarm: LabSwarm) -> Iterator[list[dict[str, dict[str, int]]]]:
     """200 requests a second, to the published port of each node in turn; the list has the result afterwards."""
     addresses = [f"{node.address}:8080" for node in swarm.lab.nodes.values()]
     command = [sys.executable, str(HERE / "load.py"), "0.005", "/cgi-bin/who", *addresses]
@@ -47,23 +47,23 @@ def load(swarm: Swarm) -> Iterator[list[dict[str, dict[str, int]]]]:
         client.wait()
 
 
-def create(swarm: Swarm, name: str, *argv: str) -> None:
+def create(swarm: LabSwarm, name: str, *argv: str) -> None:
     swarm.lab.nodes["m1"].flota("service", "create", "--detach", "--name", name, *QUICK, *argv)
 
 
-def all_tasks(swarm: Swarm, service: str) -> list[Task]:
+def all_tasks(swarm: LabSwarm, service: str) -> list[Task]:
     """Return the service's tasks, including those that have stopped."""
     tasks = swarm.control().ListTasks(ListTasksRequest(), timeout=60).tasks
     return [task for task in tasks if task.service_annotations.name == service]
 
 
-def versions(swarm: Swarm, service: str) -> Counter[str]:
+def versions(swarm: LabSwarm, service: str) -> Counter[str]:
     """Count the hostnames of the running tasks."""
     tasks = swarm.tasks(service)
     return Counter(task.spec.container.hostname for task in tasks if task.status.state == TASK_STATE_RUNNING)
 
 
-def test_update_drain_and_rebalance_start_first_and_lose_no_request(swarm: Swarm) -> None:
+def test_update_drain_and_rebalance_start_first_and_lose_no_request(swarm: LabSwarm) -> None:
     m1 = swarm.lab.nodes["m1"]
     create(swarm, "web", "--replicas", "3", "--hostname", "v1", "-p", "8080:80", "--update-order", "start-first",
            "--rebalance", "on-join", *MOUNTS, *HEALTH, *STRICT)  # fmt: skip
@@ -96,7 +96,7 @@ def test_update_drain_and_rebalance_start_first_and_lose_no_request(swarm: Swarm
         assert word in told, told
 
 
-def test_dependencies_readiness_stop_and_rollback(swarm: Swarm, tmp_path: Path) -> None:
+def test_dependencies_readiness_stop_and_rollback(swarm: LabSwarm, tmp_path: Path) -> None:
     m1 = swarm.lab.nodes["m1"]
     sick, slow = tmp_path / "sick", tmp_path / "slow"
     slow.touch()

@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster.labs import lab_up
 from tests.cluster.small_disks import small_disk
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("full-disk")
@@ -41,7 +41,7 @@ class Machine:
 
 @pytest.fixture(scope="module")
 def _machine():
-    with lab_up(1, 0) as lab, small_disk(lab, "m1", "100m,nr_inodes=20000") as disk, Swarm(lab) as swarm:
+    with lab_up(1, 0) as lab, small_disk(lab, "m1", "100m,nr_inodes=20000") as disk, LabSwarm(lab) as swarm:
         wait_until(lambda: swarm.ready() == {"m1"}, "the node")
         lab.nodes["m1"].exec(["flota", "stack", "deploy", "-c", "-", "bank"], input=BANK)
         yield Machine(swarm, disk)

@@ -3,7 +3,7 @@
 import json
 
 from tests.cluster.memory_groups import memory_group
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 MIB = 1 << 20
@@ -16,7 +16,7 @@ def holding(mebibytes):
 
 
 def test_memory_and_reserved_nodes(make_lab):
-    with Swarm(make_lab(1, 0)) as swarm:
+    with LabSwarm(make_lab(1, 0)) as swarm:
         for check in (a_reserved_node, a_leak_does_not_kill_its_neighbour):
             check(swarm, swarm.lab.nodes["m1"])
 

@@ -13,7 +13,7 @@ import pytest
 from flota.specs.reboots import is_pending, phase_word
 from tests.cluster.mesh.web import HEALTH, PROGRAM, answers, ask
 from tests.cluster.power import booting_again
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 ORDER = ["w1", "w2", "m2", "m3", "m1"]
@@ -76,7 +76,7 @@ def test_five_nodes_reboot_in_turn_and_no_request_fails(make_lab, kills):
     script = "trap 'exit 0' TERM; echo run >> /data/runs; sleep 1d & wait"
     database = ("--constraint", "node.hostname==w1", "--mount", "source=db,target=/data", "busybox", "sh", "-c", script)
     m1.flota("service", "create", "-d", "--name", "db", *database)
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         wait_until(lambda: swarm.runs("web", 2) and swarm.runs("db", 1), "the services run", 90, 0.2)
         wait_until(lambda: all(answers(node.address) for node in lab.nodes.values()), "all nodes answer", 90, 0.2)
         wait_until(lambda: all(one.description.reboot_required for one in swarm.nodes().values()), "reports", step=0.2)

@@ -6,7 +6,7 @@ import docker
 
 from flota.v1.schedules_pb2 import JobRun
 from tests.cluster.orchestration.jobs import JOB, history
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.cluster.webhook import receiver
 
@@ -29,7 +29,7 @@ NEVER = ("--schedule", "0 3 29 2 *", "--time-zone", "Europe/Madrid")
 
 def test_runs_and_their_notifications(lab):
     m1 = lab.nodes["m1"]
-    with Swarm(lab) as swarm, receiver(lab.nodes["w1"]) as (url, messages):
+    with LabSwarm(lab) as swarm, receiver(lab.nodes["w1"]) as (url, messages):
         refused = m1.exec(["flota", "notify", "add", "slack://s3cret"], check=False)
         assert "invalid URL 'slack://…'" in refused.stderr
         assert "s3cret" not in refused.stderr

@@ -9,14 +9,14 @@ import pytest
 
 from flota.base.deadlines import TOLERATED_PAUSE
 from flota.v1.types_pb2 import NODE_STATE_DISCONNECTED, NODE_STATE_DOWN
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.storm.faults import suspended
 
 
 @pytest.mark.slow
 def test_tasks_survive_a_partition_and_a_daemon_restart(make_lab) -> None:
-    with Swarm(make_lab(1, 1)) as swarm:
+    with LabSwarm(make_lab(1, 1)) as swarm:
         lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
 
         def create(name: str, *flags: str) -> None:
@@ -69,7 +69,7 @@ def test_tasks_survive_a_partition_and_a_daemon_restart(make_lab) -> None:
 
 
 def test_a_node_without_heartbeats_is_not_down_while_other_nodes_reach_its_tasks(make_lab) -> None:
-    with Swarm(make_lab(1, 2)) as swarm:
+    with LabSwarm(make_lab(1, 2)) as swarm:
         m1 = swarm.lab.nodes["m1"]
         m1.flota("network", "create", "back")
         flags = ("--name", "agent", "--mode", "global", "--network", "back", "--init", "--update-monitor", "1s")

@@ -8,7 +8,7 @@ import pytest
 
 from flota.v1.types_pb2 import TaskState
 from tests.cluster.mesh.sites import go_back
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 QUICK = ("--restart-delay", "0s", "--stop-signal", "KILL", "--env", "V=1")
@@ -38,7 +38,7 @@ class Services:
 
 
 def test_updates_report_their_outcome_cause_and_remedy(make_lab):
-    with Swarm(make_lab(1, 0)) as swarm:
+    with LabSwarm(make_lab(1, 0)) as swarm:
         service = Services(swarm)
         for check in (failure_and_crash_loop, deadline, pause_and_resume, rollback_of_a_scaling):
             check(service)
@@ -48,7 +48,7 @@ def test_updates_report_their_outcome_cause_and_remedy(make_lab):
 def test_an_update_waits_for_a_node_that_is_late_to_notice_an_exit(make_lab, tmp_path):
     lab = make_lab(1, 1)
     go_back(lab, "w1", tmp_path, "0.2.0")
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         service = Services(swarm)
         for node in ("w1", "m1"):
             service.create(node, "--constraint", f"node.hostname=={node}", "--update-monitor", "1s")

@@ -6,7 +6,7 @@ import tempfile
 from itertools import groupby
 from pathlib import Path
 
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.storm.faults import suspended
 
@@ -19,7 +19,7 @@ WRITER = "while :; do echo $NODE >>/data/writer; sleep 0.05; done"
 
 
 def test_a_copy_is_promoted_when_the_home_is_lost_during_a_move_to_it(make_lab) -> None:
-    with Swarm(make_lab(1, 1)) as swarm:
+    with LabSwarm(make_lab(1, 1)) as swarm:
         lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
         here, there = (lab.nodes[name].disk / "flota/volumes" for name in ("w1", "m1"))
         m1.flota("node", "update", "--availability", "pause", "m1")
@@ -42,7 +42,7 @@ def test_a_copy_is_promoted_when_the_home_is_lost_during_a_move_to_it(make_lab) 
 def test_writers_fail_over_to_their_copies_when_their_node_stalls(make_lab) -> None:
     # The lab's nodes see /var/tmp. The tasks still write to the directory while it is removed.
     directory = tempfile.TemporaryDirectory(dir="/var/tmp", ignore_cleanup_errors=True)
-    with directory as folder, Swarm(make_lab(1, 1)) as swarm:
+    with directory as folder, LabSwarm(make_lab(1, 1)) as swarm:
         lab, m1, share = swarm.lab, swarm.lab.nodes["m1"], Path(folder)
         volumes = lab.nodes["w1"].disk / "flota/volumes"
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 # Appends a counter to one file, and logs each number after writing it.
@@ -15,7 +15,7 @@ while :; do n=$((n + 1)); echo $n >>/data/count; echo $n; sleep 0.05; done
 
 
 def test_a_volume_moves_by_command_and_by_drain_and_stays_after_a_failure(make_lab) -> None:
-    with Swarm(make_lab(1, 1)) as swarm:
+    with LabSwarm(make_lab(1, 1)) as swarm:
         m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
 
         def create(name: str, *flags: str) -> None:
@@ -73,7 +73,7 @@ def test_a_volume_moves_by_command_and_by_drain_and_stays_after_a_failure(make_l
 
 @pytest.mark.slow
 def test_a_volume_stays_if_the_target_is_unsuitable_fails_the_task_or_dies(make_lab) -> None:
-    with Swarm(make_lab(1, 1)) as swarm:
+    with LabSwarm(make_lab(1, 1)) as swarm:
         m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
 
         def failure() -> str:

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 
@@ -78,7 +78,7 @@ def user(swarm, tmp_path):
 @pytest.fixture
 def user_of_new_lab(make_lab, tmp_path):
     """A User in a dedicated lab. In the shared lab, a worker that an earlier test has killed may get no replica."""
-    with Swarm(make_lab(1, 2)) as swarm:
+    with LabSwarm(make_lab(1, 2)) as swarm:
         yield User(swarm, tmp_path)
 
 

@@ -44,7 +44,7 @@ PUBLISHED = NetworkService(
 CLIENT, CLIENT_IPV4 = "2001:db8::fe", "192.0.2.254"
 
 
-class Cluster(Running):
+class DualStackNodes(Running):
     """web.1 on node b, web.2 on node c, and the client task `asker` on node a."""
 
     def __init__(self, machines: Machines) -> None:

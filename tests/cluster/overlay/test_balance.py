@@ -42,7 +42,7 @@ for _ in range({count}):
 """
 
 
-class Cluster(Running):
+class BalancedService(Running):
     """A client on node a; web.1 and web.2 on b, web.3 on a; all ready and behind web's virtual address."""
 
     def __init__(self, machines: Machines) -> None:
@@ -66,10 +66,10 @@ class Cluster(Running):
         return Counter(line.split()[0] for line in lines)
 
 
-cluster = fixture_of(Cluster, 2)
+cluster = fixture_of(BalancedService, 2)
 
 
-def test_connections_are_balanced_evenly_over_ready_tasks(cluster: Cluster) -> None:
+def test_connections_are_balanced_evenly_over_ready_tasks(cluster: BalancedService) -> None:
     a = cluster.a
     assert a.resolve(CLIENT, "web") == ["10.90.1.100"]
     assert a.resolve(CLIENT, "tasks.web") == ["10.90.1.11", "10.90.1.12", "10.90.1.13"]
@@ -88,7 +88,7 @@ def test_connections_are_balanced_evenly_over_ready_tasks(cluster: Cluster) -> N
     assert a.python(CLIENT, datagram).strip() == "(b'hello', ('10.90.1.100', 8080))"
 
 
-def test_a_task_reaches_its_own_service_even_when_balanced_to_itself(cluster: Cluster) -> None:
+def test_a_task_reaches_its_own_service_even_when_balanced_to_itself(cluster: BalancedService) -> None:
     lines = cluster.b.python(WEBS[0], ASK.format(count=9)).splitlines()
     assert Counter(line.split()[0] for line in lines) == {"10.90.1.11": 3, "10.90.1.12": 3, "10.90.1.13": 3}
 
@@ -102,17 +102,17 @@ nft 'table ip vpn { chain out { type nat hook postrouting priority 100; masquera
 """
 
 
-def test_forwarded_packets_reach_virtual_addresses(cluster: Cluster) -> None:
+def test_forwarded_packets_reach_virtual_addresses(cluster: BalancedService) -> None:
     cluster.a.inside(CLIENT, f"set {cluster.machines.wire}; {VPN}")
     assert len(set(cluster.outside(_WITH_NAMES + ASK.format(count=3)))) == 3
 
 
-def test_tasks_follow_a_new_mtu_of_their_node(cluster: Cluster) -> None:
+def test_tasks_follow_a_new_mtu_of_their_node(cluster: BalancedService) -> None:
     cluster.a.sh("ip link set eth0 mtu 1400")
     wait_until(lambda: "mtu 1350" in cluster.a.inside(CLIENT, "ip link show eth0"), "the task's MTU", 60)
 
 
-def test_connections_are_refused_without_a_ready_task(cluster: Cluster) -> None:
+def test_connections_are_refused_without_a_ready_task(cluster: BalancedService) -> None:
     for one in WEBS:
         cluster.ready(one, False)
     script = (
@@ -141,7 +141,9 @@ for who, c in sorted(held, key=lambda one: one[0]):
 """
 
 
-def test_connections_survive_an_unready_task_and_are_reset_when_it_is_removed(cluster: Cluster, tmp_path: Path) -> None:
+def test_connections_survive_an_unready_task_and_are_reset_when_it_is_removed(
+    cluster: BalancedService, tmp_path: Path
+) -> None:
     flag = tmp_path / "flag"
     os.mkfifo(flag)
     holder = cluster.a.background(CLIENT, f"{_WITH_NAMES}{HOLD.format(flag=str(flag))}")
@@ -177,7 +179,7 @@ socket.create_connection = lambda where, timeout: _real(("10.90.1.100", where[1]
 """
 
 
-def test_dnsrr_has_no_virtual_address(cluster: Cluster) -> None:
+def test_dnsrr_has_no_virtual_address(cluster: BalancedService) -> None:
     dnsrr = NetworkService.FromString(WEB.SerializeToString())
     dnsrr.mode = EndpointSpec.MODE_DNSRR
     dnsrr.virtual_ip = ""
@@ -186,7 +188,7 @@ def test_dnsrr_has_no_virtual_address(cluster: Cluster) -> None:
     assert cluster.answers(3)
 
 
-def test_a_service_that_is_removed_leaves_no_rule(cluster: Cluster) -> None:
+def test_a_service_that_is_removed_leaves_no_rule(cluster: BalancedService) -> None:
     assert "vip_10.90.1.100" in cluster.a.inside(CLIENT, "nft list ruleset")
     cluster.machines.apply(removal(WEB))
     rules = cluster.a.inside(CLIENT, "nft list ruleset")
@@ -194,7 +196,7 @@ def test_a_service_that_is_removed_leaves_no_rule(cluster: Cluster) -> None:
     assert cluster.a.resolve(CLIENT, "web") == ["10.90.1.11", "10.90.1.12", "10.90.1.13"]
 
 
-def test_virtual_addresses_survive_a_worker_crash_and_are_updated_afterwards(cluster: Cluster) -> None:
+def test_virtual_addresses_survive_a_worker_crash_and_are_updated_afterwards(cluster: BalancedService) -> None:
     a = cluster.a
     direct = _WITH_NAMES + ASK.format(count=6)
     a.crash()
@@ -209,7 +211,7 @@ def test_virtual_addresses_survive_a_worker_crash_and_are_updated_afterwards(clu
     assert cluster.answers(4) == {"10.90.1.11": 4}
 
 
-def test_no_request_fails_while_tasks_are_replaced(cluster: Cluster, tmp_path: Path) -> None:
+def test_no_request_fails_while_tasks_are_replaced(cluster: BalancedService, tmp_path: Path) -> None:
     """Simulates a rolling update under load: each task becomes unready, is stopped, and becomes ready again."""
     enough = tmp_path / "enough"
     script = _WITH_NAMES + (
@@ -242,7 +244,7 @@ def test_no_request_fails_while_tasks_are_replaced(cluster: Cluster, tmp_path: P
         load.wait()
 
 
-def test_a_container_may_run_a_dns_server_of_its_own(cluster: Cluster) -> None:
+def test_a_container_may_run_a_dns_server_of_its_own(cluster: BalancedService) -> None:
     mine = cluster.a.background(
         CLIENT,
         "import socket, time\n"

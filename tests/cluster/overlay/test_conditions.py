@@ -38,7 +38,7 @@ SERVICES = [
 ]
 
 
-class Cluster(Running):
+class NodePair(Running):
     """Two nodes with one task of web each."""
 
     def __init__(self, machines):
@@ -82,7 +82,7 @@ class Cluster(Running):
         return int(node.inside(one, f"nstat -asz {counter}").split()[-2])
 
 
-cluster = fixture_of(Cluster, 2)
+cluster = fixture_of(NodePair, 2)
 
 
 def drop(rule):

@@ -36,7 +36,7 @@ while tried and (ready := select.select(tried, [], [], max(0, end - time.monoton
 """
 
 
-class Cluster(Running):
+class IngressNeighbours(Running):
     """blog and bank.1 run on the first node, bank.2 on the second."""
 
     def __init__(self, machines):
@@ -61,7 +61,7 @@ class Cluster(Running):
         return run("nsenter", f"--net={node.run_directory}/netns/net-{INGRESS.id}", "nft", command)
 
 
-cluster = fixture_of(Cluster, 2)
+cluster = fixture_of(IngressNeighbours, 2)
 
 
 def test_tasks_reach_each_other_only_through_published_ports(cluster):

@@ -21,7 +21,7 @@ from tests.cluster.overlay.dual_stack import (
     ON_APP,
     PUBLISHED,
     WEBS,
-    Cluster,
+    DualStackNodes,
 )
 from tests.cluster.overlay.machines import Machines, network, peer, removal, task, update
 from tests.cluster.overlay.programs import ASK, ASK_UDP, HOLD, READ, SEND, SERVER
@@ -42,10 +42,10 @@ connection = tcp.accept()[0]; query = connection.recv(512); connection.sendall(q
 LOOPBACK = re.compile(r"web\.[12] fd7a:f108::")
 
 
-cluster = fixture_of(Cluster, 3)
+cluster = fixture_of(DualStackNodes, 3)
 
 
-def everything(cluster: Cluster, *services: NetworkService) -> Iterator[Network | NetworkPeer | NetworkService]:
+def everything(cluster: DualStackNodes, *services: NetworkService) -> Iterator[Network | NetworkPeer | NetworkService]:
     yield from (APP, INGRESS, *services, peer(ASKER, cluster.a, APP))
     for node in cluster.machines.nodes:
         yield NetworkPeer(network_id=INGRESS.id, task_id=node.node_id, node_id=node.node_id, vtep=node.address)
@@ -53,7 +53,7 @@ def everything(cluster: Cluster, *services: NetworkService) -> Iterator[Network 
         yield from (peer(one, node, place) for place in (APP, INGRESS))
 
 
-def test_virtual_addresses_of_both_ip_versions_balance_evenly(cluster: Cluster) -> None:
+def test_virtual_addresses_of_both_ip_versions_balance_evenly(cluster: DualStackNodes) -> None:
     a = cluster.a
     assert a.resolve(ASKER, "web", "AAAA") == ["fd00:90:1::100"]
     assert a.resolve(ASKER, "web") == ["10.90.1.100"]
@@ -72,7 +72,7 @@ def test_virtual_addresses_of_both_ip_versions_balance_evenly(cluster: Cluster) 
     assert "fd00:90:1::100" not in a.inside(ASKER, "nft list ruleset")
 
 
-def test_every_node_answers_and_tasks_see_the_clients_own_address(cluster: Cluster) -> None:
+def test_every_node_answers_and_tasks_see_the_clients_own_address(cluster: DualStackNodes) -> None:
     for node in cluster.machines.nodes:
         assert cluster.answers(node) == {f"web.1 {CLIENT}": 2, f"web.2 {CLIENT}": 2}, node.name
         [answer] = cluster.outside(ASK_UDP.format(address=node.ipv6_address, port=5353))
@@ -81,7 +81,7 @@ def test_every_node_answers_and_tasks_see_the_clients_own_address(cluster: Clust
         assert same.endswith(CLIENT_IPV4), "IPv4 as ever"
 
 
-def test_nodes_and_tasks_reach_published_ports(cluster: Cluster) -> None:
+def test_nodes_and_tasks_reach_published_ports(cluster: DualStackNodes) -> None:
     for node in (cluster.a, cluster.b):
         for address in (node.ipv6_address, cluster.c.ipv6_address):
             answer = node.sh(f"{sys.executable} -c '{ASK.format(address=address, port=8080, count=1)}'").strip()
@@ -98,14 +98,14 @@ def test_nodes_and_tasks_reach_published_ports(cluster: Cluster) -> None:
         assert Counter(answer.split()[0] for answer in answers) == {"web.1": 2, "web.2": 2}, answers
 
 
-def test_a_large_answer_arrives_whole_through_a_node_without_a_task(cluster: Cluster) -> None:
+def test_a_large_answer_arrives_whole_through_a_node_without_a_task(cluster: DualStackNodes) -> None:
     """Packets must fit the VXLAN MTU, or they would be lost."""
     cluster.serve(WEBS[0], cluster.b, SEND)
     cluster.serve(WEBS[1], cluster.c, SEND)
     assert cluster.outside(READ.format(address=cluster.a.ipv6_address)) == [str(4 << 20)]
 
 
-def test_connections_are_reset_when_their_task_is_removed(cluster: Cluster) -> None:
+def test_connections_are_reset_when_their_task_is_removed(cluster: DualStackNodes) -> None:
     with cluster.talking(HOLD.format(address=cluster.a.ipv6_address)) as say:
         cluster.b.detach(WEBS[0])
         cluster.kill(WEBS[0])
@@ -114,7 +114,7 @@ def test_connections_are_reset_when_their_task_is_removed(cluster: Cluster) -> N
         assert say("web.2") == "there?"
 
 
-def test_host_mode_answers_on_the_tasks_node_only(cluster: Cluster) -> None:
+def test_host_mode_answers_on_the_tasks_node_only(cluster: DualStackNodes) -> None:
     one = task("host", "host", 1, (APP, "10.90.1.30/24", "fd00:90:1::30/64"))
     one.endpoint.ports.append(HOST_PORT)
     cluster.b.attach(one)
@@ -124,7 +124,7 @@ def test_host_mode_answers_on_the_tasks_node_only(cluster: Cluster) -> None:
     assert cluster.answers(cluster.a, port=9090) == {"ConnectionRefusedError": 4}
 
 
-def test_containers_publish_the_same_port_on_different_host_addresses(cluster: Cluster) -> None:
+def test_containers_publish_the_same_port_on_different_host_addresses(cluster: DualStackNodes) -> None:
     """The containers share one network, where their ports must not conflict, even after a worker restart."""
     b = cluster.b
     owners = {"127.0.0.1": 31, b.address: 32, "::1": 33, b.ipv6_address: 34}
@@ -168,7 +168,7 @@ def test_containers_publish_the_same_port_on_different_host_addresses(cluster: C
     assert seen() == each | {"127.0.0.1": "ConnectionRefusedError"}
 
 
-def test_outgoing_connections_use_the_nodes_address(cluster: Cluster) -> None:
+def test_outgoing_connections_use_the_nodes_address(cluster: DualStackNodes) -> None:
     world = SERVER.format(name="world", port=80)
     server = subprocess.Popen(
         ["ip", "netns", "exec", cluster.machines.wire, sys.executable, "-u", "-c", world],
@@ -284,7 +284,7 @@ def test_a_node_keeps_accepting_router_advertisements(tmp_path: Path) -> None:
         machines.close()
 
 
-def test_ipv6_load_balancing_survives_a_worker_crash_and_is_updated_afterwards(cluster: Cluster) -> None:
+def test_ipv6_load_balancing_survives_a_worker_crash_and_is_updated_afterwards(cluster: DualStackNodes) -> None:
     cluster.a.crash()
     cluster.b.crash()
     assert cluster.answers(cluster.a) == {f"web.1 {CLIENT}": 2, f"web.2 {CLIENT}": 2}

@@ -13,7 +13,7 @@ from flota.cli.doctor.firewall import firewall
 from flota.cli.doctor.machine import Machine
 from flota.v1.mac_addresses import mac_of
 from tests.cluster.overlay.clusters import Running
-from tests.cluster.overlay.dual_stack import APP, CLIENT_IPV4, INGRESS, PUBLISHED, WEBS, Cluster
+from tests.cluster.overlay.dual_stack import APP, CLIENT_IPV4, INGRESS, PUBLISHED, WEBS, DualStackNodes
 from tests.cluster.overlay.ingress import takes_part
 from tests.cluster.overlay.machines import Machines, Node, peer, run, task, update
 from tests.cluster.overlay.programs import ASK
@@ -33,7 +33,7 @@ while True:
 """
 
 
-class Neighbours(Cluster):
+class Neighbours(DualStackNodes):
     """Nodes a and b. web.1 runs on b, which is also on a second network (`far`) and had forwarding off."""
 
     def __init__(self, machines: Machines) -> None:

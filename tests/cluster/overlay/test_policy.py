@@ -79,7 +79,7 @@ def icmpv6(kind, target):
     return bytes([kind]) + bytes(7) + ip_address(target).packed
 
 
-class Cluster(Running):
+class PolicyNodes(Running):
     """db and blog run on the first node; api, web and a task of another network on the second."""
 
     def __init__(self, machines):
@@ -115,7 +115,7 @@ class Cluster(Running):
             return set(sniffer.communicate(timeout=60)[0].splitlines())
 
 
-cluster = fixture_of(Cluster, 2)
+cluster = fixture_of(PolicyNodes, 2)
 
 
 def policy(*entries):

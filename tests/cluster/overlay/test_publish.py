@@ -68,7 +68,7 @@ USRSCTP = Path(__file__).parents[3] / ".cache/usrsctp/libusrsctp.so"
 CLIENT = "192.0.2.254"
 
 
-class Cluster(Running):
+class IngressNodes(Running):
     """Three nodes that take part in the ingress network; web.1 runs on b, web.2 on c."""
 
     def __init__(self, machines: Machines) -> None:
@@ -104,10 +104,10 @@ def ask_from(node: Node, address: str, port: int = 8080) -> str:
     return node.sh(f"{sys.executable} -c '{ASK.format(address=address, port=port, count=1)}'").strip()
 
 
-cluster = fixture_of(Cluster, 3)
+cluster = fixture_of(IngressNodes, 3)
 
 
-def test_every_node_answers_and_tasks_see_the_clients_own_address(cluster: Cluster) -> None:
+def test_every_node_answers_and_tasks_see_the_clients_own_address(cluster: IngressNodes) -> None:
     cluster.start(WEBS[0], cluster.b)
     cluster.start(WEBS[1], cluster.c)
     for node in (cluster.a, cluster.b, cluster.c):
@@ -116,7 +116,7 @@ def test_every_node_answers_and_tasks_see_the_clients_own_address(cluster: Clust
         assert answer in {f"web.1 {CLIENT}", f"web.2 {CLIENT}"}
 
 
-def test_a_range_takes_one_rule_and_leaves_vital_ports_to_the_node(cluster: Cluster) -> None:
+def test_a_range_takes_one_rule_and_leaves_vital_ports_to_the_node(cluster: IngressNodes) -> None:
     a, b, to_task = cluster.a, cluster.b, {f"web.1 {CLIENT}": 1}
     cluster.start(WEBS[0], b)
     ports = [PortConfig(protocol=UDP, published_port=port, target_port=port) for port in range(1, 1000)]
@@ -148,7 +148,7 @@ def test_a_range_takes_one_rule_and_leaves_vital_ports_to_the_node(cluster: Clus
     assert " 1-999 " not in rules()
 
 
-def test_an_sctp_handshake_is_forwarded(cluster: Cluster) -> None:
+def test_an_sctp_handshake_is_forwarded(cluster: IngressNodes) -> None:
     """The INIT goes through a node without the task, and the reply must come from that node's address."""
     cluster.b.attach(WEBS[0])
     cluster.serve(WEBS[0], cluster.b, SCTP_PACKETS + SCTP_SERVER)
@@ -161,7 +161,7 @@ def test_an_sctp_handshake_is_forwarded(cluster: Cluster) -> None:
 
 
 @pytest.mark.needs("libusrsctp")
-def test_sctp_associations_work_and_keep_the_clients_address(cluster: Cluster) -> None:
+def test_sctp_associations_work_and_keep_the_clients_address(cluster: IngressNodes) -> None:
     """Programs with a userspace SCTP stack open, use and shut down an association."""
     cluster.b.attach(WEBS[0])
     program = [sys.executable, str(Path(usrsctp.__file__)), str(USRSCTP)]
@@ -179,7 +179,7 @@ def test_sctp_associations_work_and_keep_the_clients_address(cluster: Cluster) -
         assert said == [f"{CLIENT} one", f"{CLIENT} two", "True"], node.name
 
 
-def test_idle_connections_are_kept_for_days(cluster: Cluster) -> None:
+def test_idle_connections_are_kept_for_days(cluster: IngressNodes) -> None:
     """IPVS drops them after 900 s (moby#31208). Checks conntrack on the entry node and in both ingress namespaces."""
     cluster.start(WEBS[0], cluster.b)
     script = (
@@ -202,7 +202,7 @@ def test_idle_connections_are_kept_for_days(cluster: Cluster) -> None:
             wait_until(lambda place=place: left(place) > 24 * 3600, f"{place} keeps it for days")
 
 
-def test_a_node_reaches_published_ports_itself(cluster: Cluster) -> None:
+def test_a_node_reaches_published_ports_itself(cluster: IngressNodes) -> None:
     cluster.start(WEBS[0], cluster.b)
     for node in (cluster.a, cluster.b):
         assert ask_from(node, "127.0.0.1").startswith("web.1 169.254."), "loopback"
@@ -210,7 +210,7 @@ def test_a_node_reaches_published_ports_itself(cluster: Cluster) -> None:
         assert ask_from(node, cluster.c.address) == f"web.1 {node.address}", "another node"
 
 
-def test_a_task_reaches_published_ports_of_its_node_and_others(cluster: Cluster) -> None:
+def test_a_task_reaches_published_ports_of_its_node_and_others(cluster: IngressNodes) -> None:
     cluster.start(WEBS[0], cluster.b)
     loner = task("loner", "loner", 1, (APP, "10.90.1.50/24"))
     cluster.b.attach(loner)
@@ -218,7 +218,7 @@ def test_a_task_reaches_published_ports_of_its_node_and_others(cluster: Cluster)
         assert cluster.b.python(loner, ASK.format(address=node.address, port=8080, count=1)).startswith("web.1 ")
 
 
-def test_a_large_answer_arrives_whole_through_a_node_without_a_task(cluster: Cluster) -> None:
+def test_a_large_answer_arrives_whole_through_a_node_without_a_task(cluster: IngressNodes) -> None:
     cluster.b.attach(WEBS[0])
     cluster.serve(WEBS[0], cluster.b, SEND)
     cluster.ready(WEBS[0], cluster.b, True)
@@ -241,14 +241,14 @@ print(first, mtu)
 """
 
 
-def test_path_mtu_discovery_works_through_published_ports(cluster: Cluster) -> None:
+def test_path_mtu_discovery_works_through_published_ports(cluster: IngressNodes) -> None:
     """VXLAN takes 50 of 1500 bytes. Neither the task's node nor another node may be an MTU black hole."""
     cluster.start(WEBS[0], cluster.b)
     for node in (cluster.a, cluster.b):
         assert cluster.outside(DISCOVER.format(address=node.address)) == ["1500 1450"], node.name
 
 
-def test_one_source_port_can_connect_through_several_nodes_at_once(cluster: Cluster) -> None:
+def test_one_source_port_can_connect_through_several_nodes_at_once(cluster: IngressNodes) -> None:
     """A load balancer in front of all nodes reuses the same source port for each node."""
     cluster.start(WEBS[0], cluster.b)
     for kind, port in (("STREAM", 8080), ("DGRAM", 5353)):
@@ -268,7 +268,7 @@ def test_one_source_port_can_connect_through_several_nodes_at_once(cluster: Clus
         assert cluster.outside(script) == [f"web.1 {CLIENT}"] * 3 + [again] * 3
 
 
-def test_a_task_receives_no_icmp_redirects(cluster: Cluster) -> None:
+def test_a_task_receives_no_icmp_redirects(cluster: IngressNodes) -> None:
     """A redirect would send all replies to a client through one node, and its other connections would hang."""
     cluster.start(WEBS[0], cluster.b)
     for node in (cluster.a, cluster.c) * 2:
@@ -277,7 +277,7 @@ def test_a_task_receives_no_icmp_redirects(cluster: Cluster) -> None:
     assert dict(zip(names, counts, strict=True))["InRedirects"] == "0"
 
 
-def test_only_ready_tasks_answer_and_connections_are_refused_without_one(cluster: Cluster) -> None:
+def test_only_ready_tasks_answer_and_connections_are_refused_without_one(cluster: IngressNodes) -> None:
     assert cluster.answers(cluster.a) == {"ConnectionRefusedError": 4}
     cluster.start(WEBS[0], cluster.b)
     cluster.start(WEBS[1], cluster.c)
@@ -289,7 +289,7 @@ def test_only_ready_tasks_answer_and_connections_are_refused_without_one(cluster
     assert cluster.outside(ASK_UDP.format(address=cluster.a.address, port=5353)) == ["ConnectionRefusedError"]
 
 
-def test_no_request_fails_while_tasks_are_replaced(cluster: Cluster) -> None:
+def test_no_request_fails_while_tasks_are_replaced(cluster: IngressNodes) -> None:
     """Start-first replacement, with requests to all nodes throughout."""
     addresses = [node.address for node in cluster.machines.nodes]
     cluster.start(WEBS[0], cluster.b)
@@ -312,7 +312,7 @@ def test_no_request_fails_while_tasks_are_replaced(cluster: Cluster) -> None:
         assert say("enough") == "3"
 
 
-def test_connections_survive_an_unready_task_and_are_reset_when_it_is_removed(cluster: Cluster) -> None:
+def test_connections_survive_an_unready_task_and_are_reset_when_it_is_removed(cluster: IngressNodes) -> None:
     cluster.start(WEBS[0], cluster.b)
     cluster.start(WEBS[1], cluster.c)
     with cluster.talking(HOLD.format(address=cluster.a.address)) as say:
@@ -343,7 +343,7 @@ print(n)
 """
 
 
-def test_data_sent_just_before_a_program_exits_is_delivered(cluster: Cluster) -> None:
+def test_data_sent_just_before_a_program_exits_is_delivered(cluster: IngressNodes) -> None:
     """The client is slow, so most of the response is still in the task's socket buffer when the program exits."""
     cluster.start(WEBS[0], cluster.b)
     cluster.serve(WEBS[0], cluster.b, LAST)
@@ -354,7 +354,7 @@ def test_data_sent_just_before_a_program_exits_is_delivered(cluster: Cluster) ->
         gone.result()
 
 
-def test_a_late_syn_to_a_stopping_task_is_retried_on_another_task(cluster: Cluster) -> None:
+def test_a_late_syn_to_a_stopping_task_is_retried_on_another_task(cluster: IngressNodes) -> None:
     """The SYN was in flight when the task was withdrawn, or is a retransmission."""
     cluster.start(WEBS[0], cluster.b)
     cluster.b.call("close", tasks=[WEBS[0].id])
@@ -383,7 +383,7 @@ def host_task(number: int, published: int) -> Task:
     return one
 
 
-def test_host_mode_answers_on_the_tasks_node_only(cluster: Cluster) -> None:
+def test_host_mode_answers_on_the_tasks_node_only(cluster: IngressNodes) -> None:
     one = host_task(1, 9090)
     cluster.start(one, cluster.b, port=9000)
     assert cluster.answers(cluster.b, port=9090) == {f"host.1 {CLIENT}": 4}
@@ -399,7 +399,7 @@ def test_host_mode_answers_on_the_tasks_node_only(cluster: Cluster) -> None:
     assert cluster.answers(cluster.b, port=9090) == {"ConnectionRefusedError": 4}
 
 
-def test_a_host_port_is_allocated_automatically_and_a_port_in_use_is_refused(cluster: Cluster) -> None:
+def test_a_host_port_is_allocated_automatically_and_a_port_in_use_is_refused(cluster: IngressNodes) -> None:
     [sandbox] = cluster.b.attach(host_task(1, 0))["sandboxes"]
     assert 49152 < sandbox["ports"][0] < 65536
     server = subprocess.Popen(
@@ -420,7 +420,7 @@ def test_a_host_port_is_allocated_automatically_and_a_port_in_use_is_refused(clu
     cluster.b.attach(host_task(2, 9091))
 
 
-def test_published_ports_survive_a_worker_crash_and_are_updated_afterwards(cluster: Cluster) -> None:
+def test_published_ports_survive_a_worker_crash_and_are_updated_afterwards(cluster: IngressNodes) -> None:
     cluster.start(WEBS[0], cluster.b)
     one = host_task(1, 9090)
     cluster.start(one, cluster.b, port=9000)
@@ -444,7 +444,7 @@ def test_published_ports_survive_a_worker_crash_and_are_updated_afterwards(clust
     assert cluster.answers(cluster.b, port=9090) == {"ConnectionRefusedError": 4}
 
 
-def test_nothing_is_left_when_the_last_port_is_gone(cluster: Cluster) -> None:
+def test_nothing_is_left_when_the_last_port_is_gone(cluster: IngressNodes) -> None:
     one = host_task(1, 9090)
     cluster.start(WEBS[0], cluster.b)
     cluster.start(one, cluster.b, port=9000)
@@ -459,7 +459,7 @@ def test_nothing_is_left_when_the_last_port_is_gone(cluster: Cluster) -> None:
         assert_nothing_left(node)
 
 
-def test_leaving_the_cluster_removes_the_routing_mesh(cluster: Cluster) -> None:
+def test_leaving_the_cluster_removes_the_routing_mesh(cluster: IngressNodes) -> None:
     a = cluster.a
     a.stop()
     a.start()
@@ -477,7 +477,7 @@ def assert_nothing_left(node: Node) -> None:
     assert not list((node.run_directory / "overlay").iterdir())
 
 
-def test_other_nodes_remove_their_entries_for_a_node_that_left_the_mesh(cluster: Cluster) -> None:
+def test_other_nodes_remove_their_entries_for_a_node_that_left_the_mesh(cluster: IngressNodes) -> None:
     cluster.start(WEBS[0], cluster.b)
     assert cluster.answers(cluster.c) == {f"web.1 {CLIENT}": 4}
     for node in (cluster.a, cluster.b):

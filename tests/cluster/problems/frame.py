@@ -39,7 +39,7 @@ from flota.manager.problems.model import ADVICE
 from flota.specs.problems import NO_LEADER_CODE
 from flota.v1.control_pb2 import ListProblemsRequest
 from tests.cluster.problems.printed import commands
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 # In place of a lab's name: the row needs only the store, and tests/unit/cli/test_problem_fixes.py plays it.
@@ -61,7 +61,7 @@ class Row:
     shows: str
     first: str
     stage: int
-    steps: Callable[["Scene"], Generator]
+    steps: Callable[["ProblemLab"], Generator]
 
     @property
     def is_notified(self):
@@ -99,7 +99,7 @@ class Seen(dict):
         self.row, self.commands = row, commands(listed["Advice"], nodes)
 
 
-class Scene:
+class ProblemLab:
     """A lab as its rows see it. `folder` is visible on all nodes."""
 
     def __init__(self, lab: Lab, folder: Path, messages: list[dict]):
@@ -187,7 +187,7 @@ class Scene:
 
     def _leaders_problems(self):
         """Return the problems from the API, which is much cheaper than a command. Return None without an answer."""
-        with Swarm(self.lab) as swarm, suppress(grpc.RpcError):
+        with LabSwarm(self.lab) as swarm, suppress(grpc.RpcError):
             return list(swarm.control().ListProblems(ListProblemsRequest(detailed=True), timeout=2).detailed)
         return None
 

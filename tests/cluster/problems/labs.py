@@ -11,10 +11,10 @@ from flota.lab import busybox, layout
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.features import LEVEL
 from tests.cluster.labs import lab_up
-from tests.cluster.problems.frame import Scene
+from tests.cluster.problems.frame import ProblemLab
 from tests.cluster.problems.rows.services import follow
 from tests.cluster.reverse_proxy.swarms import HAPROXY
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
 
@@ -66,7 +66,7 @@ def _upgraded(folder):
         wait_until(lambda: feature_level() == level, f"the swarm has feature level {level}", 120, step=0.5)
 
     def feature_level():
-        with Swarm(lab) as swarm, suppress(grpc.RpcError):
+        with LabSwarm(lab) as swarm, suppress(grpc.RpcError):
             return swarm.control().GetCluster(GetClusterRequest(), timeout=30).cluster.feature_level
 
     with lab_up(1, 1, forked=False, sites=["public=m1,w1"], furnish=install_oldest) as lab:
@@ -77,7 +77,7 @@ def _upgraded(folder):
         upgrade(previous, 4)
         busybox.write_archive(folder / "busybox.tar")
         m1.flota("image", "load", "-i", str(folder / "busybox.tar"))
-        follow(Scene(lab, folder, []), "legacy", 9418, more="environment: [MODE=$UNSET]")
+        follow(ProblemLab(lab, folder, []), "legacy", 9418, more="environment: [MODE=$UNSET]")
         upgrade(Path(sys.prefix), LEVEL)
         w1.flota("swarm", "join", "--token", m1.flota("swarm", "join-token", "-q", "worker").strip(), m1.address)
         yield lab

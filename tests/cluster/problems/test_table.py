@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from flota.manager.problems.catalogue import CODES
-from tests.cluster.problems.frame import Scene, all_rows
+from tests.cluster.problems.frame import ProblemLab, all_rows
 from tests.cluster.problems.labs import LABS, table_lab
 from tests.cluster.webhook import receiver
 
@@ -30,7 +30,7 @@ def test_each_problem_is_reported_and_clears_after_its_fix(lab_name, tmp_path, r
         pytest.skip("no row is selected")
     lab = request.getfixturevalue("lab_of_rows")
     with receiver(lab.nodes["m1"]) as (url, messages):
-        scene = Scene(lab, tmp_path, messages)
+        scene = ProblemLab(lab, tmp_path, messages)
         # A single notifier would batch the messages of all rows.
         for topic in sorted({CODES[row.code].topic for row in rows if row.is_notified}):
             scene.flota("notify", "add", "--name", f"table-{topic}", "--on", topic, f"{url}/{topic}")

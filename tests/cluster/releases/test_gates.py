@@ -13,7 +13,7 @@ import pytest
 
 from flota.v1.control_pb2 import GetServiceRequest
 from tests.cluster.reverse_proxy.swarms import swarm
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 __all__ = ["swarm"]
@@ -43,7 +43,7 @@ services:
 class Visitors:
     """Requests at a steady rate, through all nodes in turn."""
 
-    def __init__(self, swarm: Swarm) -> None:
+    def __init__(self, swarm: LabSwarm) -> None:
         self.rate, self.path, self.answers = 100.0, "/", Counter()
         self._addresses = itertools.cycle(node.address for node in swarm.lab.nodes.values())
 
@@ -77,7 +77,7 @@ class Visitors:
 
 
 class Shop:
-    def __init__(self, swarm: Swarm, folder: Path) -> None:
+    def __init__(self, swarm: LabSwarm, folder: Path) -> None:
         self.swarm, self.folder, self.node = swarm, folder, swarm.lab.nodes["m1"]
         self.visitors = Visitors(swarm)
         assert self.deploy("1").returncode == 0
@@ -96,7 +96,7 @@ class Shop:
 
 
 @pytest.fixture
-def shop(swarm: Swarm, tmp_path: Path) -> Shop:
+def shop(swarm: LabSwarm, tmp_path: Path) -> Shop:
     return Shop(swarm, tmp_path)
 
 

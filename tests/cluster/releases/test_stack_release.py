@@ -7,7 +7,7 @@ import pytest
 
 from flota.lab import Lab
 from tests.cluster.git_sync.shop import Shop
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("git")]
@@ -32,7 +32,7 @@ def test_a_failed_migration_holds_the_release_and_an_abort_leaves_the_database(
     def files(version: int, command: str = "true"):
         return {"compose.yml": COMPOSE.format(version=version, command=command)}
 
-    with Swarm(make_lab(1, 1)) as swarm:
+    with LabSwarm(make_lab(1, 1)) as swarm:
         shop = Shop(swarm, tmp_path)
 
         def until_problem(code: str, *, is_listed: bool = True) -> None:

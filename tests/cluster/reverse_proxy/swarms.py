@@ -16,7 +16,7 @@ import pytest
 
 from flota.lab import Lab
 from tests.cluster.mesh.web import own_address
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 HERE = Path(__file__).parent
@@ -34,10 +34,10 @@ MOUNTS = tuple(
 
 
 @pytest.fixture
-def swarm(make_lab: Callable[..., Lab], monkeypatch: pytest.MonkeyPatch) -> Iterator[Swarm]:
+def swarm(make_lab: Callable[..., Lab], monkeypatch: pytest.MonkeyPatch) -> Iterator[LabSwarm]:
     """One manager and two workers, which have haproxy."""
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{HAPROXY}")
-    with Swarm(make_lab(1, 2)) as swarm:
+    with LabSwarm(make_lab(1, 2)) as swarm:
         yield swarm
 
 
@@ -81,7 +81,7 @@ def asked(visitor: Visitor, address: str, path: str = "/", host: str = HOST) -> 
 
 
 @pytest.fixture
-def acme(swarm: Swarm, tmp_path: Path) -> Iterator[tuple[str, Path]]:
+def acme(swarm: LabSwarm, tmp_path: Path) -> Iterator[tuple[str, Path]]:
     """An ACME server that resolves HOST to w1. Yields its directory URL and its root certificate."""
     here = own_address(swarm.lab.nodes["m1"].address)
     caddyfile, hosts = tmp_path / "Caddyfile", tmp_path / "hosts"
@@ -113,6 +113,6 @@ def _answers(address: str, port: int) -> bool:
     return False
 
 
-def create(swarm: Swarm, name: str, *flags: str, program: tuple[str, ...] = PROGRAM) -> None:
+def create(swarm: LabSwarm, name: str, *flags: str, program: tuple[str, ...] = PROGRAM) -> None:
     flags = ("--detach", "--name", name, "--port", "8080", *flags, *MOUNTS)
     swarm.lab.nodes["m1"].flota("service", "create", *flags, *program)

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.cluster.reverse_proxy.swarms import HOST, Visitor, asked, create, swarm
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 __all__ = ["swarm"]
@@ -16,7 +16,7 @@ pytestmark = [
 ]
 
 
-def test_the_access_log_covers_all_nodes_and_only_selected_nodes_run_the_proxy(swarm: Swarm) -> None:
+def test_the_access_log_covers_all_nodes_and_only_selected_nodes_run_the_proxy(swarm: LabSwarm) -> None:
     nodes, visitor = swarm.lab.nodes, Visitor()
     flota = nodes["m1"].flota
     create(swarm, "web", "--route", HOST, "--access-log")

@@ -13,7 +13,7 @@ import pytest
 from tests.cluster.mesh.web import own_address
 from tests.cluster.reverse_proxy.pebble import pebble
 from tests.cluster.reverse_proxy.swarms import HOST, Visitor, acme, asked, create, swarm
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 __all__ = ["acme", "swarm"]
@@ -24,7 +24,7 @@ pytestmark = [
 
 
 @pytest.fixture
-def record(swarm: Swarm, tmp_path: Path) -> Iterator[Path]:
+def record(swarm: LabSwarm, tmp_path: Path) -> Iterator[Path]:
     """A file whose content the ACME server's name server returns as the TXT record of any name."""
     path = tmp_path / "record"
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
@@ -51,7 +51,7 @@ def record(swarm: Swarm, tmp_path: Path) -> Iterator[Path]:
 
 
 def test_wildcards_are_validated_by_dns_and_internal_hosts_need_no_validation(
-    swarm: Swarm, acme: tuple[str, Path], record: Path, tmp_path: Path
+    swarm: LabSwarm, acme: tuple[str, Path], record: Path, tmp_path: Path
 ) -> None:
     m1, (server, root) = swarm.lab.nodes["m1"], acme
     command = tmp_path / "dns-01"
@@ -76,7 +76,7 @@ def test_wildcards_are_validated_by_dns_and_internal_hosts_need_no_validation(
 
 
 @pytest.mark.slow
-def test_a_certificate_is_renewed_before_it_expires(swarm: Swarm, tmp_path: Path) -> None:
+def test_a_certificate_is_renewed_before_it_expires(swarm: LabSwarm, tmp_path: Path) -> None:
     m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
     create(swarm, "shop", "--route", HOST)
     with pebble(tmp_path / "pebble", 30, own_address(m1.address), f"{w1.address} {HOST}\n") as server:

@@ -29,7 +29,7 @@ from tests.cluster.reverse_proxy.swarms import (
     request,
     swarm,
 )
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 __all__ = ["acme", "swarm"]
@@ -44,7 +44,7 @@ LIVE = "live.example.com"
 KINDS = ("", "gRPC ", "websocket ", "HTTP/2 ")
 
 
-def trust(swarm: Swarm, *names: str) -> bytes:
+def trust(swarm: LabSwarm, *names: str) -> bytes:
     """Give the swarm a certificate for these names, and return the certificate for clients to trust."""
     pem = certificate_for(*names)
     label = ("--label", "flota.front-door=certificate")
@@ -58,11 +58,11 @@ def swarm_with_long_draining(make_lab, monkeypatch):
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{HAPROXY}")
     with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).with_name("injection"))):
         lab = make_lab(1, 2, forked=False)
-    with Swarm(lab) as made:
+    with LabSwarm(lab) as made:
         yield made
 
 
-def test_every_node_answers_by_https_and_an_update_loses_no_request(swarm_with_long_draining: Swarm) -> None:
+def test_every_node_answers_by_https_and_an_update_loses_no_request(swarm_with_long_draining: LabSwarm) -> None:
     swarm = swarm_with_long_draining
     nodes = swarm.lab.nodes
     trusted = trust(swarm, HOST, RPC, LIVE)
@@ -145,7 +145,7 @@ def called(trusted: bytes, address: str) -> str:
 
 
 @pytest.mark.needs("caddy")
-def test_certificates_are_obtained_automatically(swarm: Swarm, acme: tuple[str, Path]) -> None:
+def test_certificates_are_obtained_automatically(swarm: LabSwarm, acme: tuple[str, Path]) -> None:
     nodes, (server, root) = swarm.lab.nodes, acme
     # A stack file as written for Traefik, with no flota settings.
     labels = {
@@ -189,7 +189,7 @@ def test_certificates_are_obtained_automatically(swarm: Swarm, acme: tuple[str, 
     assert sorted(listed) == ["acme.account", f"acme.{HOST}"], "no question of the server's is left"
 
 
-async def visit_during_update(swarm: Swarm, visitor: Visitor, trusted: bytes) -> tuple[Counter[str], list[str]]:
+async def visit_during_update(swarm: LabSwarm, visitor: Visitor, trusted: bytes) -> tuple[Counter[str], list[str]]:
     """Replace all tasks while clients send requests, on new connections and on persistent ones."""
     answers: Counter[str] = Counter()
     errors: list[str] = []

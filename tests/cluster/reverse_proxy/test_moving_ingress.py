@@ -8,7 +8,7 @@ import pytest
 
 from flota.lab import LabNode
 from tests.cluster.reverse_proxy.swarms import HOST, Visitor, asked, create, request, swarm
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 __all__ = ["swarm"]
@@ -47,7 +47,7 @@ async def keep_asking(node: LabNode, answers: Counter[object], is_over: asyncio.
     writer.close()
 
 
-async def visit_during_moves(swarm: Swarm, ingress: str) -> Counter[object]:
+async def visit_during_moves(swarm: LabSwarm, ingress: str) -> Counter[object]:
     nodes = list(swarm.lab.nodes.values())
     m1, w1 = nodes[:2]
 
@@ -86,7 +86,7 @@ async def visit_during_moves(swarm: Swarm, ingress: str) -> Counter[object]:
     return answers
 
 
-def test_no_request_fails_and_no_connection_hangs(swarm: Swarm) -> None:
+def test_no_request_fails_and_no_connection_hangs(swarm: LabSwarm) -> None:
     m1 = swarm.lab.nodes["m1"]
     health = ("--health-cmd", "wget -q -O /dev/null http://127.0.0.1:8080/", "--health-interval", "1s")
     health += ("--health-start-period", "60s", "--update-monitor", "100ms")

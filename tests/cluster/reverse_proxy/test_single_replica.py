@@ -6,7 +6,7 @@ import pytest
 
 from flota.v1.types_pb2 import TaskState
 from tests.cluster.reverse_proxy.swarms import HAPROXY
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 SERVER = (
@@ -20,7 +20,7 @@ CLIENT = 'while true; do wget -qO- "$1" || echo failed; sleep 0.2; done >/flags/
 @pytest.mark.timeout(300)
 def test_no_path_refuses_a_connection_during_an_update(make_lab, monkeypatch, tmp_path) -> None:
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{HAPROXY}")
-    with Swarm(make_lab(1, 0)) as swarm:
+    with LabSwarm(make_lab(1, 0)) as swarm:
         node = swarm.lab.nodes["m1"]
         create = ("service", "create", "-d", "--init", "--mount", f"type=bind,source={tmp_path},target=/flags")
         node.flota(*create, "--name=web", "--publish=8080:80", "--route=*", "--env=V=1", "busybox", "sh", "-c", SERVER)

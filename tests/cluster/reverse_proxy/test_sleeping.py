@@ -5,7 +5,7 @@ import time
 import pytest
 
 from tests.cluster.reverse_proxy.swarms import HOST, Visitor, asked, create, swarm
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 PROGRAM = ("busybox:latest", "busybox", "httpd", "-f", "-p", "8080", "-h", "/etc")
@@ -16,7 +16,7 @@ pytestmark = [
 ]
 
 
-def test_a_service_that_sleeps_starts_for_the_first_request_of_any_node(swarm: Swarm) -> None:
+def test_a_service_that_sleeps_starts_for_the_first_request_of_any_node(swarm: LabSwarm) -> None:
     nodes, visitor = swarm.lab.nodes, Visitor()
     flota = nodes["m1"].flota
 

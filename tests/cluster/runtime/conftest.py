@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import World, private_mounts
+from tests.cluster.runtime.world import RuntimeHost, private_mounts
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -18,8 +18,8 @@ def _mounts() -> Iterator[None]:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
-    built = World(tmp_path, f"/rt-test-{os.getpid()}")
+def world(tmp_path: Path) -> Iterator[RuntimeHost]:
+    built = RuntimeHost(tmp_path, f"/rt-test-{os.getpid()}")
     try:
         yield built
     finally:
@@ -27,7 +27,7 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 
 @pytest.fixture
-async def runtime(world: World) -> AsyncIterator[Runtime]:
+async def runtime(world: RuntimeHost) -> AsyncIterator[Runtime]:
     """A started Runtime; at the end all containers are removed, and nothing of them may be left."""
     started = world.runtime()
     await started.start()

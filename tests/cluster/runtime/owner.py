@@ -9,11 +9,11 @@ import sys
 from pathlib import Path
 
 from flota.base import logging
-from tests.cluster.runtime.world import World
+from tests.cluster.runtime.world import RuntimeHost
 
 
 async def main(directory: Path, cgroup_parent: str, lines: list[str]) -> None:
-    world = World(directory, cgroup_parent, made=True)
+    world = RuntimeHost(directory, cgroup_parent, made=True)
     runtime = world.runtime()
     await runtime.start()
     # A kill during the compilation would leave its temporary container until the next start.

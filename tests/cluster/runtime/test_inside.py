@@ -15,7 +15,7 @@ from flota.worker.images.config import ImageConfig
 from flota.worker.runtime import machine
 from flota.worker.runtime.container import BadContainer, ContainerError, NotStarted, PlacedFile
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import World, eventually, running, said
+from tests.cluster.runtime.world import RuntimeHost, eventually, running, said
 
 MEMORY = "/sys/fs/cgroup/memory"
 
@@ -35,17 +35,17 @@ def descriptors(process: Path) -> set[str]:
     return found
 
 
-async def test_hostname_hosts_and_resolv_conf(world: World, runtime: Runtime) -> None:
+async def test_hostname_hosts_and_resolv_conf(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("hostname; cat /etc/hostname /etc/hosts /etc/resolv.conf")
     hosts = ["127.0.0.1\tlocalhost", "10.0.0.2\tbox"]
     assert await said(world, runtime, container) == ["box", "box", *hosts, "nameserver 127.0.0.11"]
 
 
-async def test_a_container_has_its_own_network_and_pid_namespaces(world: World, runtime: Runtime) -> None:
+async def test_a_container_has_its_own_network_and_pid_namespaces(world: RuntimeHost, runtime: Runtime) -> None:
     assert await said(world, runtime, world.container("ls /sys/class/net; echo $$")) == ["lo", "1"]
 
 
-async def test_file_modes_do_not_depend_on_the_daemons_umask(world: World, tmp_path: Path) -> None:
+async def test_file_modes_do_not_depend_on_the_daemons_umask(world: RuntimeHost, tmp_path: Path) -> None:
     (world.layers / "base").chmod(0o751)
     files = (PlacedFile("/conf/file", b"", 0, 0, 0o444),)
     mount = Mount(type=Mount.TYPE_VOLUME, source="data", target="/data")
@@ -63,7 +63,7 @@ async def test_file_modes_do_not_depend_on_the_daemons_umask(world: World, tmp_p
     assert lines[:-1] == ["751 0", "644 0", "755 1000", "755 1000", "755 0", "755 0"]
 
 
-async def test_an_empty_image_runs_only_a_mounted_program(world: World, runtime: Runtime) -> None:
+async def test_an_empty_image_runs_only_a_mounted_program(world: RuntimeHost, runtime: Runtime) -> None:
     container = dataclasses.replace(world.container("/bin/busybox", "ls", "/", "/etc"), layers=())
     with pytest.raises(BadContainer, match="'/bin/busybox', is not in the image"):
         await runtime.create(container)
@@ -72,7 +72,7 @@ async def test_an_empty_image_runs_only_a_mounted_program(world: World, runtime:
     assert await said(world, runtime, container) == ["bin", "dev", "etc", "proc", "sys"]
 
 
-async def test_limits_can_be_read_inside(world: World, runtime: Runtime) -> None:
+async def test_limits_can_be_read_inside(world: RuntimeHost, runtime: Runtime) -> None:
     """The JVM and Go programs size themselves by these files."""
     resources = ResourceRequirements(limits=Resources(memory_bytes=64 << 20))
     line = (
@@ -83,7 +83,7 @@ async def test_limits_can_be_read_inside(world: World, runtime: Runtime) -> None
     assert await said(world, runtime, container) == [str(64 << 20), "refused"]
 
 
-async def test_no_new_privileges_and_system_calls(world: World, runtime: Runtime) -> None:
+async def test_no_new_privileges_and_system_calls(world: RuntimeHost, runtime: Runtime) -> None:
     line = "grep -E 'NoNewPrivs|Seccomp:' /proc/self/status"
     assert await said(world, runtime, world.container(line)) == ["NoNewPrivs:\t0", "Seccomp:\t2"]
     container = world.container(line, no_new_privileges=True, seccomp_unconfined=True)
@@ -94,19 +94,19 @@ async def test_no_new_privileges_and_system_calls(world: World, runtime: Runtime
     assert done.output == "NoNewPrivs:\t1"
 
 
-async def test_labels_do_not_become_runtime_annotations(world: World, runtime: Runtime) -> None:
+async def test_labels_do_not_become_runtime_annotations(world: RuntimeHost, runtime: Runtime) -> None:
     """crun acts on annotations named run.oci.*, so labels must not be passed as annotations."""
     image = ImageConfig(labels={"run.oci.pidfd_receiver": "/a/socket/of/the/node"})
     container = world.container("echo said", image=image, labels={"run.oci.seccomp.receiver": "/another"})
     assert await said(world, runtime, container) == ["said"]
 
 
-async def test_an_unknown_user_is_refused(world: World, runtime: Runtime) -> None:
+async def test_an_unknown_user_is_refused(world: RuntimeHost, runtime: Runtime) -> None:
     with pytest.raises(BadContainer, match="user 'nobody' is not in the image's /etc/passwd"):
         await runtime.create(world.container("true", user="nobody"))
 
 
-async def test_a_capability_that_the_node_lacks_is_refused(world: World, runtime: Runtime) -> None:
+async def test_a_capability_that_the_node_lacks_is_refused(world: RuntimeHost, runtime: Runtime) -> None:
     missing = sorted(set(machine.capabilities.KNOWN) - machine.inspect("/x", "").capabilities)
     if not missing:
         pytest.skip("this machine has every capability")
@@ -114,7 +114,7 @@ async def test_a_capability_that_the_node_lacks_is_refused(world: World, runtime
         await runtime.create(world.container("true", capability_add=[missing[0]]))
 
 
-async def test_seccomp_blocks_dangerous_system_calls(world: World, runtime: Runtime) -> None:
+async def test_seccomp_blocks_dangerous_system_calls(world: RuntimeHost, runtime: Runtime) -> None:
     # clone(CLONE_NEWUSER | SIGCHLD), unshare(CLONE_NEWNS), clone3, add_key, sockets (AF_VSOCK, AF_ALG, AF_INET).
     script = """
 import ctypes, os, platform
@@ -139,7 +139,7 @@ for call in [(clone, 0x10000011, 0, 0, 0, 0), (unshare, 0x20000), (clone3, 0, 0)
     assert await said(world, runtime, admin) == ["0 0 22 1 1 1 0 "]
 
 
-async def test_limits_reach_the_control_group(world: World, runtime: Runtime) -> None:
+async def test_limits_reach_the_control_group(world: RuntimeHost, runtime: Runtime) -> None:
     wanted = ResourceRequirements(
         limits=Resources(memory_bytes=32 << 20, nano_cpus=500_000_000),
         reservations=Resources(memory_bytes=8 << 20),
@@ -167,18 +167,18 @@ async def test_limits_reach_the_control_group(world: World, runtime: Runtime) ->
     assert value("pids", "pids.max") == 7
 
 
-def weight_file(world: World) -> Path:
+def weight_file(world: RuntimeHost) -> Path:
     """Return the file with the CPU weight of all containers together."""
     v2 = machine.inspect("/x", "").unified_cgroups
     return Path(f"/sys/fs/cgroup{'' if v2 else '/cpu'}{world.cgroup_parent}/{'cpu.weight' if v2 else 'cpu.shares'}")
 
 
-def weight(world: World) -> str:
+def weight(world: RuntimeHost) -> str:
     return weight_file(world).read_text().strip()
 
 
 async def test_containers_and_monitors_have_a_lower_cpu_priority_than_the_daemon(
-    world: World, runtime: Runtime
+    world: RuntimeHost, runtime: Runtime
 ) -> None:
     await runtime.create(container := world.container("sleep", "1000"))
     first = (await runtime.launch(container.id)).pid
@@ -188,7 +188,7 @@ async def test_containers_and_monitors_have_a_lower_cpu_priority_than_the_daemon
     assert weight(world) == ("50" if machine.inspect("/x", "").unified_cgroups else "512")
 
 
-async def test_a_manually_set_cpu_weight_is_kept(world: World) -> None:
+async def test_a_manually_set_cpu_weight_is_kept(world: RuntimeHost) -> None:
     if machine.inspect("/x", "").unified_cgroups:
         pytest.skip("as with cgroup v1")
     weight_file(world).parent.mkdir()
@@ -200,7 +200,7 @@ async def test_a_manually_set_cpu_weight_is_kept(world: World) -> None:
     assert world.groups() == []
 
 
-async def test_the_monitor_has_a_separate_cgroup_and_session(world: World, runtime: Runtime) -> None:
+async def test_the_monitor_has_a_separate_cgroup_and_session(world: RuntimeHost, runtime: Runtime) -> None:
     await runtime.create(container := world.container("sleep", "1000"))
     monitor = parent((await runtime.launch(container.id)).pid)
     assert (monitor / "comm").read_text() == "conmon\n"
@@ -221,30 +221,30 @@ async def test_the_monitor_has_a_separate_cgroup_and_session(world: World, runti
     ],
 )
 async def test_configuration_errors_name_their_cause(
-    world: World, runtime: Runtime, words: list[str], options: dict[str, Any], message: str
+    world: RuntimeHost, runtime: Runtime, words: list[str], options: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(BadContainer, match=message):
         await runtime.create(world.container(*words, **options))
 
 
-async def test_only_namespaced_sysctls_can_be_set(world: World, runtime: Runtime) -> None:
+async def test_only_namespaced_sysctls_can_be_set(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("cat /proc/sys/net/ipv4/ip_default_ttl", sysctls={"net.ipv4.ip_default_ttl": "33"})
     assert await said(world, runtime, container) == ["33"]
     with pytest.raises(BadContainer, match=r"sysctl .kernel\.panic. is not namespaced"):
         await runtime.create(world.container("true", sysctls={"kernel.panic": "1"}))
 
 
-async def test_init_runs_as_pid_1(world: World, runtime: Runtime) -> None:
+async def test_init_runs_as_pid_1(world: RuntimeHost, runtime: Runtime) -> None:
     lines = await said(world, runtime, world.container("ps -o pid,args; exit 0", init=True))
     assert lines[1].split()[:2] == ["1", "/dev/init"]
 
 
-async def test_tty_allocates_a_terminal(world: World, runtime: Runtime) -> None:
+async def test_tty_allocates_a_terminal(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("test -t 1 && test -t 0 && echo terminal; echo $TERM", tty=True, open_stdin=True)
     assert [line.rstrip("\r") for line in await said(world, runtime, container)] == ["terminal", "xterm"]
 
 
-async def test_standard_input(world: World, runtime: Runtime) -> None:
+async def test_standard_input(world: RuntimeHost, runtime: Runtime) -> None:
     assert await said(world, runtime, world.container("/bin/cat")) == []
     waits = await running(runtime, world.container("echo ready; cat; echo over", open_stdin=True))
     await eventually(lambda: world.output(waits) == ["ready"])
@@ -252,7 +252,7 @@ async def test_standard_input(world: World, runtime: Runtime) -> None:
     assert state
 
 
-async def test_exec_uses_the_containers_settings_and_limits_its_output(world: World, runtime: Runtime) -> None:
+async def test_exec_uses_the_containers_settings_and_limits_its_output(world: RuntimeHost, runtime: Runtime) -> None:
     container = await running(runtime, world.container("sleep", "1000", user="app", env=["A=1"], dir="/srv"))
     done = await runtime.execute(container.id, ["/bin/sh", "-c", "id -u; pwd; echo $A; echo err >&2; exit 3"], limit=60)
     assert (done.code, done.output.split()) == (3, ["1000", "/srv", "1", "err"])
@@ -263,7 +263,9 @@ async def test_exec_uses_the_containers_settings_and_limits_its_output(world: Wo
     assert (much.code, len(much.output)) == (0, 64 << 10)
 
 
-async def test_a_failure_of_the_runtime_differs_from_a_failure_of_the_command(world: World, runtime: Runtime) -> None:
+async def test_a_failure_of_the_runtime_differs_from_a_failure_of_the_command(
+    world: RuntimeHost, runtime: Runtime
+) -> None:
     container = await running(runtime, world.container("sleep", "1000"))
     write = "echo '#!/bin/nothing' >/tmp/script; echo text >/tmp/text; chmod +x /tmp/script /tmp/text"
     assert (await runtime.execute(container.id, ["/bin/sh", "-c", write], limit=60)).code == 0
@@ -278,7 +280,7 @@ async def test_a_failure_of_the_runtime_differs_from_a_failure_of_the_command(wo
         await runtime.execute(container.id, ["true"], limit=60)
 
 
-async def test_a_command_that_takes_too_long_is_killed(world: World, runtime: Runtime) -> None:
+async def test_a_command_that_takes_too_long_is_killed(world: RuntimeHost, runtime: Runtime) -> None:
     container = await running(runtime, world.container("sleep", "1000"))
     begun = time.monotonic()
     with pytest.raises(TimeoutError):
@@ -289,7 +291,7 @@ async def test_a_command_that_takes_too_long_is_killed(world: World, runtime: Ru
     assert list((world.run / "tasks" / container.id).glob("exec-*")) == []
 
 
-async def test_exec_in_an_exited_container_is_refused(world: World, runtime: Runtime) -> None:
+async def test_exec_in_an_exited_container_is_refused(world: RuntimeHost, runtime: Runtime) -> None:
     container = await running(runtime, world.container("true"))
     await runtime.wait(container.id)
     with pytest.raises(ContainerError, match="does not run"):

@@ -11,7 +11,7 @@ import pytest
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import Exit, Log
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import World
+from tests.cluster.runtime.world import RuntimeHost
 from tests.cluster.waiting import wait_until
 from tests.cluster.worker.machine import eventually
 from tests.needs import require
@@ -46,7 +46,9 @@ def entries(container_id: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines]
 
 
-async def test_output_goes_to_both_the_journal_and_the_log_file(journal: Path, world: World, runtime: Runtime) -> None:
+async def test_output_goes_to_both_the_journal_and_the_log_file(
+    journal: Path, world: RuntimeHost, runtime: Runtime
+) -> None:
     container = world.container("echo hello; echo oh >&2", log=Log(journal=True))
     container.task.service_id, container.task.slot = "svc", 3
     container.task.service_annotations.name = "web"

@@ -15,7 +15,7 @@ from flota.worker.images.config import ImageConfig
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer, Container, ContainerError, ContainerState, Exit, Log, Phase
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import World, eventually
+from tests.cluster.runtime.world import RuntimeHost, eventually
 
 OWNER = Path(__file__).with_name("owner.py")
 ROOT = Path(__file__).resolve().parents[3]
@@ -34,14 +34,14 @@ async def run(runtime: Runtime, container: Container) -> Exit:
     return await runtime.wait(container.id)
 
 
-async def test_output_and_exit_code_are_recorded(world: World, runtime: Runtime) -> None:
+async def test_output_and_exit_code_are_recorded(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("echo out; echo err >&2; exit 3")
     assert await run(runtime, container) == Exit(3)
     lines = (runtime.log_file(container.id)).read_text().splitlines()
     assert sorted(line.split(" ")[1:] for line in lines) == [["stderr", "F", "err"], ["stdout", "F", "out"]]
 
 
-async def test_nothing_runs_before_it_is_launched(world: World, runtime: Runtime) -> None:
+async def test_nothing_runs_before_it_is_launched(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("echo ran > /tmp/ran; sleep 1000")
     await runtime.create(container)
     mark = world.root(container.id) / "tmp/ran"
@@ -50,7 +50,7 @@ async def test_nothing_runs_before_it_is_launched(world: World, runtime: Runtime
     await eventually(mark.exists)
 
 
-async def test_a_container_is_debugged_only_after_its_launch(world: World, runtime: Runtime) -> None:
+async def test_a_container_is_debugged_only_after_its_launch(world: RuntimeHost, runtime: Runtime) -> None:
     target, tools = world.container("sleep 1000"), world.container("true")
     tools.task.one_off.target_id = target.id
     await runtime.create(target)
@@ -60,7 +60,7 @@ async def test_a_container_is_debugged_only_after_its_launch(world: World, runti
     assert await run(runtime, tools) == Exit(0)
 
 
-async def test_a_signal_reaches_the_first_process(world: World, runtime: Runtime) -> None:
+async def test_a_signal_reaches_the_first_process(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container(TRAPS)
     await runtime.create(container)
     await runtime.launch(container.id)
@@ -74,7 +74,7 @@ async def test_a_signal_reaches_the_first_process(world: World, runtime: Runtime
     await runtime.signal(container.id, signal.SIGTERM)
 
 
-async def test_a_killed_containers_exit_code_names_the_signal(world: World, runtime: Runtime) -> None:
+async def test_a_killed_containers_exit_code_names_the_signal(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("sleep", "1000")
     await runtime.create(container)
     await runtime.launch(container.id)
@@ -84,7 +84,7 @@ async def test_a_killed_containers_exit_code_names_the_signal(world: World, runt
     assert end.describe() == "task: non-zero exit (137): SIGKILL"
 
 
-async def test_an_oom_kill_is_reported(world: World, runtime: Runtime) -> None:
+async def test_an_oom_kill_is_reported(world: RuntimeHost, runtime: Runtime) -> None:
     limits = ResourceRequirements(limits=Resources(memory_bytes=16 << 20), memory_swap_bytes=16 << 20)
     greedy = world.container("dd", "if=/dev/zero", "of=/dev/null", "bs=64M", "count=1", resources=limits)
     modest = world.container("true", resources=limits)
@@ -92,7 +92,7 @@ async def test_an_oom_kill_is_reported(world: World, runtime: Runtime) -> None:
     assert await run(runtime, modest) == Exit(0)
 
 
-async def test_remove_kills_a_running_container_and_is_idempotent(world: World, runtime: Runtime) -> None:
+async def test_remove_kills_a_running_container_and_is_idempotent(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("sleep 1000 & sleep 1000")
     await runtime.create(container)
     await runtime.launch(container.id)
@@ -106,7 +106,7 @@ async def test_remove_kills_a_running_container_and_is_idempotent(world: World, 
         await runtime.wait(container.id)
 
 
-async def test_remove_can_keep_the_log(world: World, runtime: Runtime) -> None:
+async def test_remove_can_keep_the_log(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("echo said")
     await run(runtime, container)
     await runtime.remove(container.id, keep_log=True)
@@ -118,14 +118,14 @@ async def test_remove_can_keep_the_log(world: World, runtime: Runtime) -> None:
     assert not any(world.left().values())
 
 
-async def test_a_container_that_was_never_launched_can_be_removed(world: World, runtime: Runtime) -> None:
+async def test_a_container_that_was_never_launched_can_be_removed(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("sleep", "1000")
     await runtime.create(container)
     await runtime.remove(container.id)
     assert not any(world.left().values()), world.left()
 
 
-async def test_a_duplicate_container_is_refused_without_harming_the_first(world: World, runtime: Runtime) -> None:
+async def test_a_duplicate_container_is_refused_without_harming_the_first(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("sleep", "1000")
     await runtime.create(container)
     with pytest.raises(ContainerError, match="exists already"):
@@ -133,7 +133,7 @@ async def test_a_duplicate_container_is_refused_without_harming_the_first(world:
     assert (await runtime.launch(container.id)).pid > 0
 
 
-async def test_a_cancelled_creation_leaves_nothing(world: World, runtime: Runtime) -> None:
+async def test_a_cancelled_creation_leaves_nothing(world: RuntimeHost, runtime: Runtime) -> None:
     cancelled = 0
     for turns in range(0, 40, 3):
         container = world.container("sleep", "1000")
@@ -151,14 +151,14 @@ async def test_a_cancelled_creation_leaves_nothing(world: World, runtime: Runtim
     assert cancelled
 
 
-async def test_remove_handles_very_deep_directories(world: World, runtime: Runtime) -> None:
+async def test_remove_handles_very_deep_directories(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("i=0; while test $i -lt 3000; do mkdir d; cd d; i=$((i+1)); done; ln -s / root")
     assert await run(runtime, container) == Exit(0)
     await runtime.remove(container.id)
     assert not any(world.left().values()), world.left()
 
 
-async def test_a_hundred_concurrent_containers_leak_nothing(world: World, runtime: Runtime) -> None:
+async def test_a_hundred_concurrent_containers_leak_nothing(world: RuntimeHost, runtime: Runtime) -> None:
     async def one(container: Container) -> Exit:
         end = await run(runtime, container)
         await runtime.remove(container.id)
@@ -182,7 +182,7 @@ async def test_a_hundred_concurrent_containers_leak_nothing(world: World, runtim
     ],
 )
 async def test_a_program_that_cannot_run_is_refused_with_the_cause(
-    world: World, runtime: Runtime, command: list[str], message: str
+    world: RuntimeHost, runtime: Runtime, command: list[str], message: str
 ) -> None:
     with pytest.raises(BadContainer, match=message):
         await runtime.create(world.container(*command))
@@ -200,7 +200,7 @@ async def test_a_program_that_cannot_run_is_refused_with_the_cause(
     ],
 )
 async def test_a_start_is_explained_only_if_it_has_failed(
-    world: World, runtime: Runtime, script: str, init: bool, error: str
+    world: RuntimeHost, runtime: Runtime, script: str, init: bool, error: str
 ) -> None:
     (world.layers / "base/start").write_text(f"{script}\n")
     (world.layers / "base/start").chmod(0o755)
@@ -209,7 +209,7 @@ async def test_a_start_is_explained_only_if_it_has_failed(
         assert error in (await run(runtime, world.container("/start", init=init, log=log))).describe()
 
 
-async def test_the_command_defaults_to_the_images_and_is_required(world: World, runtime: Runtime) -> None:
+async def test_the_command_defaults_to_the_images_and_is_required(world: RuntimeHost, runtime: Runtime) -> None:
     with pytest.raises(BadContainer, match="no command"):
         await runtime.create(world.container())
     image = ImageConfig(entrypoint=("/bin/echo", "from"), cmd=("the image",))
@@ -218,14 +218,14 @@ async def test_the_command_defaults_to_the_images_and_is_required(world: World, 
     assert world.output(container) == ["from the image"]
 
 
-async def test_a_missing_layer_gives_a_readable_error(world: World, runtime: Runtime) -> None:
+async def test_a_missing_layer_gives_a_readable_error(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("true")
     (world.layers / "base").rename(world.layers / "gone")
     with pytest.raises(ContainerError, match=r"root could not be made: .*No such file"):
         await runtime.create(container)
 
 
-async def test_the_log_is_kept_within_its_limit(world: World, runtime: Runtime) -> None:
+async def test_the_log_is_kept_within_its_limit(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("i=0; while test $i -lt 200; do echo line $i; i=$((i+1)); done", log=Log(2000))
     assert await run(runtime, container) == Exit(0)
     assert runtime.log_file(container.id).stat().st_size <= 2000
@@ -235,7 +235,7 @@ async def test_the_log_is_kept_within_its_limit(world: World, runtime: Runtime) 
 class Owner:
     """Another process that owns containers; see owner.py."""
 
-    def __init__(self, world: World, *lines: str) -> None:
+    def __init__(self, world: RuntimeHost, *lines: str) -> None:
         self.process = subprocess.Popen(
             [sys.executable, str(OWNER), str(world.directory), world.cgroup_parent, *lines],
             stdout=subprocess.PIPE,
@@ -254,7 +254,7 @@ class Owner:
         self.process.communicate()
 
 
-async def test_containers_outlive_their_owner_and_are_adopted(world: World, runtime: Runtime) -> None:
+async def test_containers_outlive_their_owner_and_are_adopted(world: RuntimeHost, runtime: Runtime) -> None:
     owner = Owner(world, "sleep 1000", "sleep 0.3; exit 4", "exit 6", "create:exit 7")
     first, ends, ended, waits = owner.pids
     owner.kill()
@@ -272,7 +272,7 @@ async def test_containers_outlive_their_owner_and_are_adopted(world: World, runt
     assert await runtime.wait(first) == Exit(137)
 
 
-async def test_an_exit_while_no_worker_ran_is_reported(world: World) -> None:
+async def test_an_exit_while_no_worker_ran_is_reported(world: RuntimeHost) -> None:
     owner = Owner(world, "while ! test -e /tmp/go; do sleep 0.01; done; exit 9")
     (container_id,) = owner.pids
     owner.kill()
@@ -290,7 +290,7 @@ async def test_an_exit_while_no_worker_ran_is_reported(world: World) -> None:
     assert not any(world.left().values()), world.left()
 
 
-async def test_a_partly_created_container_is_removed_on_adoption(world: World, runtime: Runtime) -> None:
+async def test_a_partly_created_container_is_removed_on_adoption(world: RuntimeHost, runtime: Runtime) -> None:
     owner = Owner(world, "create:sleep 1000")
     (container_id,) = owner.pids
     owner.kill()
@@ -299,7 +299,7 @@ async def test_a_partly_created_container_is_removed_on_adoption(world: World, r
     assert not any(world.left().values()), world.left()
 
 
-async def test_a_lost_monitor_ends_the_container(world: World, runtime: Runtime) -> None:
+async def test_a_lost_monitor_ends_the_container(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("sleep", "1000")
     await runtime.create(container)
     pid = (await runtime.launch(container.id)).pid
@@ -310,7 +310,7 @@ async def test_a_lost_monitor_ends_the_container(world: World, runtime: Runtime)
     assert "monitor was lost" in end.describe()
 
 
-async def test_the_log_survives_a_reboot(world: World, runtime: Runtime) -> None:
+async def test_the_log_survives_a_reboot(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("echo said")
     await run(runtime, container)
     await runtime.stop()
@@ -323,7 +323,7 @@ async def test_the_log_survives_a_reboot(world: World, runtime: Runtime) -> None
 
 
 async def test_the_default_seccomp_filter_is_compiled_before_the_first_container(
-    world: World, runtime: Runtime
+    world: RuntimeHost, runtime: Runtime
 ) -> None:
     await runtime._compiling
     known = runtime._maker.filters._known

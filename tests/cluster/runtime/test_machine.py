@@ -12,12 +12,12 @@ from flota.worker.runtime import cgroup_tuning, machine, mounts
 from flota.worker.runtime.container import BadContainer, Exit, Phase
 from flota.worker.runtime.machine import CGROUPS, RuntimeUnavailable
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import World, eventually
+from tests.cluster.runtime.world import RuntimeHost, eventually
 from tests.cluster.worker.leaks import programs_below
 from tests.needs import TOOLS, require
 
 
-async def test_hybrid_control_groups_are_one_clear_error(world: World) -> None:
+async def test_hybrid_control_groups_are_one_clear_error(world: RuntimeHost) -> None:
     if machine.inspect("/x", "").unified_cgroups:
         pytest.skip("this machine has cgroup v2 alone")
     mounts.mount("cgroup2", CGROUPS / "unified", "cgroup2")
@@ -29,7 +29,7 @@ async def test_hybrid_control_groups_are_one_clear_error(world: World) -> None:
 
 
 @pytest.mark.slow
-async def test_a_stop_at_any_moment_of_compiling_the_seccomp_profile_leaves_no_process(world: World) -> None:
+async def test_a_stop_at_any_moment_of_compiling_the_seccomp_profile_leaves_no_process(world: RuntimeHost) -> None:
     async def stop_after(limit: float | None) -> float:
         runtime = world.runtime()
         await runtime.start()
@@ -45,7 +45,7 @@ async def test_a_stop_at_any_moment_of_compiling_the_seccomp_profile_leaves_no_p
         await stop_after(whole * percent / 100)
 
 
-async def test_a_missing_program_is_named_in_the_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_missing_program_is_named_in_the_error(world: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
     tools = world.directory / "tools"
     tools.mkdir()
     monkeypatch.setenv("PATH", str(tools))
@@ -65,7 +65,7 @@ async def test_the_runtime_reports_its_name_and_version(runtime: Runtime) -> Non
 
 
 @pytest.mark.skipif(not cgroup_tuning.can(), reason="Linux 6.18 and its first cgroup namespace are needed")
-async def test_the_runtime_enables_favordynmods(world: World) -> None:
+async def test_the_runtime_enables_favordynmods(world: RuntimeHost) -> None:
     """With this cgroup2 mount option, forks do not wait for cgroup migrations. A mount without it clears it."""
     tree = world.directory / "tree"
     tree.mkdir()
@@ -85,7 +85,7 @@ async def test_the_runtime_enables_favordynmods(world: World) -> None:
     assert "favordynmods" in found
 
 
-async def test_containers_work_with_runc(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_containers_work_with_runc(world: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
     require("runc")
     tools = world.directory / "tools"
     tools.mkdir()
@@ -114,7 +114,9 @@ async def test_containers_work_with_runc(world: World, monkeypatch: pytest.Monke
     assert world.groups() == []
 
 
-async def test_an_update_of_crun_is_used_unless_it_is_broken(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_update_of_crun_is_used_unless_it_is_broken(
+    world: RuntimeHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tools := world.directory / "tools").mkdir()
     real, crun = str(shutil.which("crun")), tools / "crun"
     shutil.copy(real, crun)

@@ -12,10 +12,10 @@ from flota.worker.runtime.container import BadContainer, ContainerError, Exit, P
 from flota.worker.runtime.mounts import below, bind_at, delete, mount, unmount, unmount_below, unmount_directories
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.volumes.store import VolumeInUse, VolumeNotFound
-from tests.cluster.runtime.world import World, eventually, running, said
+from tests.cluster.runtime.world import RuntimeHost, eventually, running, said
 
 
-async def test_secrets_and_configs(world: World, runtime: Runtime) -> None:
+async def test_secrets_and_configs(world: RuntimeHost, runtime: Runtime) -> None:
     files = (
         PlacedFile("/run/secrets/key", b"secret\n", 1000, 1000, 0o400),
         PlacedFile("/app.conf", b"config\n", 0, 0, 0o444),
@@ -29,7 +29,7 @@ async def test_secrets_and_configs(world: World, runtime: Runtime) -> None:
     assert await runtime.wait(container.id) == Exit(1)
 
 
-async def test_tmpfs(world: World, runtime: Runtime) -> None:
+async def test_tmpfs(world: RuntimeHost, runtime: Runtime) -> None:
     mounts = [
         Mount(type=Mount.TYPE_TMPFS, target="/cache", tmpfs_size_bytes=1 << 20, tmpfs_mode=0o750),
         Mount(type=Mount.TYPE_TMPFS, target="/run/../plain/"),
@@ -38,7 +38,7 @@ async def test_tmpfs(world: World, runtime: Runtime) -> None:
     assert await said(world, runtime, world.container(line, mounts=mounts)) == ["750", "1777", "full"]
 
 
-async def test_binds(world: World, runtime: Runtime, tmp_path: Path) -> None:
+async def test_binds(world: RuntimeHost, runtime: Runtime, tmp_path: Path) -> None:
     shared, fixed = tmp_path / "shared", tmp_path / "fixed"
     shared.mkdir()
     fixed.write_text("fixed\n")
@@ -54,7 +54,7 @@ async def test_binds(world: World, runtime: Runtime, tmp_path: Path) -> None:
     assert (tmp_path / "made/now/file").read_text() == "hi\n"
 
 
-async def test_read_only_mounts_refuse_writes(world: World, runtime: Runtime, tmp_path: Path) -> None:
+async def test_read_only_mounts_refuse_writes(world: RuntimeHost, runtime: Runtime, tmp_path: Path) -> None:
     mounts = [
         Mount(type=Mount.TYPE_TMPFS, target="/memory", read_only=True),
         Mount(type=Mount.TYPE_VOLUME, source="data", target="/srv/content", read_only=True),
@@ -67,7 +67,9 @@ async def test_read_only_mounts_refuse_writes(world: World, runtime: Runtime, tm
     assert await said(world, runtime, world.container(line, mounts=mounts)) == expected
 
 
-async def test_binds_are_recursive_unless_configured_otherwise(world: World, runtime: Runtime, tmp_path: Path) -> None:
+async def test_binds_are_recursive_unless_configured_otherwise(
+    world: RuntimeHost, runtime: Runtime, tmp_path: Path
+) -> None:
     (tmp_path / "below").mkdir()
     mount("tmpfs", tmp_path / "below", "tmpfs")
     try:
@@ -99,24 +101,24 @@ async def test_binds_are_recursive_unless_configured_otherwise(world: World, run
         (Mount(source="bad name", target="/x", type=Mount.TYPE_VOLUME), "invalid volume name 'bad name'"),
     ],
 )
-async def test_invalid_mounts_are_refused(world: World, runtime: Runtime, mount: Mount, message: str) -> None:
+async def test_invalid_mounts_are_refused(world: RuntimeHost, runtime: Runtime, mount: Mount, message: str) -> None:
     with pytest.raises(BadContainer, match=message):
         await runtime.create(world.container("true", mounts=[mount]))
 
 
-async def test_a_duplicate_mount_target_is_refused(world: World, runtime: Runtime) -> None:
+async def test_a_duplicate_mount_target_is_refused(world: RuntimeHost, runtime: Runtime) -> None:
     mounts = [Mount(type=Mount.TYPE_TMPFS, target=target) for target in ("/x", "/x/")]
     with pytest.raises(BadContainer, match="duplicate mount target '/x'"):
         await runtime.create(world.container("true", mounts=mounts))
 
 
-async def test_a_mount_overrides_the_generated_hosts_file(world: World, runtime: Runtime, tmp_path: Path) -> None:
+async def test_a_mount_overrides_the_generated_hosts_file(world: RuntimeHost, runtime: Runtime, tmp_path: Path) -> None:
     (tmp_path / "hosts").write_text("mine\n")
     mount = Mount(source=str(tmp_path / "hosts"), target="/etc/hosts")
     assert await said(world, runtime, world.container("/bin/cat", "/etc/hosts", mounts=[mount])) == ["mine"]
 
 
-async def test_propagation_out_of_a_container(world: World, runtime: Runtime, tmp_path: Path) -> None:
+async def test_propagation_out_of_a_container(world: RuntimeHost, runtime: Runtime, tmp_path: Path) -> None:
     place = tmp_path / "place"
     place.mkdir()
     mount = Mount(source=str(place), target="/place", bind_propagation=Mount.PROPAGATION_RSHARED)
@@ -132,7 +134,7 @@ async def test_propagation_out_of_a_container(world: World, runtime: Runtime, tm
         await eventually((place / "in/file").exists)
 
 
-async def test_a_named_volume_is_seeded_from_the_image_and_persists(world: World, runtime: Runtime) -> None:
+async def test_a_named_volume_is_seeded_from_the_image_and_persists(world: RuntimeHost, runtime: Runtime) -> None:
     mount = Mount(type=Mount.TYPE_VOLUME, source="data", target="/srv/content", volume_labels={"a": "b"})
     line = "cat file; echo more > more; stat -c '%u %a' ."
     first = world.container(line, mounts=[mount], dir="/srv/content")
@@ -152,7 +154,7 @@ async def test_a_named_volume_is_seeded_from_the_image_and_persists(world: World
         await runtime.volumes.remove("data")
 
 
-async def test_containers_that_create_a_volume_concurrently_share_it(world: World, runtime: Runtime) -> None:
+async def test_containers_that_create_a_volume_concurrently_share_it(world: RuntimeHost, runtime: Runtime) -> None:
     mount = Mount(type=Mount.TYPE_VOLUME, source="both", target="/srv/content")
     pair = [world.container("cat file; echo x >> all", mounts=[mount], dir="/srv/content") for _ in range(4)]
     answers = await asyncio.gather(*(said(world, runtime, one) for one in pair))
@@ -160,14 +162,14 @@ async def test_containers_that_create_a_volume_concurrently_share_it(world: Worl
     assert (world.state / "volumes/both/_data/all").read_text() == "x\n" * 4
 
 
-async def test_an_interrupted_copy_from_the_image_restarts(world: World, runtime: Runtime) -> None:
+async def test_an_interrupted_copy_from_the_image_restarts(world: RuntimeHost, runtime: Runtime) -> None:
     (world.state / "volumes/half/_data/.flota-fill-1.partial/part").mkdir(parents=True)
     (world.state / "volumes/half/filling").write_text("1")
     mount = Mount(type=Mount.TYPE_VOLUME, source="half", target="/srv/content")
     assert await said(world, runtime, world.container("/bin/ls", "-A", "/srv/content", mounts=[mount])) == ["file"]
 
 
-async def test_volume_subpaths(world: World, runtime: Runtime) -> None:
+async def test_volume_subpaths(world: RuntimeHost, runtime: Runtime) -> None:
     data = world.state / "volumes/parts/_data"
     (data / "deep/er").mkdir(parents=True)
     (data / "deep/er/file").write_text("deep\n")
@@ -182,7 +184,7 @@ async def test_volume_subpaths(world: World, runtime: Runtime) -> None:
             await runtime.create(world.container("true", mounts=[mount]))
 
 
-async def test_anonymous_volumes_stay_as_long_as_the_log(world: World, runtime: Runtime) -> None:
+async def test_anonymous_volumes_stay_as_long_as_the_log(world: RuntimeHost, runtime: Runtime) -> None:
     image = ImageConfig(volumes=("/srv/content", "/other"))
     line = "cat /srv/content/file; touch /other/file && echo writable"
     container = world.container(line, image=image, read_only=True)
@@ -194,7 +196,9 @@ async def test_anonymous_volumes_stay_as_long_as_the_log(world: World, runtime: 
     assert not runtime.anonymous_volumes(container.id).exists()
 
 
-async def test_a_volume_with_driver_options_mounts_its_device(world: World, runtime: Runtime, tmp_path: Path) -> None:
+async def test_a_volume_with_driver_options_mounts_its_device(
+    world: RuntimeHost, runtime: Runtime, tmp_path: Path
+) -> None:
     device = tmp_path / "device"
     device.mkdir()
     (device / "file").write_text("on the device\n")
@@ -228,14 +232,14 @@ async def test_a_volume_with_driver_options_mounts_its_device(world: World, runt
     ],
 )
 async def test_invalid_volume_drivers_and_options_are_refused(
-    world: World, runtime: Runtime, driver: Driver, message: str
+    world: RuntimeHost, runtime: Runtime, driver: Driver, message: str
 ) -> None:
     mount = Mount(type=Mount.TYPE_VOLUME, source="v1", target="/x", volume_driver=driver)
     with pytest.raises(ContainerError, match=message):
         await runtime.create(world.container("true", mounts=[mount]))
 
 
-async def test_a_file_system_that_the_kernel_does_not_know_is_named(world: World, runtime: Runtime) -> None:
+async def test_a_file_system_that_the_kernel_does_not_know_is_named(world: RuntimeHost, runtime: Runtime) -> None:
     if "nfs" in Path("/proc/filesystems").read_text() or shutil.which("mount.nfs"):  # noqa: ASYNC240
         pytest.skip("this machine can mount from NFS")
     driver = Driver(options={"type": "nfs", "device": ":/x", "o": "addr=127.0.0.1"})
@@ -245,7 +249,9 @@ async def test_a_file_system_that_the_kernel_does_not_know_is_named(world: World
         await runtime.create(world.container("true", mounts=[mount]))
 
 
-async def test_a_container_cannot_fill_the_nodes_memory_through_its_etc_files(world: World, runtime: Runtime) -> None:
+async def test_a_container_cannot_fill_the_nodes_memory_through_its_etc_files(
+    world: RuntimeHost, runtime: Runtime
+) -> None:
     # Each file has room for 1 MiB beyond its initial content. One more page does not fit.
     line = """
 for file in hosts hostname resolv.conf; do
@@ -274,7 +280,7 @@ def test_a_bundle_is_deleted_without_what_was_mounted_in_it(tmp_path: Path, plac
         unmount_below(bundle)
 
 
-async def test_a_config_behind_a_symlink_is_renewed(world: World, runtime: Runtime) -> None:
+async def test_a_config_behind_a_symlink_is_renewed(world: RuntimeHost, runtime: Runtime) -> None:
     (world.layers / "base/link").symlink_to("srv")
     old, new = (PlacedFile("/link/conf", data, 0, 0, 0o444) for data in (b"old", b"new"))
     container = await running(runtime, world.container("sleep", "1000", files=(old,)))
@@ -282,12 +288,12 @@ async def test_a_config_behind_a_symlink_is_renewed(world: World, runtime: Runti
     assert (await runtime.execute(container.id, ["cat", "/srv/conf"], limit=60)).output == "new"
 
 
-async def test_a_user_that_a_mounted_passwd_lacks_has_a_home(world: World, runtime: Runtime) -> None:
+async def test_a_user_that_a_mounted_passwd_lacks_has_a_home(world: RuntimeHost, runtime: Runtime) -> None:
     passwd = PlacedFile("/etc/passwd", b"guest:x:7:7::/guest:/bin/sh\n", 0, 0, 0o444)
     assert await said(world, runtime, world.container("echo $HOME", user="4321", files=(passwd,))) == ["/"]
 
 
-async def test_a_generated_file_replaces_a_link_into_a_mount(world: World, runtime: Runtime) -> None:
+async def test_a_generated_file_replaces_a_link_into_a_mount(world: RuntimeHost, runtime: Runtime) -> None:
     (world.layers / "base/etc/hostname").symlink_to("/var/lib/state/hostname")
     container = world.container("cat /etc/hostname", mounts=[Mount(type=Mount.TYPE_TMPFS, target="/var/lib/state")])
     assert await said(world, runtime, container) == [container.hostname]

@@ -7,13 +7,13 @@ import pytest
 
 from flota.worker.runtime.exec_spec import Execution
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import World, running, said
+from tests.cluster.runtime.world import RuntimeHost, running, said
 
 
 @pytest.mark.parametrize(
     "check", ["sleep 100 || exit 1", "while :; do sleep 100; done", "(sleep 100 | cat; true); sleep 100; true"]
 )
-async def test_a_timed_out_check_leaves_no_orphans_to_pid_1(world: World, runtime: Runtime, check: str):
+async def test_a_timed_out_check_leaves_no_orphans_to_pid_1(world: RuntimeHost, runtime: Runtime, check: str):
     # `sleep` never reaps children, so every orphan that it inherits stays visible.
     container = world.container("/bin/sleep", "1000")
     await running(runtime, container)
@@ -24,7 +24,7 @@ async def test_a_timed_out_check_leaves_no_orphans_to_pid_1(world: World, runtim
     assert set(there) == {"/proc/1", f"/proc/{own}"}
 
 
-async def test_checks_and_commands_get_pipes_that_any_user_may_open(world: World, runtime: Runtime) -> None:
+async def test_checks_and_commands_get_pipes_that_any_user_may_open(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("/bin/sleep", "1000")
     await running(runtime, container)
     line = 'for n in 0 1 2; do [ "$(stat -Lc "%F %a" /proc/$$/fd/$n)" = "fifo 666" ] || exit 1; done'
@@ -36,13 +36,13 @@ async def test_checks_and_commands_get_pipes_that_any_user_may_open(world: World
             assert await command.wait() == 0
 
 
-async def test_standard_output_can_be_opened_after_a_change_of_user(world: World, runtime: Runtime) -> None:
+async def test_standard_output_can_be_opened_after_a_change_of_user(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("stat -Lc %a /proc/1/fd/1 /proc/1/fd/2")
     assert await said(world, runtime, container) == ["666", "666"]
 
 
 @pytest.mark.parametrize("how", ["disconnect", "hang up", signal.SIGINT, signal.SIGTERM])
-async def test_an_interrupted_command_leaves_no_orphans_to_pid_1(world: World, runtime: Runtime, how) -> None:
+async def test_an_interrupted_command_leaves_no_orphans_to_pid_1(world: RuntimeHost, runtime: Runtime, how) -> None:
     container = world.container("/bin/sleep", "1000")
     await running(runtime, container)
     line = "(sh -c 'echo started; exec sleep 100' | cat; true); sleep 100; true"

@@ -5,10 +5,10 @@ import asyncio
 from flota.base.background import cancel
 from flota.v1.types_pb2 import ResourceRequirements
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import World, eventually, running, said
+from tests.cluster.runtime.world import RuntimeHost, eventually, running, said
 
 
-def weights(world: World, stack: str) -> set[float]:
+def weights(world: RuntimeHost, stack: str) -> set[float]:
     """The CPU weights of the stack's containers and of its monitors, relative to the default."""
     return {
         int((group / name).read_text()) / default
@@ -18,7 +18,9 @@ def weights(world: World, stack: str) -> set[float]:
     }
 
 
-async def test_a_new_worker_manages_containers_inside_and_outside_of_stacks(world: World, runtime: Runtime) -> None:
+async def test_a_new_worker_manages_containers_inside_and_outside_of_stacks(
+    world: RuntimeHost, runtime: Runtime
+) -> None:
     half = ResourceRequirements(reservations={"nano_cpus": 500_000_000})
     stacks = ("shop", "shop", "bank", "", "../a b" * 60)
     made = [await running(runtime, world.container("sleep", "1000", stack=one, resources=half)) for one in stacks]
@@ -42,7 +44,9 @@ async def test_a_new_worker_manages_containers_inside_and_outside_of_stacks(worl
         await cancel(shares)
 
 
-async def test_containers_start_while_the_last_one_of_their_stack_is_removed(world: World, runtime: Runtime) -> None:
+async def test_containers_start_while_the_last_one_of_their_stack_is_removed(
+    world: RuntimeHost, runtime: Runtime
+) -> None:
     async def come_and_go() -> None:
         for _ in range(5):
             await said(world, runtime, one := world.container("true"))

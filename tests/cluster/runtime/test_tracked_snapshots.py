@@ -49,7 +49,7 @@ def disk(request, tmp_path_factory):
     subprocess.run(["umount", path], check=True)
 
 
-class Scene:
+class TrackedVolume:
     """A volume with 20 idle files, a process that writes to it, and its tracked snapshot."""
 
     def __init__(self, place, writer):
@@ -85,7 +85,7 @@ def scene(disk, monkeypatch):
     (place / "volume").mkdir()
     command = [sys.executable, "-c", WRITER, place / "volume"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as writer:
-        scene = Scene(place, writer)
+        scene = TrackedVolume(place, writer)
         with closing(scene.mirror):
             yield scene
     shutil.rmtree(place)

@@ -15,7 +15,7 @@ from flota.worker.runtime.capabilities import from_mask
 from flota.worker.runtime.container import Exit, Phase
 from flota.worker.runtime.machine import CGROUPS
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import World, eventually
+from tests.cluster.runtime.world import RuntimeHost, eventually
 from tests.needs import TOOLS, require
 
 
@@ -28,7 +28,7 @@ def _unified(_mounts: None) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _a_runtime_that_can(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def _a_runtime_that_can(world: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
     """Use runc without CAP_SYS_RESOURCE: crun needs it to raise a limit for cgroup v2 device rules."""
     if "CAP_SYS_RESOURCE" in _held():
         return
@@ -54,7 +54,7 @@ def name_of(pid: int | str) -> str:
         return ""
 
 
-async def test_the_container_lifecycle_on_cgroup_v2(world: World, runtime: Runtime) -> None:
+async def test_the_container_lifecycle_on_cgroup_v2(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("sleep 1000 & trap 'exit 7' TERM; echo ready; wait")
     await runtime.create(container)
     group = CGROUPS / world.cgroup_parent[1:] / "stack-shop" / container.id
@@ -78,7 +78,7 @@ async def test_the_container_lifecycle_on_cgroup_v2(world: World, runtime: Runti
 
 
 async def test_a_container_survives_a_worker_restart_and_remove_kills_all_its_processes(
-    world: World, runtime: Runtime
+    world: RuntimeHost, runtime: Runtime
 ) -> None:
     container = world.container("(trap '' TERM; sleep 1000) & (sleep 1000) & echo ready; sleep 1000")
     await runtime.create(container)
@@ -97,7 +97,7 @@ async def test_a_container_survives_a_worker_restart_and_remove_kills_all_its_pr
     await runtime.start()
 
 
-async def test_remove_kills_processes_in_nested_cgroups(world: World, runtime: Runtime) -> None:
+async def test_remove_kills_processes_in_nested_cgroups(world: RuntimeHost, runtime: Runtime) -> None:
     """Uses cgroup.kill where the kernel has it."""
     container = world.container("sleep", "1000")
     await runtime.create(container)

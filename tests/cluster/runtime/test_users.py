@@ -18,18 +18,18 @@ from flota.worker.calls import archives
 from flota.worker.runtime import user_namespace
 from flota.worker.runtime.container import PlacedFile
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import World, eventually, make_layer, running, said
+from tests.cluster.runtime.world import RuntimeHost, eventually, make_layer, running, said
 
 FIRST = 1_000_000
 IDS = SubordinateIds(first_user=FIRST, first_group=FIRST + 7, count=65536)
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
+def world() -> Iterator[RuntimeHost]:
     """A world in a directory that other users can traverse, like /run. Only root can enter pytest's directories."""
     with tempfile.TemporaryDirectory(prefix="flota-users-") as directory:
         Path(directory).chmod(0o711)
-        built = World(Path(directory), f"/rt-test-{os.getpid()}")
+        built = RuntimeHost(Path(directory), f"/rt-test-{os.getpid()}")
         try:
             yield built
         finally:
@@ -37,7 +37,7 @@ def world() -> Iterator[World]:
 
 
 @pytest.fixture
-async def runtime(world: World) -> AsyncIterator[Runtime]:
+async def runtime(world: RuntimeHost) -> AsyncIterator[Runtime]:
     """The usual `runtime` fixture, with --userns-remap."""
     world.layers = world.state / "layers"
     make_layer(world.layers / "base")
@@ -63,7 +63,7 @@ async def runtime(world: World) -> AsyncIterator[Runtime]:
     assert not any(world.left().values()), world.left()
 
 
-def make_netns(world: World) -> None:
+def make_netns(world: RuntimeHost) -> None:
     home = namespaces.current()
     with namespaces.created(world.netns, home, world.run / namespaces.USERS):
         namespaces.set_sysctl("ipv4.ip_unprivileged_port_start", "0")
@@ -75,7 +75,7 @@ def owner(path: Path) -> tuple[int, int]:
     return status.st_uid, status.st_gid
 
 
-async def test_a_containers_root_is_unprivileged_on_the_node(world: World, runtime: Runtime) -> None:
+async def test_a_containers_root_is_unprivileged_on_the_node(world: RuntimeHost, runtime: Runtime) -> None:
     secret = PlacedFile("/run/secrets/one", b"told", uid=1000, gid=1000, mode=0o400)
     line = (
         "id -u; cat /proc/self/uid_map; touch /srv/mine; stat -c %u:%g /srv/mine /srv/content /run/secrets/one; "
@@ -116,7 +116,7 @@ async def test_a_containers_root_is_unprivileged_on_the_node(world: World, runti
         assert archive.getmember("srv/given").uid == 1000
 
 
-async def test_the_user_namespace_is_reused_until_the_id_range_changes(world: World, runtime: Runtime) -> None:
+async def test_the_user_namespace_is_reused_until_the_id_range_changes(world: RuntimeHost, runtime: Runtime) -> None:
     def made(ids: SubordinateIds) -> int:
         one = user_namespace.UserNamespace(world.run, world.state, ids)
         one.prepare()
@@ -130,7 +130,7 @@ async def test_the_user_namespace_is_reused_until_the_id_range_changes(world: Wo
     assert (await runtime.execute(one.id, ["id", "-g"], limit=60)).output.strip() == "0"
 
 
-async def test_volumes_have_the_owners_that_containers_see(world: World, runtime: Runtime) -> None:
+async def test_volumes_have_the_owners_that_containers_see(world: RuntimeHost, runtime: Runtime) -> None:
     mount = Mount(type=Mount.TYPE_VOLUME, source="data", target="/srv/content")
     line = "stat -c %u /srv/content /srv/content/file; echo more > /srv/content/new; stat -c %u /srv/content/new"
     assert await said(world, runtime, world.container(line, mounts=[mount], user="app")) == ["1000", "0", "1000"]
@@ -142,7 +142,7 @@ async def test_volumes_have_the_owners_that_containers_see(world: World, runtime
     assert [text.split() for text in told] == [["0", "0", "4294967295"], ["1000"]]
 
 
-async def test_mounted_images_secrets_and_configs_have_the_right_owners(world: World, runtime: Runtime) -> None:
+async def test_mounted_images_secrets_and_configs_have_the_right_owners(world: RuntimeHost, runtime: Runtime) -> None:
     tools = world.layers / "tools"
     (tools / "share/data").mkdir(parents=True)
     for name, user in (("share/data/private", 1000), ("tool", 0)):
@@ -178,7 +178,9 @@ async def test_mounted_images_secrets_and_configs_have_the_right_owners(world: W
 
 
 @pytest.mark.parametrize("user", ["0", "1000"])
-async def test_a_writable_image_mount_is_a_copy_of_the_containers_user(world: World, runtime: Runtime, user) -> None:
+async def test_a_writable_image_mount_is_a_copy_of_the_containers_user(
+    world: RuntimeHost, runtime: Runtime, user
+) -> None:
     (site := world.layers / f"site{user}").mkdir()
     (site / "page").write_text("one")
     mount = Mount(type=Mount.TYPE_IMAGE, source="site:1", target="/site", image_writable=True)

@@ -99,7 +99,7 @@ async def eventually(condition: Callable[[], object], seconds: float = 60) -> No
             await asyncio.sleep(0.005)
 
 
-class World:
+class RuntimeHost:
     """One node's directories. `container` describes a task, and `runtime` creates a Runtime."""
 
     def __init__(self, directory: Path, cgroup_parent: str, *, made: bool = False) -> None:
@@ -228,7 +228,7 @@ class World:
         return found
 
 
-async def said(world: World, runtime: Runtime, container: Container) -> list[str]:
+async def said(world: RuntimeHost, runtime: Runtime, container: Container) -> list[str]:
     """Run a container until it exits successfully, and return its output."""
     await runtime.create(container)
     await runtime.launch(container.id)

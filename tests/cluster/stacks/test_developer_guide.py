@@ -15,7 +15,7 @@ from tests.cluster.daemon.laptop import Laptop, laptop_on
 from tests.cluster.git_sync.encrypting import KEY, encrypted
 from tests.cluster.git_sync.shop import Shop
 from tests.cluster.stacks import secret_search
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.storm import image
 from tests.vm.documents import steps
@@ -94,7 +94,7 @@ class Terminal:
         return done.stdout
 
 
-def follow_guide(swarm: Swarm, terminal: Terminal) -> None:
+def follow_guide(swarm: LabSwarm, terminal: Terminal) -> None:
     folder, first_version = terminal.laptop.directory, []
     for name, text in steps(GUIDE.read_text()):
         if name == "app.py":
@@ -124,7 +124,7 @@ def follow_encrypted_stack(shop: Shop) -> str:
     return key
 
 
-def everything_readable(swarm: Swarm, folder: Path) -> dict[str, bytes]:
+def everything_readable(swarm: LabSwarm, folder: Path) -> dict[str, bytes]:
     m1, w2 = swarm.lab.nodes["m1"], swarm.lab.nodes["w2"]
     tasks = [task for name in ("notes_db", "notes_web", "shop_web", "single") for task in swarm.tasks(name)]
     found = secret_search.docker_answers(m1, w2, tasks)
@@ -150,7 +150,7 @@ def test_the_guide_works_as_written_and_reveals_no_secret(make_lab: Callable[...
     m1.flota("node", "update", "--availability=pause", "m1")
     w2.flota("image", "load", "-i", str(image.archive("guide")))
     install_psql(tmp_path)
-    with Swarm(lab) as swarm, laptop_on(w1, tmp_path, []) as laptop:
+    with LabSwarm(lab) as swarm, laptop_on(w1, tmp_path, []) as laptop:
         invitation = m1.flota("user", "invite", "ann", "--role=operator", "--stack=notes").strip()
         terminal = Terminal(laptop, INVITATION=invitation)
         follow_guide(swarm, terminal)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 COMPOSE = """
@@ -29,7 +29,7 @@ services:
 
 
 @pytest.mark.timeout(300)
-def test_hooks_run_in_their_order_and_a_failed_step_keeps_the_old_version(swarm: Swarm, tmp_path: Path) -> None:
+def test_hooks_run_in_their_order_and_a_failed_step_keeps_the_old_version(swarm: LabSwarm, tmp_path: Path) -> None:
     m1, file, log = swarm.lab.nodes["m1"], tmp_path / "compose.yml", tmp_path / "seen/log"
     log.parent.mkdir()
     log.touch()
@@ -53,7 +53,7 @@ def test_hooks_run_in_their_order_and_a_failed_step_keeps_the_old_version(swarm:
     assert log.read_text().split()[3:] == ["once-1", "prepared", "prepared"]
 
 
-def test_a_server_on_localhost_is_not_healthy(swarm: Swarm) -> None:
+def test_a_server_on_localhost_is_not_healthy(swarm: LabSwarm) -> None:
     m1 = swarm.lab.nodes["m1"]
     quick = ("--detach", "--health-tcp=80", "--health-interval=200ms", "--init", "--restart-condition=none")
     m1.flota("service", "create", "--name=own", *quick, "busybox", "httpd", "-f", "-p", "127.0.0.1:80")

@@ -11,7 +11,7 @@ import pytest
 
 from flota.lab import Lab
 from flota.lab.lab import LabNode
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "stacks/examples/registry"
@@ -77,7 +77,7 @@ def test_one_command_deploys_a_working_registry(make_lab: Callable[..., Lab], tm
     m1.flota("service", "update", "--force", "registry_registry")
     create = ("service", "create", "--name", "box", "--mode", "global", "--with-registry-auth", "-d", NAME)
     assert "Warning" not in flota(m1, *create, "sleep", "1000")
-    with Swarm(lab) as swarm:
+    with LabSwarm(lab) as swarm:
         wait_until(lambda: len(swarm.running("box")) == 2, "both nodes have it from there")
 
     # A second registry without TLS, and a mirror of it.

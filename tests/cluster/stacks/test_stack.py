@@ -9,7 +9,7 @@ import pytest
 
 from flota.lab import Lab
 from flota.v1.control_pb2 import ListConfigsRequest, ListNetworksRequest, ListSecretsRequest, ListTasksRequest
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 FILE = """
@@ -59,12 +59,12 @@ secrets: {key: {content: x}}
 
 
 @pytest.fixture
-def swarm(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
-    with Swarm(make_lab(1, 1)) as swarm:
+def swarm(make_lab: Callable[..., Lab]) -> Iterator[LabSwarm]:
+    with LabSwarm(make_lab(1, 1)) as swarm:
         yield swarm
 
 
-def page(swarm: Swarm, node: str) -> list[str]:
+def page(swarm: LabSwarm, node: str) -> list[str]:
     """Return the lines of the response at a node's published port, or none on failure."""
     address = swarm.lab.nodes[node].address
     try:
@@ -75,7 +75,7 @@ def page(swarm: Swarm, node: str) -> list[str]:
     return lines
 
 
-def left(swarm: Swarm) -> tuple[int, ...]:
+def left(swarm: LabSwarm) -> tuple[int, ...]:
     """How many networks, secrets, configs and tasks there are."""
     control = swarm.control()
     return (
@@ -86,7 +86,7 @@ def left(swarm: Swarm) -> tuple[int, ...]:
     )
 
 
-def test_a_stack_is_deployed_updated_rolled_back_exported_and_removed(swarm: Swarm, tmp_path: Path) -> None:
+def test_a_stack_is_deployed_updated_rolled_back_exported_and_removed(swarm: LabSwarm, tmp_path: Path) -> None:
     m1 = swarm.lab.nodes["m1"]
     before = left(swarm)
     file = tmp_path / "compose.yml"

@@ -5,19 +5,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.worker.machine import Cluster, Machine
-from tests.unit.manager.dispatcher.swarm import Swarm
+from tests.cluster.worker.machine import Machine, OneWorkerCluster
+from tests.unit.manager.dispatcher.swarm import DispatcherSwarm
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+async def cluster(tmp_path: Path) -> AsyncIterator[OneWorkerCluster]:
     machine = Machine(tmp_path)
     try:
-        swarm = Swarm(tmp_path, period=5.0, host=machine.gateway)
+        swarm = DispatcherSwarm(tmp_path, period=5.0, host=machine.gateway)
         async with swarm.serving():
             await swarm.node("w1")
             try:
-                yield Cluster(swarm, machine)
+                yield OneWorkerCluster(swarm, machine)
             finally:
                 await machine.end()
     finally:

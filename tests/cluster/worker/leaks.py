@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from tests.cluster.worker.machine import Cluster, eventually, run
+from tests.cluster.worker.machine import OneWorkerCluster, eventually, run
 
 
-async def cluster_is_empty(cluster: Cluster) -> None:
+async def cluster_is_empty(cluster: OneWorkerCluster) -> None:
     """Remove all tasks, and wait until their files are gone."""
     for task in list(cluster.swarm.store.tasks):
         await cluster.swarm.remove(task.id)
@@ -17,7 +17,7 @@ async def cluster_is_empty(cluster: Cluster) -> None:
     await eventually(lambda: not os.listdir(run / "tasks") and not os.listdir(cluster.machine.state / "tasks"))
 
 
-def left(cluster: Cluster) -> dict[str, object]:
+def left(cluster: OneWorkerCluster) -> dict[str, object]:
     """Return a snapshot of the resources that could leak."""
     machine = cluster.machine
     inside = Path(f"/proc/{machine.pid}/root")
@@ -49,7 +49,7 @@ def left(cluster: Cluster) -> dict[str, object]:
     }
 
 
-def interfaces(cluster: Cluster, namespace: str = "/proc/self/ns/net") -> list[str]:
+def interfaces(cluster: OneWorkerCluster, namespace: str = "/proc/self/ns/net") -> list[str]:
     """Return the interface names of a network namespace, by default the machine's."""
     shown = run(*cluster.machine.entering("nsenter", f"--net={namespace}", "ip", "-o", "link"))
     return [line.split()[1] for line in shown.splitlines()]

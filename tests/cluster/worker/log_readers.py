@@ -8,14 +8,14 @@ from flota.rpc.channels import node_channel
 from flota.v1.logs_pb2 import SubscribeLogsRequest
 from flota.v1.logs_pb2_grpc import LogsStub
 from flota.v1.objects_pb2 import Task
-from tests.cluster.worker.machine import TIMEOUT, Cluster
+from tests.cluster.worker.machine import TIMEOUT, OneWorkerCluster
 from tests.unit.manager.dispatcher.swarm import MANAGER
 
 
 class Person:
     """A client that reads logs."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: OneWorkerCluster) -> None:
         self._swarm = cluster.swarm
 
     async def logs(

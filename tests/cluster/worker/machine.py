@@ -30,7 +30,7 @@ from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import TaskState, TaskStatus
 from tests.addresses import reserve
 from tests.cluster.forking import Program, start
-from tests.unit.manager.dispatcher.swarm import Swarm
+from tests.unit.manager.dispatcher.swarm import DispatcherSwarm
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2_grpc import AgentAsyncStub
@@ -238,10 +238,10 @@ def _processes(group: Path) -> list[int]:
     return []
 
 
-class Cluster:
+class OneWorkerCluster:
     """A store with a dispatcher, and one node `w1` whose worker is real."""
 
-    def __init__(self, swarm: Swarm, machine: Machine) -> None:
+    def __init__(self, swarm: DispatcherSwarm, machine: Machine) -> None:
         self.swarm = swarm
         self.machine = machine
 

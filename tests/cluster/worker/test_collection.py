@@ -12,7 +12,7 @@ from flota.v1.local_pb2 import ListImagesRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 from tests.cluster.images.registry import Registry
-from tests.cluster.worker.machine import TIMEOUT, Cluster, alive, eventually, run, seconds
+from tests.cluster.worker.machine import TIMEOUT, OneWorkerCluster, alive, eventually, run, seconds
 from tests.unit.worker.images.making import MadeImage, directory, entry, link, tar
 
 READY, RUNNING, COMPLETE = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
@@ -21,7 +21,7 @@ SHELL = tar([directory("bin"), (entry("bin/busybox", mode=0o755), BUSYBOX), link
 
 
 @pytest.fixture
-def registry(cluster: Cluster, tmp_path: Path) -> Iterator[Registry]:
+def registry(cluster: OneWorkerCluster, tmp_path: Path) -> Iterator[Registry]:
     made = Registry(tmp_path / "registry", host=cluster.machine.gateway)
     made.start()
     for name in ("web", "other"):
@@ -30,27 +30,27 @@ def registry(cluster: Cluster, tmp_path: Path) -> Iterator[Registry]:
     made.stop()
 
 
-async def names_of(cluster: Cluster) -> set[str]:
+async def names_of(cluster: OneWorkerCluster) -> set[str]:
     """The images of the node, by the last part of their names."""
     async with cluster.machine.agent() as agent:
         images = (await agent.ListImages(ListImagesRequest())).images
     return {name.rpartition("/")[2] for image in images for name in image.references}
 
 
-async def until_images_are(cluster: Cluster, *names: str) -> None:
+async def until_images_are(cluster: OneWorkerCluster, *names: str) -> None:
     async with asyncio.timeout(TIMEOUT):
         while await names_of(cluster) != set(names):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 
 
-def pulling(cluster: Cluster, registry: Registry, id: str, image: str, *command: str) -> Task:
+def pulling(cluster: OneWorkerCluster, registry: Registry, id: str, image: str, *command: str) -> Task:
     """A task that needs an image of the registry."""
     task = cluster.task(id, *command, stop_grace_period=seconds(0))
     task.spec.container.image = f"{registry.address}/{image}"
     return task
 
 
-async def test_old_images_are_collected_unless_a_task_needs_them(cluster: Cluster, registry: Registry) -> None:
+async def test_old_images_are_collected_unless_a_task_needs_them(cluster: OneWorkerCluster, registry: Registry) -> None:
     await cluster.boot(insecure_registries=[registry.address], image_max_age_seconds=2)
     runs = pulling(cluster, registry, "runs", "shop/web:1", "sh", "-c", "while :; do :; done")
     ends = pulling(cluster, registry, "ends", "shop/other:1", "sh", "-c", "exit 0")
@@ -84,7 +84,7 @@ async def test_old_images_are_collected_unless_a_task_needs_them(cluster: Cluste
     await until_images_are(cluster, "busybox:latest")
 
 
-async def test_a_pull_on_a_full_disk_evicts_only_unused_images(cluster: Cluster, registry: Registry) -> None:
+async def test_a_pull_on_a_full_disk_evicts_only_unused_images(cluster: OneWorkerCluster, registry: Registry) -> None:
     for name in ("first", "second"):
         registry.push(MadeImage([SHELL, tar([("data", os.urandom(5 << 20))])]), f"shop/{name}:1")
     images = cluster.machine.state / "images"

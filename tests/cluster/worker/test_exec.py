@@ -27,8 +27,8 @@ from flota.v1.tasks_pb2 import (
 )
 from flota.v1.tasks_pb2_grpc import TasksStub
 from flota.v1.types_pb2 import ResourceRequirements, TaskState
-from tests.cluster.worker.machine import TIMEOUT, Cluster, Machine, alive, eventually, seconds
-from tests.unit.manager.dispatcher.swarm import MANAGER, WORKER, Swarm
+from tests.cluster.worker.machine import TIMEOUT, Machine, OneWorkerCluster, alive, eventually, seconds
+from tests.unit.manager.dispatcher.swarm import MANAGER, WORKER, DispatcherSwarm
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 _KEPT = 1 << 20
@@ -83,7 +83,7 @@ class Talk:
 class Person:
     """A client on a manager, or on the node itself."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: OneWorkerCluster) -> None:
         self._cluster = cluster
         self.node_id, self.role = "m9", MANAGER
 
@@ -122,15 +122,15 @@ class Person:
 
 
 @pytest_asyncio.fixture(loop_scope="module", scope="module")
-async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[OneWorkerCluster]:
     """One machine for all tests of this file; the last one kills its worker."""
     directory = tmp_path_factory.mktemp("exec")
     machine = Machine(directory)
     try:
-        swarm = Swarm(directory, period=5.0, host=machine.gateway)
+        swarm = DispatcherSwarm(directory, period=5.0, host=machine.gateway)
         async with swarm.serving():
             await swarm.node("w1")
-            cluster = Cluster(swarm, machine)
+            cluster = OneWorkerCluster(swarm, machine)
             try:
                 await cluster.boot()
                 yield cluster
@@ -141,7 +141,7 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clus
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def one(shared: Cluster) -> AsyncIterator[tuple[Cluster, Task]]:
+async def one(shared: OneWorkerCluster) -> AsyncIterator[tuple[OneWorkerCluster, Task]]:
     """A running task, web.1, of a new service."""
     service = Service(id="svc")
     service.spec.annotations.name = "web"
@@ -162,7 +162,7 @@ async def one(shared: Cluster) -> AsyncIterator[tuple[Cluster, Task]]:
             await eventually(lambda: not any(map(shared.has_container, known)))
 
 
-async def test_output_input_exit_code_and_environment(one: tuple[Cluster, Task]) -> None:
+async def test_output_input_exit_code_and_environment(one: tuple[OneWorkerCluster, Task]) -> None:
     cluster, task = one
     person = Person(cluster)
     for name in (task.id, task.id[:9], "web", "web.1", f"web.1.{task.id}"):
@@ -182,7 +182,7 @@ async def test_output_input_exit_code_and_environment(one: tuple[Cluster, Task])
     assert (await person.run("web", "cat")).exit == ExecExit(code=0)
 
 
-async def test_exec_with_a_tty_handles_resizes_and_ctrl_c(one: tuple[Cluster, Task]) -> None:
+async def test_exec_with_a_tty_handles_resizes_and_ctrl_c(one: tuple[OneWorkerCluster, Task]) -> None:
     cluster, _ = one
     start = ExecStart(task="web", command=["sh"], tty=True, stdin=True, size=TerminalSize(rows=33, columns=101))
     async with Person(cluster).exec(start) as talk:
@@ -204,7 +204,7 @@ async def test_exec_with_a_tty_handles_resizes_and_ctrl_c(one: tuple[Cluster, Ta
     assert said.exit == ExecExit(code=5)
 
 
-async def test_a_terminal_delivers_the_last_output_of_a_command(one: tuple[Cluster, Task]) -> None:
+async def test_a_terminal_delivers_the_last_output_of_a_command(one: tuple[OneWorkerCluster, Task]) -> None:
     expected = "".join(f"{number}\r\n" for number in range(1, 30_001)).encode()
     for _ in range(20):
         said = await Person(one[0]).run("web", "seq", "30000", tty=True)
@@ -217,7 +217,7 @@ async def test_a_command_that_cannot_run_is_reported_with_a_terminal_too(one, pr
     assert said.exit.code == code, (said.exit, said.out)
 
 
-async def test_a_signal_reaches_the_command(one: tuple[Cluster, Task]) -> None:
+async def test_a_signal_reaches_the_command(one: tuple[OneWorkerCluster, Task]) -> None:
     cluster, _ = one
     line = "trap 'echo heard; exit 3' USR1; echo ready; while true; do sleep 0.01; done"
     async with Person(cluster).exec(ExecStart(task="web", command=["sh", "-c", line])) as talk:
@@ -228,7 +228,9 @@ async def test_a_signal_reaches_the_command(one: tuple[Cluster, Task]) -> None:
 
 
 @pytest.mark.parametrize("tty", [False, True])
-async def test_a_disconnect_ends_the_command_and_a_detach_does_not(one: tuple[Cluster, Task], tty: bool) -> None:
+async def test_a_disconnect_ends_the_command_and_a_detach_does_not(
+    one: tuple[OneWorkerCluster, Task], tty: bool
+) -> None:
     cluster, task = one
     person = Person(cluster)
     start = ExecStart(task="web", command=["sh", "-c", "while true; do echo x; sleep 0.01; done"], tty=tty, stdin=True)
@@ -255,7 +257,7 @@ async def test_a_disconnect_ends_the_command_and_a_detach_does_not(one: tuple[Cl
     await eventually(lambda: not cluster.has_container(task))
 
 
-async def test_invalid_commands_and_exec_requests_are_reported(one: tuple[Cluster, Task]) -> None:
+async def test_invalid_commands_and_exec_requests_are_reported(one: tuple[OneWorkerCluster, Task]) -> None:
     cluster, task = one
     person = Person(cluster)
     said = await person.run("web", "nosuch")
@@ -284,7 +286,7 @@ async def test_invalid_commands_and_exec_requests_are_reported(one: tuple[Cluste
     assert not [name for name in os.listdir(bundle) if name.startswith("exec-")]
 
 
-async def test_a_task_that_has_ended_is_refused_with_its_state(one: tuple[Cluster, Task]) -> None:
+async def test_a_task_that_has_ended_is_refused_with_its_state(one: tuple[OneWorkerCluster, Task]) -> None:
     cluster, task = one
     async with Person(cluster).tasks() as stub:
         await stub.SignalTask(SignalTaskRequest(task="web", signal="KILL"))
@@ -296,7 +298,7 @@ async def test_a_task_that_has_ended_is_refused_with_its_state(one: tuple[Cluste
     assert (code, details) == (grpc.StatusCode.FAILED_PRECONDITION, "task web is not running: it is failed")
 
 
-async def test_workers_may_not_exec(one: tuple[Cluster, Task]) -> None:
+async def test_workers_may_not_exec(one: tuple[OneWorkerCluster, Task]) -> None:
     """A compromised worker must not gain access to other nodes' tasks."""
     cluster, _ = one
     person = Person(cluster)
@@ -305,7 +307,7 @@ async def test_workers_may_not_exec(one: tuple[Cluster, Task]) -> None:
     assert code == grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_attach_and_top(one: tuple[Cluster, Task]) -> None:
+async def test_attach_and_top(one: tuple[OneWorkerCluster, Task]) -> None:
     cluster, other = one
     person = Person(cluster)
     line = "while read word; do echo got $word; echo err $word >&2; [ $word = end ] && exit 4; done"
@@ -339,7 +341,7 @@ async def test_attach_and_top(one: tuple[Cluster, Task]) -> None:
             await Talk(call).until(lambda said: said.exit is not None)
 
 
-async def test_stats(one: tuple[Cluster, Task]) -> None:
+async def test_stats(one: tuple[OneWorkerCluster, Task]) -> None:
     cluster, other = one
     person = Person(cluster)
     task = cluster.task(new_id(), "echo ready; while true; do :; done", stop_grace_period=seconds(0.1))
@@ -371,7 +373,7 @@ async def test_stats(one: tuple[Cluster, Task]) -> None:
         assert {figures.task_id for answer in both for figures in answer.tasks} == {task.id, other.id}
 
 
-async def test_a_client_that_does_not_read_blocks_the_command(one: tuple[Cluster, Task]) -> None:
+async def test_a_client_that_does_not_read_blocks_the_command(one: tuple[OneWorkerCluster, Task]) -> None:
     cluster, _ = one
     start = ExecStart(task="web", command=["sh", "-c", "head -c 40000000 /dev/zero; echo done >/tmp/done"])
     async with Person(cluster).exec(start) as talk:
@@ -381,7 +383,7 @@ async def test_a_client_that_does_not_read_blocks_the_command(one: tuple[Cluster
         await talk.until(lambda said: said.length == 40_000_000)
 
 
-async def test_a_broken_connection_error_names_the_node(one: tuple[Cluster, Task]) -> None:
+async def test_a_broken_connection_error_names_the_node(one: tuple[OneWorkerCluster, Task]) -> None:
     cluster, _ = one
     person = Person(cluster)
     async with person.exec(ExecStart(task="web", command=["sleep", "1000"])) as talk:

@@ -10,12 +10,12 @@ import pytest
 from flota.v1.local_pb2 import ImportImageRequest, ListLocalTasksRequest, LocalContainer
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, Mount, TaskState
-from tests.cluster.worker.machine import TIMEOUT, Cluster, alive, eventually, seconds
+from tests.cluster.worker.machine import TIMEOUT, OneWorkerCluster, alive, eventually, seconds
 
 STARTING, RUNNING, FAILED = TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_FAILED
 
 
-async def make_image(cluster: Cluster, *changes: str) -> None:
+async def make_image(cluster: OneWorkerCluster, *changes: str) -> None:
     """Import the image `checked`: busybox with the given Dockerfile instructions."""
     with tarfile.open(cluster.machine.directory / "busybox.tar") as archive:
         manifest = archive.extractfile("manifest.json")
@@ -28,13 +28,15 @@ async def make_image(cluster: Cluster, *changes: str) -> None:
         await agent.ImportImage(iter([ImportImageRequest(options=options), ImportImageRequest(data=data)]))
 
 
-async def shown(cluster: Cluster, task: Task) -> LocalContainer:
+async def shown(cluster: OneWorkerCluster, task: Task) -> LocalContainer:
     """Return the node's record of the task's container."""
     async with cluster.machine.agent() as agent:
         return (await agent.ListTasks(ListLocalTasksRequest())).containers[task.id]
 
 
-async def test_the_images_health_check_decides_when_a_task_runs_and_fails(cluster: Cluster, tmp_path: Path) -> None:
+async def test_the_images_health_check_decides_when_a_task_runs_and_fails(
+    cluster: OneWorkerCluster, tmp_path: Path
+) -> None:
     await cluster.boot()
     await make_image(
         cluster,
@@ -84,7 +86,9 @@ async def test_the_images_health_check_decides_when_a_task_runs_and_fails(cluste
 
 
 @pytest.mark.parametrize("kind", ["pre_start", "post_start"])
-async def test_a_hook_runs_again_when_its_worker_is_killed(cluster: Cluster, tmp_path: Path, kind: str) -> None:
+async def test_a_hook_runs_again_when_its_worker_is_killed(
+    cluster: OneWorkerCluster, tmp_path: Path, kind: str
+) -> None:
     await cluster.boot()
     (seen := tmp_path / "seen").mkdir()
     script = "echo >> /seen/runs; until [ -e /seen/go ]; do sleep 0.05; done"

@@ -18,8 +18,8 @@ from flota.v1.local_pb2 import RemoveVolumeRequest
 from flota.v1.objects_pb2 import Network, Secret, Task
 from flota.v1.types_pb2 import Driver, FileTarget, HealthConfig, IpamConfig, Mount, NetworkAttachment, TaskState
 from tests.cluster.worker.leaks import left
-from tests.cluster.worker.machine import Cluster, Machine, eventually, seconds
-from tests.unit.manager.dispatcher.swarm import Swarm
+from tests.cluster.worker.machine import Machine, OneWorkerCluster, eventually, seconds
+from tests.unit.manager.dispatcher.swarm import DispatcherSwarm
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 RUNNING, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
@@ -81,15 +81,15 @@ _POINTS = [
 
 
 @pytest_asyncio.fixture(loop_scope="module", scope="module")
-async def scene(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[Cluster, dict[str, object]]]:
+async def scene(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[OneWorkerCluster, dict[str, object]]]:
     """One machine for all kill points, and a snapshot of its resources as the baseline."""
     directory = tmp_path_factory.mktemp("points")
     machine = Machine(directory)
     try:
-        swarm = Swarm(directory, period=0.5, host=machine.gateway)
+        swarm = DispatcherSwarm(directory, period=0.5, host=machine.gateway)
         async with swarm.serving():
             await swarm.node("w1")
-            made = Cluster(swarm, machine)
+            made = OneWorkerCluster(swarm, machine)
             secret = Secret(id="s1")
             secret.spec.annotations.name, secret.spec.data = "password", b"hidden"
             ipam = IpamConfig(subnet="10.77.0.0/24", gateway="10.77.0.1")
@@ -115,7 +115,7 @@ async def scene(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple
         machine.close()
 
 
-def task_with_everything(cluster: Cluster) -> Task:
+def task_with_everything(cluster: OneWorkerCluster) -> Task:
     line = f"echo start >> /door/$ID; trap 'exit {_ENDED}' TERM; while :; do sleep 0.02; done"
     id = new_id()
     check = HealthConfig(test=["CMD", "true"], interval=seconds(0.1), retries=3)
@@ -131,7 +131,7 @@ def task_with_everything(cluster: Cluster) -> Task:
     return task
 
 
-async def through(cluster: Cluster, task: Task, dying: int = 0) -> None:
+async def through(cluster: OneWorkerCluster, task: Task, dying: int = 0) -> None:
     """Run a task's whole lifecycle. When the worker with the PID `dying` dies, start a normal one."""
     machine = cluster.machine
     await cluster.swarm.create(task)
@@ -184,7 +184,9 @@ def is_gone(machine: Machine, task: Task) -> bool:
 
 
 @pytest.mark.parametrize("point", [*_ALWAYS, *(pytest.param(one, marks=pytest.mark.slow) for one in _POINTS)])
-async def test_a_task_survives_a_worker_kill_at_any_point(scene: tuple[Cluster, dict[str, object]], point: str) -> None:
+async def test_a_task_survives_a_worker_kill_at_any_point(
+    scene: tuple[OneWorkerCluster, dict[str, object]], point: str
+) -> None:
     cluster, before = scene
     machine = cluster.machine
     await cluster.boot(die_at=point)
@@ -199,7 +201,7 @@ async def test_a_task_survives_a_worker_kill_at_any_point(scene: tuple[Cluster, 
 
 
 async def test_a_worker_killed_while_compiling_a_seccomp_filter_leaks_no_process(
-    scene: tuple[Cluster, dict[str, object]],
+    scene: tuple[OneWorkerCluster, dict[str, object]],
 ) -> None:
     cluster, _ = scene
     machine = cluster.machine

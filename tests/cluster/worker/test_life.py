@@ -14,7 +14,7 @@ from flota.v1.types_pb2 import (
     PortConfig,
     TaskState,
 )
-from tests.cluster.worker.machine import Cluster, alive, eventually, seconds
+from tests.cluster.worker.machine import OneWorkerCluster, alive, eventually, seconds
 
 STARTING, RUNNING, COMPLETE = (
     TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE,
@@ -23,7 +23,7 @@ READY, FAILED, REJECTED = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_FAILE
 SHUTDOWN, REMOVE = TaskState.TASK_STATE_SHUTDOWN, TaskState.TASK_STATE_REMOVE
 
 
-async def test_a_task_runs_and_stops_on_shutdown(cluster: Cluster) -> None:
+async def test_a_task_runs_and_stops_on_shutdown(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     task = cluster.task("one", "trap 'echo bye; exit 0' TERM; echo ready; while true; do sleep 0.05; done")
     await cluster.swarm.create(task)
@@ -40,7 +40,7 @@ async def test_a_task_runs_and_stops_on_shutdown(cluster: Cluster) -> None:
     await eventually(lambda: not cluster.log_file(task).exists())
 
 
-async def test_a_task_that_ignores_sigterm_is_killed_after_its_grace_period(cluster: Cluster) -> None:
+async def test_a_task_that_ignores_sigterm_is_killed_after_its_grace_period(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     task = cluster.task(
         "deaf", "trap '' TERM; echo ready; while true; do sleep 0.05; done", stop_grace_period=seconds(0.3)
@@ -55,7 +55,7 @@ async def test_a_task_that_ignores_sigterm_is_killed_after_its_grace_period(clus
         assert (await cluster.until(one, SHUTDOWN)).container.exit_code == 137
 
 
-async def test_the_specs_stop_signal_is_used(cluster: Cluster) -> None:
+async def test_the_specs_stop_signal_is_used(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     task = cluster.task("usr1", "trap 'exit 7' USR1; echo ready; while true; do sleep 0.05; done", stop_signal="USR1")
     await cluster.swarm.create(task)
@@ -65,7 +65,7 @@ async def test_the_specs_stop_signal_is_used(cluster: Cluster) -> None:
     assert (await cluster.until(task, SHUTDOWN)).container.exit_code == 7
 
 
-async def test_an_exit_is_reported_with_its_code(cluster: Cluster) -> None:
+async def test_an_exit_is_reported_with_its_code(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     good, bad = cluster.task("good", "true"), cluster.task("bad", "echo oh; exit 3")
     await cluster.swarm.create(good, bad)
@@ -76,7 +76,7 @@ async def test_an_exit_is_reported_with_its_code(cluster: Cluster) -> None:
     assert len({done.container.container_id, failed.container.container_id}) == 2
 
 
-async def test_a_task_that_cannot_be_prepared_is_rejected_with_the_cause(cluster: Cluster) -> None:
+async def test_a_task_that_cannot_be_prepared_is_rejected_with_the_cause(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     missing = cluster.task("missing", "true")
     missing.spec.container.image = "nothing:1"
@@ -91,7 +91,7 @@ async def test_a_task_that_cannot_be_prepared_is_rejected_with_the_cause(cluster
     assert not any(map(cluster.has_container, (missing, nowhere, bind, template)))
 
 
-async def test_a_task_with_desired_state_ready_is_prepared_but_not_started(cluster: Cluster) -> None:
+async def test_a_task_with_desired_state_ready_is_prepared_but_not_started(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     task = cluster.task("next", "sleep", "1000")
     task.desired_state = READY
@@ -107,7 +107,7 @@ async def test_a_task_with_desired_state_ready_is_prepared_but_not_started(clust
     await eventually(lambda: not cluster.has_container(other))
 
 
-async def test_the_health_check_decides_when_a_task_runs_and_fails(cluster: Cluster) -> None:
+async def test_the_health_check_decides_when_a_task_runs_and_fails(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     check = HealthConfig(
         test=["CMD-SHELL", "test -e /tmp/well || { echo not well; exit 1; }"],
@@ -130,7 +130,7 @@ async def test_the_health_check_decides_when_a_task_runs_and_fails(cluster: Clus
     assert not alive(pid)
 
 
-async def test_templates_secrets_and_configs(cluster: Cluster) -> None:
+async def test_templates_secrets_and_configs(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     secret, config = Secret(id="s1"), Config(id="c1")
     secret.spec.annotations.name, secret.spec.data = "password", b"hidden"
@@ -152,7 +152,7 @@ async def test_templates_secrets_and_configs(cluster: Cluster) -> None:
     assert rendered == "web on machine-one: fast, hidden"
 
 
-async def test_tasks_find_each_other_on_their_network(cluster: Cluster) -> None:
+async def test_tasks_find_each_other_on_their_network(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     network = Network(id="n1".ljust(25, "0"), vni=4096, ipam=[IpamConfig(subnet="10.77.0.0/24", gateway="10.77.0.1")])
     network.spec.annotations.CopyFrom(Annotations(name="front"))
@@ -166,7 +166,7 @@ async def test_tasks_find_each_other_on_their_network(cluster: Cluster) -> None:
     assert cluster.output(client) == ["hello"]
 
 
-async def test_a_host_mode_port_reaches_the_task(cluster: Cluster) -> None:
+async def test_a_host_mode_port_reaches_the_task(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     network = Network(id="n1".ljust(25, "0"), vni=4096, ipam=[IpamConfig(subnet="10.77.0.0/24", gateway="10.77.0.1")])
     # A shell as PID 1 ignores SIGTERM.
@@ -201,7 +201,7 @@ async def _ask(address: str, port: int) -> bytes:
         return b""
 
 
-async def test_fifty_tasks_start_and_stop_concurrently(cluster: Cluster) -> None:
+async def test_fifty_tasks_start_and_stop_concurrently(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     tasks = [cluster.task(f"many{number:02d}", "sleep", "1000", stop_grace_period=seconds(0)) for number in range(50)]
     await cluster.swarm.create(*tasks)

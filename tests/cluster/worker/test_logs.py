@@ -12,14 +12,14 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import Driver, TaskState
 from flota.worker.logs.files import LogFile
 from tests.cluster.worker.log_readers import Person, touch
-from tests.cluster.worker.machine import TIMEOUT, Cluster, eventually, seconds
+from tests.cluster.worker.machine import TIMEOUT, OneWorkerCluster, eventually, seconds
 
 RUNNING, COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 ENDED = COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_SHUTDOWN
 
 
 @pytest.fixture
-async def booted(cluster: Cluster) -> Cluster:
+async def booted(cluster: OneWorkerCluster) -> OneWorkerCluster:
     await cluster.boot()
     service = Service(id="svc")
     service.spec.annotations.name = "web"
@@ -27,7 +27,7 @@ async def booted(cluster: Cluster) -> Cluster:
     return cluster
 
 
-async def test_both_streams_and_lines_of_any_length(booted: Cluster) -> None:
+async def test_both_streams_and_lines_of_any_length(booted: OneWorkerCluster) -> None:
     task = booted.task("one", "echo out; echo err >&2; head -c 20000 /dev/zero | tr '\\0' x; echo; printf unfinished")
     await booted.swarm.create(task)
     await booted.until(task, COMPLETE)
@@ -38,7 +38,7 @@ async def test_both_streams_and_lines_of_any_length(booted: Cluster) -> None:
     assert said == f"out\n{'x' * 20000}\nunfinished"
 
 
-async def test_a_service_is_followed_through_its_tasks(booted: Cluster) -> None:
+async def test_a_service_is_followed_through_its_tasks(booted: OneWorkerCluster) -> None:
     first = booted.task("first", "echo first; sleep 1000")
     await booted.swarm.create(first)
     await booted.until(first, RUNNING)
@@ -50,7 +50,7 @@ async def test_a_service_is_followed_through_its_tasks(booted: Cluster) -> None:
     assert {text for _, text in await following} == {"first\n", "second\n", "third\n"}
 
 
-async def test_a_follower_misses_nothing_when_logs_rotate(booted: Cluster) -> None:
+async def test_a_follower_misses_nothing_when_logs_rotate(booted: OneWorkerCluster) -> None:
     # Each batch has 3,500 bytes, so nearly each rotates the log. A batch waits until the previous one was received.
     rounds = "r=0; while [ $r -lt 6 ]; do n=0; while [ $n -lt 60 ]; do echo line $r $n; n=$((n+1)); done; r=$((r+1))"
     task = booted.task("one", f"{rounds}; while [ ! -e /go$r ]; do sleep 0.01; done; done")
@@ -67,7 +67,7 @@ async def test_a_follower_misses_nothing_when_logs_rotate(booted: Cluster) -> No
     assert booted.log_file(task).stat().st_size < 5000
 
 
-async def test_logs_can_be_followed_after_a_worker_restart(booted: Cluster) -> None:
+async def test_logs_can_be_followed_after_a_worker_restart(booted: OneWorkerCluster) -> None:
     task = booted.task("one", "echo before; while [ ! -e /go ]; do sleep 0.05; done; echo after")
     await booted.swarm.create(task)
     await booted.until(task, RUNNING)
@@ -82,7 +82,7 @@ async def test_logs_can_be_followed_after_a_worker_restart(booted: Cluster) -> N
     assert [text for _, text in await following] == ["before\n", "after\n"]
 
 
-async def test_rotated_files_are_kept_and_a_worker_kill_loses_no_line(booted: Cluster) -> None:
+async def test_rotated_files_are_kept_and_a_worker_kill_loses_no_line(booted: OneWorkerCluster) -> None:
     # 60 KB of lines in files of 8 KB. The worker is killed halfway, and restarted while another file fills.
     task = booted.task(
         "one",
@@ -123,7 +123,7 @@ async def test_rotated_files_are_kept_and_a_worker_kill_loses_no_line(booted: Cl
     assert [text for _, text in await Person(booted).logs(task)] == expected
 
 
-async def test_a_flooded_log_keeps_its_last_lines_and_its_size_limit(booted: Cluster) -> None:
+async def test_a_flooded_log_keeps_its_last_lines_and_its_size_limit(booted: OneWorkerCluster) -> None:
     task = booted.task("one", "yes $(printf %01000d 0) | head -c 16000000; echo; echo last; sleep 1000")
     task.log_driver.CopyFrom(Driver(name="json-file", options={"max-size": "2m", "max-file": "3"}))
     await booted.swarm.create(task)

@@ -26,8 +26,8 @@ from flota.v1.types_pb2 import (
     TaskState,
 )
 from tests.cluster.worker.leaks import cluster_is_empty, left
-from tests.cluster.worker.machine import CGROUPS, Cluster, Machine, alive, eventually
-from tests.unit.manager.dispatcher.swarm import Swarm
+from tests.cluster.worker.machine import CGROUPS, Machine, OneWorkerCluster, alive, eventually
+from tests.unit.manager.dispatcher.swarm import DispatcherSwarm
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 RUNNING, COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
@@ -35,15 +35,15 @@ FAILED, REJECTED = TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED
 
 
 @pytest_asyncio.fixture(loop_scope="module", scope="module")
-async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[OneWorkerCluster]:
     """One machine for all tests of this file."""
     directory = tmp_path_factory.mktemp("options")
     machine = Machine(directory)
     try:
-        swarm = Swarm(directory, period=5.0, host=machine.gateway)
+        swarm = DispatcherSwarm(directory, period=5.0, host=machine.gateway)
         async with swarm.serving():
             await swarm.node("w1")
-            made = Cluster(swarm, machine)
+            made = OneWorkerCluster(swarm, machine)
             try:
                 await made.boot()
                 yield made
@@ -53,7 +53,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         machine.close()
 
 
-async def said(cluster: Cluster, task: Task) -> list[str]:
+async def said(cluster: OneWorkerCluster, task: Task) -> list[str]:
     """Run a task to completion and return its output."""
     await cluster.swarm.create(task)
     status = await cluster.until(task, COMPLETE, FAILED, REJECTED)
@@ -79,7 +79,7 @@ SPECS: list[tuple[str, dict[str, Any], list[str]]] = [
 
 @pytest.mark.parametrize(("line", "spec", "expected"), SPECS, ids=[",".join(spec) for _, spec, _ in SPECS])
 async def test_an_option_takes_effect_in_the_container(
-    cluster: Cluster, line: str, spec: dict[str, Any], expected: list[str]
+    cluster: OneWorkerCluster, line: str, spec: dict[str, Any], expected: list[str]
 ) -> None:
     task = cluster.task(new_id(), "sh", "-c", line)
     task.spec.container.MergeFrom(ContainerSpec(**{key: value for key, value in spec.items() if key != "command"}))
@@ -88,13 +88,13 @@ async def test_an_option_takes_effect_in_the_container(
     assert await said(cluster, task) == expected
 
 
-async def test_an_oom_score_applies_within_the_reservation(cluster: Cluster) -> None:
+async def test_an_oom_score_applies_within_the_reservation(cluster: OneWorkerCluster) -> None:
     task = cluster.task(new_id(), "cat /proc/self/oom_score_adj")
     task.spec.container.oom_score_adj, task.spec.resources.reservations.memory_bytes = 321, 64 << 20
     assert await said(cluster, task) == ["321"]
 
 
-async def test_a_container_with_the_hosts_pid_namespace_leaves_no_process(cluster: Cluster) -> None:
+async def test_a_container_with_the_hosts_pid_namespace_leaves_no_process(cluster: OneWorkerCluster) -> None:
     task = cluster.task(new_id(), "sh", "-c", "readlink /proc/self/ns/pid; sleep 1000 & echo $!")
     task.spec.container.pid = "host"
     namespace, other = await said(cluster, task)
@@ -102,7 +102,7 @@ async def test_a_container_with_the_hosts_pid_namespace_leaves_no_process(cluste
     await eventually(lambda: not alive(int(other)))
 
 
-async def test_devices(cluster: Cluster, tmp_path: Path) -> None:
+async def test_devices(cluster: OneWorkerCluster, tmp_path: Path) -> None:
     """Devices appear with the node's owner and mode, and with the requested permissions."""
     os.mknod(tmp_path / "zero", 0o20640, os.makedev(1, 5))
     os.mknod(tmp_path / "null", 0o20666, os.makedev(1, 3))
@@ -131,7 +131,7 @@ async def test_devices(cluster: Cluster, tmp_path: Path) -> None:
         assert words in status.error
 
 
-async def test_generic_resources_are_passed_in_the_environment(cluster: Cluster) -> None:
+async def test_generic_resources_are_passed_in_the_environment(cluster: OneWorkerCluster) -> None:
     task = cluster.task(new_id(), "echo $DOCKER_RESOURCE_GPU $DOCKER_RESOURCE_SLOT")
     task.assigned_generic.extend(
         [
@@ -143,7 +143,7 @@ async def test_generic_resources_are_passed_in_the_environment(cluster: Cluster)
     assert await said(cluster, task) == ["UUID1,UUID2 3"]
 
 
-async def test_limits(cluster: Cluster) -> None:
+async def test_limits(cluster: OneWorkerCluster) -> None:
     task = cluster.task(new_id(), "sleep", "1000")
     task.spec.container.stop_grace_period.FromMilliseconds(100)
     resources = task.spec.resources
@@ -179,7 +179,7 @@ async def test_limits(cluster: Cluster) -> None:
     ids=["code", "signal", "kill", "memory"],
 )
 async def test_exits_are_reported_with_dockers_code_and_their_cause(
-    cluster: Cluster, line: str, code: int, error: str, oom_killed: bool
+    cluster: OneWorkerCluster, line: str, code: int, error: str, oom_killed: bool
 ) -> None:
     task = cluster.task(new_id(), "sh", "-c", line, init=code != 3 and not oom_killed)
     task.spec.resources.limits.memory_bytes = 16 << 20
@@ -189,7 +189,7 @@ async def test_exits_are_reported_with_dockers_code_and_their_cause(
     assert status.container.oom_killed == oom_killed
 
 
-async def test_a_memory_limit_that_is_too_low_is_refused(cluster: Cluster) -> None:
+async def test_a_memory_limit_that_is_too_low_is_refused(cluster: OneWorkerCluster) -> None:
     task = cluster.task(new_id(), "true")
     task.spec.resources.limits.memory_bytes = 1 << 20
     await cluster.swarm.create(task)
@@ -197,14 +197,14 @@ async def test_a_memory_limit_that_is_too_low_is_refused(cluster: Cluster) -> No
     assert "invalid memory limit 1048576: at least 4194304 bytes (4MiB)" in status.error
 
 
-async def test_the_log_driver_none_writes_no_log(cluster: Cluster) -> None:
+async def test_the_log_driver_none_writes_no_log(cluster: OneWorkerCluster) -> None:
     task = cluster.task(new_id(), "echo hello")
     task.log_driver.CopyFrom(Driver(name="none"))
     assert await said(cluster, task) == []
     assert not cluster.log_file(task).exists()
 
 
-async def test_faults_of_a_program_stay_within_its_container(cluster: Cluster, tmp_path: Path) -> None:
+async def test_faults_of_a_program_stay_within_its_container(cluster: OneWorkerCluster, tmp_path: Path) -> None:
     """A fork bomb with a PID limit and a log flood run beside a task that must keep working."""
     calm = cluster.task(new_id(), "while true; do echo tick; sleep 0.05; done")
     bomb = cluster.task(new_id(), "b() { b | b & }; b; sleep 1000")
@@ -242,7 +242,7 @@ async def test_faults_of_a_program_stay_within_its_container(cluster: Cluster, t
 @pytest.mark.parametrize(
     "cycles", [30, pytest.param(500, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])], ids=["30", "500"]
 )
-async def test_repeated_task_creation_and_removal_leaks_nothing(cluster: Cluster, cycles: int) -> None:
+async def test_repeated_task_creation_and_removal_leaks_nothing(cluster: OneWorkerCluster, cycles: int) -> None:
     """Checks mounts, namespaces, interfaces, rules, cgroups, processes, files and the worker's descriptors."""
     await cluster_is_empty(cluster)
     network = Network(id="n1".ljust(25, "0"), vni=4096, ipam=[IpamConfig(subnet="10.77.0.0/24", gateway="10.77.0.1")])

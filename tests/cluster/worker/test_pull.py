@@ -17,7 +17,7 @@ from flota.v1.local_pb2 import PullImageRequest
 from flota.v1.types_pb2 import TaskState
 from tests.cluster.images.proxy import proxy
 from tests.cluster.images.registry import PASSWORD, USER, Registry, registry_auth
-from tests.cluster.worker.machine import Cluster, eventually
+from tests.cluster.worker.machine import OneWorkerCluster, eventually
 from tests.unit.worker.images.making import MadeImage, directory, entry, link, sha256, tar
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ IMAGE = MadeImage([SHELL, tar([("said", b"from a registry\n")])], {"Cmd": ["sh",
 
 
 @pytest.fixture
-def registry(cluster: Cluster, tmp_path: Path) -> Iterator[Registry]:
+def registry(cluster: OneWorkerCluster, tmp_path: Path) -> Iterator[Registry]:
     made = Registry(tmp_path / "registry", auth=True, host=cluster.machine.gateway)
     made.start()
     made.push(IMAGE, "shop/web:1")
@@ -38,7 +38,7 @@ def registry(cluster: Cluster, tmp_path: Path) -> Iterator[Registry]:
     made.stop()
 
 
-async def test_tasks_pull_missing_images(cluster: Cluster, registry: Registry) -> None:
+async def test_tasks_pull_missing_images(cluster: OneWorkerCluster, registry: Registry) -> None:
     await cluster.boot(insecure_registries=[registry.address])
     name = f"{registry.address}/shop/web:1"
     tasks = [cluster.task(id) for id in ("one", "two")]
@@ -57,7 +57,7 @@ async def test_tasks_pull_missing_images(cluster: Cluster, registry: Registry) -
     assert f"no such image: {registry.address}/shop/none:1" in (await cluster.until(wrong, REJECTED)).error
 
 
-async def test_a_manual_pull_reports_its_progress(cluster: Cluster, registry: Registry) -> None:
+async def test_a_manual_pull_reports_its_progress(cluster: OneWorkerCluster, registry: Registry) -> None:
     await cluster.boot(insecure_registries=[registry.address])
     name = f"{registry.address}/shop/web:1"
     async with cluster.machine.agent() as agent:
@@ -72,7 +72,7 @@ async def test_a_manual_pull_reports_its_progress(cluster: Cluster, registry: Re
         assert f"refuses {name}9" in str(error)
 
 
-async def test_a_pull_resumes_after_the_worker_was_killed(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_pull_resumes_after_the_worker_was_killed(cluster: OneWorkerCluster, tmp_path: Path) -> None:
     far = 2_000_000
     layer = tar([("large", os.urandom(2 * far))])
     image = MadeImage([layer])
@@ -114,7 +114,7 @@ async def _pulled(agent: "AgentAsyncStub", name: str) -> str:
 
 
 async def test_expired_credentials_are_refreshed_by_a_credential_helper_on_the_managers(
-    cluster: Cluster, registry: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: OneWorkerCluster, registry: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     helper = tmp_path / "docker-credential-cloud"
     answer = json.dumps({"Username": USER, "Secret": PASSWORD})

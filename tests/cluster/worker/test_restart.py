@@ -15,7 +15,7 @@ from flota.v1.local_pb2 import AgentStatusRequest, ListImagesRequest, RemoveAllT
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import HealthConfig, IpamConfig, Mount, NetworkAttachment, NodeState, TaskState
 from tests.cluster.worker.leaks import programs_below
-from tests.cluster.worker.machine import Cluster, alive, eventually, seconds
+from tests.cluster.worker.machine import OneWorkerCluster, alive, eventually, seconds
 
 READY, RUNNING, COMPLETE = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 FAILED, SHUTDOWN = TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_SHUTDOWN
@@ -23,7 +23,7 @@ REMOVE = TaskState.TASK_STATE_REMOVE
 PROMTOOL = Path(__file__).parents[3] / ".cache/prometheus/promtool"
 
 
-async def test_containers_outlive_a_killed_worker(cluster: Cluster) -> None:
+async def test_containers_outlive_a_killed_worker(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     stays = cluster.task("stays", "trap 'exit 4' TERM; echo ready; while true; do sleep 0.05; done")
     ends = cluster.task("ends", "while ! test -e /tmp/x/go; do sleep 0.02; done; exit 9")
@@ -55,7 +55,7 @@ async def test_containers_outlive_a_killed_worker(cluster: Cluster) -> None:
     assert (await cluster.until(stays, SHUTDOWN)).container.exit_code == 4
 
 
-async def test_health_is_monitored_by_the_next_worker(cluster: Cluster) -> None:
+async def test_health_is_monitored_by_the_next_worker(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     sick = cluster.machine.directory / "sick"
     sick.mkdir()
@@ -71,7 +71,9 @@ async def test_health_is_monitored_by_the_next_worker(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("run_on_disk", [False, True], ids=["run in memory", "run on disk"])
-async def test_a_reboot_fails_running_tasks_and_cleans_up_their_state(cluster: Cluster, run_on_disk: bool) -> None:
+async def test_a_reboot_fails_running_tasks_and_cleans_up_their_state(
+    cluster: OneWorkerCluster, run_on_disk: bool
+) -> None:
     """Tasks that were running are reported as failed. Their volumes and addresses can be used again."""
     machine = cluster.machine
     if run_on_disk:
@@ -144,12 +146,12 @@ def read(path: str) -> str:
     return Path(path).read_text()
 
 
-async def image_ids(cluster: Cluster) -> list[str]:
+async def image_ids(cluster: OneWorkerCluster) -> list[str]:
     async with cluster.machine.agent() as agent:
         return [image.id for image in (await agent.ListImages(ListImagesRequest())).images]
 
 
-async def test_tasks_keep_running_without_managers_and_exits_are_reported_later(cluster: Cluster) -> None:
+async def test_tasks_keep_running_without_managers_and_exits_are_reported_later(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     stays, ends = cluster.task("stays", "sleep", "1000"), cluster.task("ends", "sleep", "1000")
     ends.spec.restart.condition = ends.spec.restart.CONDITION_NONE
@@ -170,7 +172,7 @@ async def test_tasks_keep_running_without_managers_and_exits_are_reported_later(
     assert alive(kept)
 
 
-async def test_a_leaving_node_ends_its_session_and_removes_all_tasks(cluster: Cluster) -> None:
+async def test_a_leaving_node_ends_its_session_and_removes_all_tasks(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     tasks = [cluster.task(f"t{number}", "sleep", "1000") for number in range(3)]
     await cluster.swarm.create(*tasks)
@@ -184,7 +186,9 @@ async def test_a_leaving_node_ends_its_session_and_removes_all_tasks(cluster: Cl
     assert cluster.swarm.state("w1") == NodeState.NODE_STATE_DOWN
 
 
-async def test_a_worker_without_a_cluster_removes_leftover_tasks_and_joins_without_a_restart(cluster: Cluster) -> None:
+async def test_a_worker_without_a_cluster_removes_leftover_tasks_and_joins_without_a_restart(
+    cluster: OneWorkerCluster,
+) -> None:
     await cluster.boot()
     task = cluster.task("left", "sleep", "1000", stop_grace_period=seconds(1))
     await cluster.swarm.create(task)
@@ -209,7 +213,7 @@ async def test_a_worker_without_a_cluster_removes_leftover_tasks_and_joins_witho
     assert await cluster.machine.stop() == 0
 
 
-async def test_the_worker_reports_its_node_description(cluster: Cluster) -> None:
+async def test_the_worker_reports_its_node_description(cluster: OneWorkerCluster) -> None:
     await cluster.boot(engine_labels={"disk": "ssd"}, generic_resources=["gpu=2", "fpga=one"])
     await cluster.swarm.until(lambda: cluster.node().description.hostname == "machine-one")
     described = cluster.node().description
@@ -223,7 +227,7 @@ async def test_the_worker_reports_its_node_description(cluster: Cluster) -> None
     assert described.tls_info.trust_root == cluster.swarm.root_pem
 
 
-async def test_the_worker_exports_task_and_container_metrics(cluster: Cluster) -> None:
+async def test_the_worker_exports_task_and_container_metrics(cluster: OneWorkerCluster) -> None:
     address = f"{cluster.machine.address}:9324"
     await cluster.boot(metrics_address=address)
     task, ended = cluster.task("runs", "sleep", "1000"), cluster.task("ends", "true")
@@ -252,7 +256,7 @@ async def test_the_worker_exports_task_and_container_metrics(cluster: Cluster) -
 
 
 @pytest.mark.needs("promtool")
-async def test_promtool_accepts_the_workers_metrics(cluster: Cluster) -> None:
+async def test_promtool_accepts_the_workers_metrics(cluster: OneWorkerCluster) -> None:
     address = f"{cluster.machine.address}:9324"
     await cluster.boot(metrics_address=address)
     task = cluster.task("runs", "sleep", "1000")
@@ -267,7 +271,7 @@ async def test_promtool_accepts_the_workers_metrics(cluster: Cluster) -> None:
     assert [line for line in complaints if not line.startswith(("container_", "engine_daemon_", "swarm_"))] == []
 
 
-async def test_a_worker_that_cannot_start_reports_the_cause(cluster: Cluster) -> None:
+async def test_a_worker_that_cannot_start_reports_the_cause(cluster: OneWorkerCluster) -> None:
     answer = await cluster.machine.start(cluster.config(generic_resources=["gpu"]))
     assert answer == "failed invalid generic resource 'gpu': KIND=NUMBER or KIND=NAME is needed"
     # Stop the worker first, as the daemon does: two workers never share a directory.
@@ -281,7 +285,7 @@ async def test_a_worker_that_cannot_start_reports_the_cause(cluster: Cluster) ->
 
 
 @pytest.mark.parametrize("seed", [7, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(100, 130))])
-async def test_tasks_converge_despite_repeated_worker_kills(cluster: Cluster, seed: int) -> None:
+async def test_tasks_converge_despite_repeated_worker_kills(cluster: OneWorkerCluster, seed: int) -> None:
     rng = Random(seed)
     await cluster.boot()
     wanted: dict[str, Task] = {}

@@ -6,13 +6,13 @@ from pathlib import Path
 
 from flota.v1.types_pb2 import Driver, TaskState
 from tests.cluster.worker.log_readers import Person, touch
-from tests.cluster.worker.machine import Cluster, eventually
+from tests.cluster.worker.machine import OneWorkerCluster, eventually
 from tests.unit.worker.logs.collectors import Fluentd
 
 RUNNING, COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 
 
-async def test_a_collector_outage_blocks_no_task_and_every_line_arrives_once(cluster: Cluster) -> None:
+async def test_a_collector_outage_blocks_no_task_and_every_line_arrives_once(cluster: OneWorkerCluster) -> None:
     await cluster.boot()
     collector = Fluentd()
     collector.host = cluster.machine.gateway

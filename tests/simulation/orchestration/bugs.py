@@ -31,18 +31,18 @@ def _asks_for_less(**less: Any) -> list[Replacement]:
 
 def _plan_of(**other: Any) -> list[Replacement]:
     """Make the updater use wrong configuration values."""
-    read = updater.Plan.of
-    return [(updater.Plan, "of", staticmethod(lambda service: replace(read(service), **other)))]
+    read = updater.UpdatePlan.of
+    return [(updater.UpdatePlan, "of", staticmethod(lambda service: replace(read(service), **other)))]
 
 
 def _one_more_at_once() -> list[Replacement]:
-    read = updater.Plan.of
+    read = updater.UpdatePlan.of
 
-    def more(service: Any) -> updater.Plan:
+    def more(service: Any) -> updater.UpdatePlan:
         plan = read(service)
         return replace(plan, parallelism=plan.parallelism + 1 if plan.parallelism else 0)
 
-    return [(updater.Plan, "of", staticmethod(more))]
+    return [(updater.UpdatePlan, "of", staticmethod(more))]
 
 
 def _deletes_what_runs() -> list[Replacement]:

@@ -48,7 +48,7 @@ from flota.v1.types_pb2 import NodeRole, Peer, Platform, TaskState, Volume
 from flota.v1.upgrades_pb2 import NodeRelease, Package, PackagePart, Upgrade
 from tests.simulation.orchestration.world import Agent as SimulatedAgent
 from tests.simulation.orchestration.world import Faults, World
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 
 R = TypeVar("R")
 
@@ -56,7 +56,7 @@ R = TypeVar("R")
 class Local(local_pb2_grpc.LocalServicer):
     """A fake Local service (init, join, leave) that records its requests."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ControlPlane) -> None:
         self.cluster = cluster
         self.requests: list[Any] = []
         self.refusal: FlotaError | None = None
@@ -321,7 +321,7 @@ class NodeDisks(disks_pb2_grpc.NodeDisksServicer):
 class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
     """Nodes run `running` (by hostname, else 1.0), are offered `offered`, and install at once."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ControlPlane) -> None:
         self._cluster = cluster
         self.running: dict[str, str] = {}
         self.offered = "2.0"
@@ -390,7 +390,7 @@ class Workers:
     An image named crash… fails immediately. An image named once… completes immediately.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ControlPlane) -> None:
         self.store, self.clock, self.rng = cluster.store, cluster.clock, cluster.random
         self.faults = Faults(step=(0, 0.002), stop=(0, 0.002))
 
@@ -442,7 +442,7 @@ class Daemon:
     def __init__(self, folder: Path) -> None:
         self.path = folder / "flota.sock"
         self.host = f"unix://{self.path}"
-        self.cluster = Cluster()
+        self.cluster = ControlPlane()
         self.operations = Operations(self.cluster.store, self.cluster.clock, self.cluster.random)
         self.control = self.cluster.control = Control(
             self.cluster.store,

@@ -25,10 +25,10 @@ from flota.manager.raft.rejoin import report_conflicting_logs
 from flota.manager.raft.set_aside import mark_conflicting
 from flota.rpc.auth.callers import current_caller
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER
-from tests.cluster.problems.frame import IN_PROCESS, Scene, all_rows
+from tests.cluster.problems.frame import IN_PROCESS, ProblemLab, all_rows
 
 
-class SceneInProcess(Scene):
+class SceneInProcess(ProblemLab):
     def __init__(self, daemon, run, folder):
         self.nodes = ["m1", "w1"]
         self.folder = folder

@@ -14,14 +14,14 @@ from flota.reverse_proxy import dashboard_relay as relays
 from flota.rpc.auth.identity import Identity
 from flota.v1.types_pb2 import NodeRole
 from tests.addresses import free_address
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 
 
 async def test_a_manager_with_the_quorum_is_preferred(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # Abstract socket names are shared by all processes in a network namespace.
     monkeypatch.setattr(relays, "RELAY", f"flota-test-{os.getpid()}")
     monkeypatch.setattr(relays, "_SEARCH_PAUSE", 0)
-    await (swarm := Cluster()).begin()
+    await (swarm := ControlPlane()).begin()
     cluster, (request, key) = swarm.store.cluster, create_request()
     chain = Signer.of(cluster.root_ca).sign(request, swarm.own_id, NodeRole.NODE_ROLE_MANAGER, cluster.id)
     Identity.store(tmp_path, chain, key, cluster.root_ca.certificate)

@@ -3,7 +3,7 @@
 import base64
 from typing import Any
 
-from flota.docker_api.migration import KINDS, DockerSwarm, Plan, plan
+from flota.docker_api.migration import KINDS, DockerSwarm, MigrationPlan, plan
 from flota.v1.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 
 NETWORK: dict[str, Any] = {
@@ -37,7 +37,7 @@ SERVICE: dict[str, Any] = {
 NODE = {"Spec": {"Labels": {"zone": "east"}}, "Description": {"Hostname": "old"}}
 
 
-def planned(secrets: dict[str, bytes] | None = None, **here: set[str]) -> Plan:
+def planned(secrets: dict[str, bytes] | None = None, **here: set[str]) -> MigrationPlan:
     source = DockerSwarm([NETWORK, *OTHERS], [CONFIG], [SECRET], [SERVICE], [NODE])
     return plan(source, {kind: here.get(kind, set()) for kind in KINDS}, secrets or {})
 

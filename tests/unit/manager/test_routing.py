@@ -73,7 +73,7 @@ class Control(control_pb2_grpc.ControlServicer):
             yield control_pb2.WatchMessage()
 
 
-class Swarm:
+class ManagerPair:
     """A leader m1 with a server, and the identity files of a second manager m2."""
 
     def __init__(self, folder: Path) -> None:
@@ -115,8 +115,8 @@ class Swarm:
 
 
 @pytest.fixture
-async def swarm(tmp_path: Path) -> AsyncIterator[Swarm]:
-    swarm = Swarm(tmp_path)
+async def swarm(tmp_path: Path) -> AsyncIterator[ManagerPair]:
+    swarm = ManagerPair(tmp_path)
     await swarm.server.start()
     yield swarm
     await swarm.server.stop(0)
@@ -130,7 +130,7 @@ async def who_asks(router: LeaderRouter) -> str:
     return answer.cluster.id
 
 
-async def test_the_router_uses_its_new_certificate_after_a_root_rotation(swarm: Swarm) -> None:
+async def test_the_router_uses_its_new_certificate_after_a_root_rotation(swarm: ManagerPair) -> None:
     router = swarm.router()
     assert await who_asks(router) == "m2"
     for _ in range(2):
@@ -138,7 +138,7 @@ async def test_the_router_uses_its_new_certificate_after_a_root_rotation(swarm: 
         assert await who_asks(router) == "m2"
 
 
-async def test_a_connection_with_a_former_certificate_ends_after_its_last_call(swarm: Swarm, monkeypatch) -> None:
+async def test_a_connection_with_a_former_certificate_ends_after_its_last_call(swarm: ManagerPair, monkeypatch) -> None:
     monkeypatch.setattr(routing, "_UNUSED_TIMEOUT", 1)
     router = swarm.router()
     used = await router.leader_channel()
@@ -158,7 +158,7 @@ async def test_a_connection_with_a_former_certificate_ends_after_its_last_call(s
         await used.wait_for_state_change(grpc.ChannelConnectivity.READY)
 
 
-async def test_a_stopping_manager_refuses_calls_instead_of_forwarding_them(swarm: Swarm) -> None:
+async def test_a_stopping_manager_refuses_calls_instead_of_forwarding_them(swarm: ManagerPair) -> None:
     router = swarm.router()
     assert await who_asks(router) == "m2"
     router.stop_forwarding()
@@ -166,12 +166,12 @@ async def test_a_stopping_manager_refuses_calls_instead_of_forwarding_them(swarm
         await router.leader_channel()
 
 
-async def test_the_connection_is_reused_while_the_certificate_is_unchanged(swarm: Swarm) -> None:
+async def test_the_connection_is_reused_while_the_certificate_is_unchanged(swarm: ManagerPair) -> None:
     router = swarm.router()
     assert await router.leader_channel() is await router.leader_channel()
 
 
-async def test_a_running_stream_survives_a_certificate_change(swarm: Swarm) -> None:
+async def test_a_running_stream_survives_a_certificate_change(swarm: ManagerPair) -> None:
     router = swarm.router()
     channel = await router.leader_channel()
     assert channel is not None
@@ -192,7 +192,7 @@ async def test_a_running_stream_survives_a_certificate_change(swarm: Swarm) -> N
 
 @pytest.mark.parametrize(("unreachable_for", "answered"), [(0.7, False), (0.1, True)])
 async def test_calls_to_a_former_leader_continue_unless_it_was_unreachable(
-    swarm: Swarm, unreachable_for: float, answered: bool
+    swarm: ManagerPair, unreachable_for: float, answered: bool
 ) -> None:
     router, member = LeaderRouter(Identity(swarm.folder / "m2")), Follower(swarm.address)
     router.use(cast(RaftNode, member))
@@ -220,7 +220,7 @@ async def test_calls_to_a_former_leader_continue_unless_it_was_unreachable(
 class Overtaken:
     """A router that completes a root rotation just before it returns its first channel, which is then outdated."""
 
-    def __init__(self, swarm: Swarm) -> None:
+    def __init__(self, swarm: ManagerPair) -> None:
         self._swarm = swarm
         self._router = swarm.router()
         self._is_first = True
@@ -241,7 +241,7 @@ class Overtaken:
 
 
 @asynccontextmanager
-async def follower(swarm: Swarm, folder: Path) -> AsyncIterator[grpc.aio.Channel]:
+async def follower(swarm: ManagerPair, folder: Path) -> AsyncIterator[grpc.aio.Channel]:
     """Yield a channel to a manager that forwards calls to the leader."""
     server = local_server(folder / "socket", Overtaken(swarm))
     swarm.serve(server)
@@ -251,7 +251,7 @@ async def follower(swarm: Swarm, folder: Path) -> AsyncIterator[grpc.aio.Channel
     await server.stop(0)
 
 
-async def test_a_server_stream_that_raced_with_a_root_rotation_is_retried(swarm: Swarm, tmp_path: Path) -> None:
+async def test_a_server_stream_that_raced_with_a_root_rotation_is_retried(swarm: ManagerPair, tmp_path: Path) -> None:
     async with follower(swarm, tmp_path) as channel:
         swarm.control.happened.release()
         swarm.control.happened.release()
@@ -260,7 +260,7 @@ async def test_a_server_stream_that_raced_with_a_root_rotation_is_retried(swarm:
 
 
 async def test_a_client_stream_that_raced_with_a_root_rotation_fails_as_unavailable(
-    swarm: Swarm, tmp_path: Path
+    swarm: ManagerPair, tmp_path: Path
 ) -> None:
     async with follower(swarm, tmp_path) as channel:
         talking = tasks_pb2_grpc.TasksStub(channel).Exec(iter([tasks_pb2.ExecRequest()]), timeout=60)

@@ -20,7 +20,7 @@ from flota.v1.types_pb2 import NodeRole
 MANAGER, WORKER = NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER
 
 
-class Cluster:
+class ClusterPki:
     """A root certificate, with tokens and identities derived from it."""
 
     def __init__(self, folder: Path) -> None:

@@ -28,18 +28,18 @@ from flota.v1.types_pb2 import NodeRole
 from flota.v1.users_pb2 import User, UserRole
 from tests.addresses import free_address
 from tests.certificates import user_channel
-from tests.unit.rpc.servers import MANAGER, WORKER, Cluster, Control, add_all, status_of
+from tests.unit.rpc.servers import MANAGER, WORKER, ClusterPki, Control, add_all, status_of
 
 TIMEOUT = 60.0
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Cluster:
-    return Cluster(tmp_path)
+def cluster(tmp_path: Path) -> ClusterPki:
+    return ClusterPki(tmp_path)
 
 
 @pytest.fixture
-async def address(cluster: Cluster) -> AsyncIterator[str]:
+async def address(cluster: ClusterPki) -> AsyncIterator[str]:
     address = free_address()
     server = node_server(cluster.identity("leader", MANAGER), lambda: cluster.trust, address)
     add_all(server)
@@ -53,13 +53,13 @@ async def to_its_end(stream: Any) -> None:
         pass
 
 
-async def test_a_manager_may_call_control_and_is_identified(cluster: Cluster, address: str) -> None:
+async def test_a_manager_may_call_control_and_is_identified(cluster: ClusterPki, address: str) -> None:
     async with node_channel(cluster.identity("m2", MANAGER), address) as channel:
         answer = await control_pb2_grpc.ControlStub(channel).GetCluster(control_pb2.GetClusterRequest())
         assert answer.cluster.id == "1 m2"
 
 
-async def test_a_worker_may_call_the_dispatcher_but_not_control(cluster: Cluster, address: str) -> None:
+async def test_a_worker_may_call_the_dispatcher_but_not_control(cluster: ClusterPki, address: str) -> None:
     async with node_channel(cluster.identity("w1", WORKER), address) as channel:
         call = control_pb2_grpc.ControlStub(channel).GetCluster(control_pb2.GetClusterRequest())
         assert await status_of(call) == (
@@ -72,7 +72,7 @@ async def test_a_worker_may_call_the_dispatcher_but_not_control(cluster: Cluster
 
 @pytest.mark.parametrize("role", [WORKER, MANAGER])
 async def test_a_joiner_has_its_tokens_role_and_may_only_join(
-    cluster: Cluster, address: str, role: "NodeRole.ValueType"
+    cluster: ClusterPki, address: str, role: "NodeRole.ValueType"
 ) -> None:
     token = cluster.worker_token if role == WORKER else cluster.manager_token
     async with join_channel(cluster.root_pem, *joiner_certificate(token), address) as channel:
@@ -82,7 +82,7 @@ async def test_a_joiner_has_its_tokens_role_and_may_only_join(
         assert (await status_of(call))[0] == grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_the_role_claimed_in_a_joiners_certificate_is_ignored(cluster: Cluster, address: str) -> None:
+async def test_the_role_claimed_in_a_joiners_certificate_is_ignored(cluster: ClusterPki, address: str) -> None:
     key = key_pem(_join_key(cluster.worker_token))
     forger = Signer(join_authority(cluster.worker_token), key)
     csr, forged_key = create_request()
@@ -97,7 +97,7 @@ async def test_the_role_claimed_in_a_joiners_certificate_is_ignored(cluster: Clu
         assert answer.role == WORKER
 
 
-async def test_a_rotated_token_and_a_strangers_certificate_are_refused(cluster: Cluster, address: str) -> None:
+async def test_a_rotated_token_and_a_strangers_certificate_are_refused(cluster: ClusterPki, address: str) -> None:
     for _ in range(2):
         old = cluster.worker_token
         cluster.worker_token = JoinToken.make(cluster.root_pem)
@@ -111,7 +111,7 @@ async def test_a_rotated_token_and_a_strangers_certificate_are_refused(cluster: 
             await ca_pb2_grpc.NodeCaStub(channel).IssueNodeCertificate(ca_pb2.IssueNodeCertificateRequest())
 
 
-async def test_a_removed_node_is_refused_on_an_open_connection(cluster: Cluster, address: str) -> None:
+async def test_a_removed_node_is_refused_on_an_open_connection(cluster: ClusterPki, address: str) -> None:
     async with node_channel(cluster.identity("w1", WORKER), address) as channel:
         stub = dispatcher_pb2_grpc.DispatcherStub(channel)
         assert (await status_of(stub.Heartbeat(dispatcher_pb2.HeartbeatRequest())))[0] == grpc.StatusCode.NOT_FOUND
@@ -123,7 +123,7 @@ async def test_a_removed_node_is_refused_on_an_open_connection(cluster: Cluster,
 
 
 async def test_a_demoted_manager_is_a_worker_at_once_on_open_connections_and_streams(
-    cluster: Cluster, address: str
+    cluster: ClusterPki, address: str
 ) -> None:
     async with node_channel(cluster.identity("m2", MANAGER), address) as channel:
         stub, dispatcher = control_pb2_grpc.ControlStub(channel), dispatcher_pb2_grpc.DispatcherStub(channel)
@@ -143,7 +143,7 @@ async def test_a_demoted_manager_is_a_worker_at_once_on_open_connections_and_str
 
 
 async def test_a_removed_client_that_reads_slowly_still_gets_the_refusal(
-    cluster: Cluster, address: str, monkeypatch: pytest.MonkeyPatch
+    cluster: ClusterPki, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """gRPC is blocked in a send. Cancelling the handler at that point would leave the client without a status."""
     sent = 0
@@ -182,7 +182,7 @@ async def test_a_removed_client_that_reads_slowly_still_gets_the_refusal(
     await server.stop(0)
 
 
-async def test_a_removed_nodes_streams_end_behind_a_follower_too(cluster: Cluster, address: str) -> None:
+async def test_a_removed_nodes_streams_end_behind_a_follower_too(cluster: ClusterPki, address: str) -> None:
     follower = free_address()
     identity = cluster.identity("m2", MANAGER)
     async with node_channel(identity, address) as upstream:
@@ -204,7 +204,7 @@ async def test_a_removed_nodes_streams_end_behind_a_follower_too(cluster: Cluste
 
 @pytest.mark.parametrize("removed", [True, False])
 async def test_a_call_forwarded_by_a_former_manager_is_unavailable_not_denied(
-    cluster: Cluster, address: str, removed: bool
+    cluster: ClusterPki, address: str, removed: bool
 ) -> None:
     """A worker that got PERMISSION_DENIED would assume that it was removed, and stop its tasks."""
     cluster.roles["m2"] = WORKER
@@ -227,7 +227,7 @@ async def test_a_call_forwarded_by_a_former_manager_is_unavailable_not_denied(
     ],
 )
 async def test_a_forwarded_caller_is_checked_against_the_clusters_records(
-    cluster: Cluster, address: str, caller: Caller, answer: str
+    cluster: ClusterPki, address: str, caller: Caller, answer: str
 ) -> None:
     cluster.roles["m3"] = WORKER
     cluster.trust = cluster.make_trust(removed=frozenset({"gone"}))
@@ -238,7 +238,7 @@ async def test_a_forwarded_caller_is_checked_against_the_clusters_records(
         assert await status_of(call) == (grpc.StatusCode.PERMISSION_DENIED, answer)
 
 
-async def test_a_call_reserved_for_local_root_cannot_be_forwarded(cluster: Cluster, address: str) -> None:
+async def test_a_call_reserved_for_local_root_cannot_be_forwarded(cluster: ClusterPki, address: str) -> None:
     """A backup contains the root CA's key."""
     async with node_channel(cluster.identity("m2", MANAGER), address) as channel:
         call = control_pb2_grpc.ControlStub(channel).CreateBackup(
@@ -247,7 +247,7 @@ async def test_a_call_reserved_for_local_root_cannot_be_forwarded(cluster: Clust
         assert (await status_of(call.read()))[0] == grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_a_worker_cannot_be_mistaken_for_a_manager_by_clients(cluster: Cluster) -> None:
+async def test_a_worker_cannot_be_mistaken_for_a_manager_by_clients(cluster: ClusterPki) -> None:
     address = free_address()
     server = node_server(cluster.identity("w9", WORKER), lambda: cluster.trust, address)
     add_all(server)
@@ -276,7 +276,7 @@ class ToLeader:
         return self.channel
 
 
-async def test_a_follower_forwards_calls_with_the_callers_identity(cluster: Cluster, address: str) -> None:
+async def test_a_follower_forwards_calls_with_the_callers_identity(cluster: ClusterPki, address: str) -> None:
     follower = free_address()
     identity = cluster.identity("m2", MANAGER)
     async with node_channel(identity, address) as upstream:
@@ -302,7 +302,7 @@ async def test_a_follower_forwards_calls_with_the_callers_identity(cluster: Clus
         await server.stop(0)
 
 
-async def test_a_worker_may_not_forward_a_caller_identity(cluster: Cluster, address: str) -> None:
+async def test_a_worker_may_not_forward_a_caller_identity(cluster: ClusterPki, address: str) -> None:
     async with node_channel(cluster.identity("w1", WORKER), address) as channel:
         call = control_pb2_grpc.ControlStub(channel).GetCluster(
             control_pb2.GetClusterRequest(), metadata=[("flota-caller", "4 0 ")]
@@ -313,7 +313,7 @@ async def test_a_worker_may_not_forward_a_caller_identity(cluster: Cluster, addr
         )
 
 
-async def test_the_error_reports_a_missing_leader(cluster: Cluster, tmp_path: Path) -> None:
+async def test_the_error_reports_a_missing_leader(cluster: ClusterPki, tmp_path: Path) -> None:
     server = local_server(tmp_path / "s.sock", ToLeader(None))
     add_all(server)
     await server.start()
@@ -323,7 +323,7 @@ async def test_the_error_reports_a_missing_leader(cluster: Cluster, tmp_path: Pa
     await server.stop(0)
 
 
-async def test_a_stale_read_works_without_a_leader(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_stale_read_works_without_a_leader(cluster: ClusterPki, tmp_path: Path) -> None:
     """The read goes through a forwarding socket like the daemon's. Writes still need a leader."""
     inner = local_server(tmp_path / "inner.sock", ToLeader(None))
     add_all(inner)
@@ -344,7 +344,7 @@ async def test_a_stale_read_works_without_a_leader(cluster: Cluster, tmp_path: P
     await inner.stop(0)
 
 
-async def test_a_socket_forwards_calls_and_an_internal_error_is_one_line(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_socket_forwards_calls_and_an_internal_error_is_one_line(cluster: ClusterPki, tmp_path: Path) -> None:
     inner = local_server(tmp_path / "inner.sock")
     add_all(inner)
     await inner.start()
@@ -413,7 +413,7 @@ async def test_a_stream_whose_channel_is_closed_while_its_status_is_awaited_is_u
 
 
 async def test_the_rate_limit_applies_only_to_the_flooding_node(
-    cluster: Cluster, address: str, monkeypatch: pytest.MonkeyPatch
+    cluster: ClusterPki, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rate_limits, "CERTIFICATES", rate_limits.Rate(0.001, 3))
     request = ca_pb2.IssueNodeCertificateRequest()
@@ -440,7 +440,7 @@ async def test_a_socket_has_mode_0600_regardless_of_the_umask(tmp_path: Path, ma
 
 
 async def test_a_user_has_the_permissions_currently_stored_in_the_cluster(
-    cluster: Cluster, address: str, tmp_path: Path
+    cluster: ClusterPki, address: str, tmp_path: Path
 ) -> None:
     """A user certificate grants no node permissions, and a replaced certificate grants nothing."""
     csr, key = create_request()
@@ -483,7 +483,9 @@ def test_a_user_caller_round_trips_through_metadata() -> None:
             Caller.from_metadata(text)
 
 
-async def test_mutating_calls_are_audited_with_their_result_even_if_refused(cluster: Cluster, tmp_path: Path) -> None:
+async def test_mutating_calls_are_audited_with_their_result_even_if_refused(
+    cluster: ClusterPki, tmp_path: Path
+) -> None:
     noted = []
 
     def audit(method: Any, caller: Caller, request: Any) -> Any:

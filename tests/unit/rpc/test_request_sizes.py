@@ -15,7 +15,7 @@ from flota.rpc.servers import node_server
 from flota.v1 import raft_pb2, raft_pb2_grpc, tasks_pb2, tasks_pb2_grpc
 from tests.addresses import free_address
 from tests.bounded import bounded
-from tests.unit.rpc.servers import MANAGER, WORKER, Cluster, add_all, status_of
+from tests.unit.rpc.servers import MANAGER, WORKER, ClusterPki, add_all, status_of
 
 REFUSED, TOO_LARGE = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.RESOURCE_EXHAUSTED
 # An empty message in a repeated field: two bytes on the wire, about sixty in memory.
@@ -34,7 +34,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
 
 
 @asynccontextmanager
-async def serving(cluster: Cluster) -> AsyncIterator[str]:
+async def serving(cluster: ClusterPki) -> AsyncIterator[str]:
     server = node_server(cluster.identity("leader", MANAGER), lambda: cluster.trust, address := free_address())
     add_all(server)
     raft_pb2_grpc.add_RaftTransportServicer_to_server(Raft(), server)
@@ -55,7 +55,7 @@ def of_size(size: int) -> bytes:
 @bounded(mebibytes=300)
 async def test_requests_are_limited_to_4_mib_and_not_decoded_before_authorization(tmp_path: Path) -> None:
     """Decoding such a 16 MiB request takes 464 MiB of memory."""
-    cluster = Cluster(tmp_path)
+    cluster = ClusterPki(tmp_path)
     many = EMPTY * (8 << 20)
     get, update = "/flota.v1.Control/GetNode", "/flota.v1.Dispatcher/UpdateTaskStatus"
     async with serving(cluster) as address:
@@ -77,7 +77,7 @@ async def test_requests_are_limited_to_4_mib_and_not_decoded_before_authorizatio
 @pytest.mark.slow
 @bounded(mebibytes=400)
 async def test_raft_messages_and_node_answers_are_limited_to_16_mib(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path)
+    cluster = ClusterPki(tmp_path)
     async with serving(cluster) as address, node_channel(cluster.identity("m2", MANAGER), address) as channel:
         check = channel.unary_unary("/flota.v1.RaftTransport/Check")
         answer = channel.stream_stream("/flota.v1.NodeCalls/Answer")

@@ -5,7 +5,7 @@ from typing import Any
 from flota.specs.defaults import with_defaults
 from flota.stacks.changes import deploy_changes
 from flota.stacks.model import Stack, StackState
-from flota.stacks.plan import Plan, plan
+from flota.stacks.plan import DeployPlan, plan
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.stack_pb2 import StoredRevision
 from tests.unit.stacks.helpers import stack
@@ -34,7 +34,7 @@ def there(deployed: Stack) -> StackState:
     return StackState(services, networks, secrets, configs, everything)
 
 
-def between(old: str, new: str, **options: Any) -> Plan:
+def between(old: str, new: str, **options: Any) -> DeployPlan:
     first = stack(old)
     content = next(one.revision for one in deploy_changes(plan(first, StackState()), first) if one.revision)
     return plan(stack(new), there(first), revisions=[StoredRevision(content=content)], **options)

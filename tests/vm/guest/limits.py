@@ -10,7 +10,7 @@ from pathlib import Path
 from flota.v1.types_pb2 import ResourceRequirements
 from flota.worker.runtime.container import Phase
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import World, private_mounts
+from tests.cluster.runtime.world import RuntimeHost, private_mounts
 from tests.vm.guest.telling import end, must, say, tried
 
 ROOT = Path("/sys/fs/cgroup")
@@ -46,7 +46,7 @@ async def comes(check: Callable[[], bool]) -> bool:
     return True
 
 
-async def bounded(world: World, runtime: Runtime) -> None:
+async def bounded(world: RuntimeHost, runtime: Runtime) -> None:
     parent = ROOT / world.cgroup_parent[1:]
     one = world.container(BUSY, resources=wanted(0.1, 64 * MIB, 96 * MIB, 12))
     await runtime.create(one)
@@ -101,7 +101,7 @@ def recheck() -> None:
     time.sleep(3)
 
 
-async def hungry(world: World, runtime: Runtime) -> None:
+async def hungry(world: RuntimeHost, runtime: Runtime) -> None:
     hog = world.container("/bin/busybox", "tail", "/dev/zero", resources=wanted(0, 32 * MIB, 32 * MIB))
     await runtime.create(hog)
     await runtime.launch(hog.id)
@@ -110,7 +110,7 @@ async def hungry(world: World, runtime: Runtime) -> None:
     await runtime.remove(hog.id)
 
 
-async def told(name: str, world: World) -> None:
+async def told(name: str, world: RuntimeHost) -> None:
     runtime = world.runtime()
     await runtime.start()
     must(f"by {name} {runtime.version}", runtime.name == name)
@@ -126,7 +126,7 @@ def main() -> int:
             CRUN.rename(away)
         try:
             with private_mounts():
-                world = World(Path("/var/lib/flota") / name, f"/flota-{name}")
+                world = RuntimeHost(Path("/var/lib/flota") / name, f"/flota-{name}")
                 tried(f"limits by {name}", lambda name=name, world=world: asyncio.run(told(name, world)))  # type: ignore[misc]
                 world.close()
         finally:

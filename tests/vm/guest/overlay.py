@@ -165,7 +165,7 @@ def both() -> None:
 
 def sctp() -> None:
     with made(3) as found:
-        cluster = publish.Cluster(found)
+        cluster = publish.IngressNodes(found)
         [one, *_] = publish.WEBS
         cluster.b.attach(one)
         netns = f"--net={cluster.b.run_directory}/netns/{one.id}"

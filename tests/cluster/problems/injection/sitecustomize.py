@@ -1,7 +1,7 @@
 """Prepares the Python processes of a lab's nodes for the table of problems. Python imports this file from PYTHONPATH.
 
 It shortens long timeouts, and injects the faults that nodes sharing one kernel cannot have on their own.
-A fault lasts while its file exists in $FLOTA_TEST_TABLE/HOSTNAME (`Scene.fault`):
+A fault lasts while its file exists in $FLOTA_TEST_TABLE/HOSTNAME (`ProblemLab.fault`):
 
 - `clock` contains the seconds by which the node's wall clock is ahead.
 - `daemon-hangs` blocks the next start of the daemon, and ends with it.

@@ -5,7 +5,7 @@ import shutil
 
 from tests.cluster.backups.servers import target
 from tests.cluster.problems.frame import row
-from tests.cluster.swarm import Swarm
+from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 ON_W1 = ("--constraint", "node.hostname==w1")
@@ -192,7 +192,7 @@ def node_and_service_were_removed(scene):
         return "".join(re.findall(r"(?m)^orphan\.copy:(.*)", listed))
 
     def leader_knows_the_copy():
-        with Swarm(scene.lab) as swarm:
+        with LabSwarm(scene.lab) as swarm:
             return any(volume.name == "orphan.copy" for volume in swarm.nodes()["m1"].description.volumes)
 
     flags = ("--constraint", "node.labels.orphan==yes", "--mount", "source=orphan,target=/data,copies=2,every=5s")

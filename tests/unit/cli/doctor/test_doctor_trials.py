@@ -97,7 +97,7 @@ def test_an_older_worker_with_a_changed_address_is_reported_only_if_unreachable(
     moved = node("b", "10.0.0.9")
     moved.description.data_path_address = "10.0.0.2"
     reports = [NetworkReport(node_id="a", ways=[CheckedWay(node_id="b", round_trip_seconds=round_trip)])]
-    assert any(addresses.moved_without_word([moved], reports)) == is_named
+    assert any(addresses.stale_advertised_addresses([moved], reports)) == is_named
 
 
 def test_subnets_before_and_after_renumbering() -> None:

@@ -9,7 +9,7 @@ import grpc.aio
 import pytest
 
 from flota.cli.session import Session
-from flota.cli.upgrade.plan import Do, Plan, Snapshot, hindrance, in_order, name_of
+from flota.cli.upgrade.plan import Do, Snapshot, UpgradePlan, hindrance, in_order, name_of
 from flota.cli.upgrade.run import RealSwarm, Stopped, carry_out
 from flota.simulation import virtual_time
 from flota.v1.objects_pb2 import ManagerStatus, Node
@@ -115,7 +115,7 @@ class SimulatedSwarm:
 
 def run(swarm: SimulatedSwarm, *ids: str) -> list[str]:
     said: list[str] = []
-    virtual_time.run(carry_out(Plan("2", map(str.upper, ids or swarm.names), LIMIT), swarm, said.append))
+    virtual_time.run(carry_out(UpgradePlan("2", map(str.upper, ids or swarm.names), LIMIT), swarm, said.append))
     return said
 
 
@@ -172,7 +172,9 @@ def test_a_node_removed_during_the_upgrade_is_skipped() -> None:
         swarm.names = tuple(name for name in swarm.names if name != "w1")
 
     async def both() -> None:
-        await asyncio.gather(carry_out(Plan("2", map(str.upper, swarm.names), LIMIT), swarm, lambda _: None), remove())
+        await asyncio.gather(
+            carry_out(UpgradePlan("2", map(str.upper, swarm.names), LIMIT), swarm, lambda _: None), remove()
+        )
 
     virtual_time.run(both())
     assert swarm.orders == ["w1", "w2", "m2", "m3", "m1"]
@@ -224,7 +226,7 @@ async def test_a_restarting_local_daemon_is_reported_as_not_started_yet(tmp_path
 def test_no_node_is_upgraded_while_one_is_being_rebooted() -> None:
     node, other = Node(id="w1"), Node(id="w2")
     other.description.hostname, other.reboot.phase = "w2", NodeReboot.PHASE_REBOOTING
-    plan, snapshot = Plan("2", ["w1"], LIMIT), Snapshot(nodes=[node, other])
+    plan, snapshot = UpgradePlan("2", ["w1"], LIMIT), Snapshot(nodes=[node, other])
     step = plan.step(snapshot, 0)
     assert (step.do, step.why) == (Do.WAIT, "w2 is being rebooted")
     other.reboot.phase = NodeReboot.PHASE_DONE
@@ -238,7 +240,7 @@ def test_force_new_cluster_is_not_suggested_while_one_of_two_managers_restarts(
     nodes = [Node(id=f"m{number}", role=NODE_ROLE_MANAGER) for number in range(managers)]
     for node in nodes:
         node.status.state, node.manager_status.reachability = NODE_STATE_READY, ManagerStatus.REACHABILITY_REACHABLE
-    plan, lost = Plan("2", ["m0"], LIMIT), Snapshot(trouble="run flota swarm init --force-new-cluster")
+    plan, lost = UpgradePlan("2", ["m0"], LIMIT), Snapshot(trouble="run flota swarm init --force-new-cluster")
     assert plan.step(Snapshot(nodes=nodes), 0).do == Do.BEGIN
     plan.begun(0)
     assert ("one of two managers" if is_expected else lost.trouble) in plan.step(lost, 1).why

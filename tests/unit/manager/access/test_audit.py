@@ -16,11 +16,11 @@ from flota.v1.control_pb2 import RemoveNodeRequest, UpdateNodeRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.users_pb2 import UserRole
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 
 
 async def test_a_record_has_the_caller_the_subjects_name_and_a_truncated_error() -> None:
-    cluster = Cluster()
+    cluster = ControlPlane()
     node_id = await cluster.begin("m1")
     log = Audit(cluster.store, cluster.clock)
     ann = Caller(Kind.CALLER_USER, address="10.0.0.9", user="ann")
@@ -40,7 +40,7 @@ async def test_a_record_has_the_caller_the_subjects_name_and_a_truncated_error()
 
 
 async def test_a_promotion_names_its_volume_and_its_dry_run_is_not_recorded() -> None:
-    cluster = Cluster()
+    cluster = ControlPlane()
     node_id, log = await cluster.begin("m1"), Audit(cluster.store, cluster.clock)
     for dry_run in (True, False):
         request = PromoteVolumeRequest(name="data", node_id=node_id, dry_run=dry_run)
@@ -52,7 +52,7 @@ async def test_a_promotion_names_its_volume_and_its_dry_run_is_not_recorded() ->
 async def test_the_oldest_pages_are_dropped(monkeypatch: pytest.MonkeyPatch, clock_step: int) -> None:
     monkeypatch.setattr(audit, "PAGE", 3)
     monkeypatch.setattr(audit, "PAGES", 2)
-    cluster = Cluster()
+    cluster = ControlPlane()
     await cluster.begin()
     for number in range(1, 11):
         record = AuditRecord(call=str(number), index=cluster.store.index)
@@ -63,7 +63,7 @@ async def test_the_oldest_pages_are_dropped(monkeypatch: pytest.MonkeyPatch, clo
 
 
 async def test_records_without_an_index_keep_their_order_after_the_clock_was_set_back() -> None:
-    cluster = Cluster()
+    cluster = ControlPlane()
     await cluster.begin()
     log = Audit(cluster.store, cluster.clock)
     for name, at in (("first", 2e10), ("second", 1e10)):
@@ -78,7 +78,7 @@ async def test_only_a_node_reports_calls_and_only_its_own(monkeypatch: pytest.Mo
         with pytest.raises(PermissionDenied):
             check_call(methods()["/flota.v1.Audit/ReportCall"], caller)
     monkeypatch.setattr(audit, "_MAX_OF_NODE", 2)
-    cluster = Cluster()
+    cluster = ControlPlane()
     node_id, log = await cluster.begin("m1"), Audit(cluster.store, cluster.clock)
     await cluster.store.update(lambda tx: tx.create(Task(id="t", node_id=node_id, service_annotations={"name": "web"})))
     set_caller(Caller(Kind.CALLER_WORKER, node_id))

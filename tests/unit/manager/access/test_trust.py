@@ -22,7 +22,7 @@ MANAGER, WORKER = NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER
 YEAR = datetime.timedelta(days=365)
 
 
-class Swarm:
+class TrustStore:
     """A store with a CA, and the authenticator of one manager."""
 
     def __init__(self) -> None:
@@ -54,13 +54,13 @@ class Swarm:
 
 
 @pytest.fixture
-async def swarm() -> Swarm:
-    swarm = Swarm()
+async def swarm() -> TrustStore:
+    swarm = TrustStore()
     await swarm.store.update(lambda tx: tx.create(Cluster(id="c1", root_ca=swarm.root)))
     return swarm
 
 
-async def test_a_manager_certificate_grants_only_worker_rights_after_demotion(swarm: Swarm) -> None:
+async def test_a_manager_certificate_grants_only_worker_rights_after_demotion(swarm: TrustStore) -> None:
     node_id, shown = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=MANAGER))
     assert swarm.who(shown).kind == Kind.CALLER_MANAGER
     await swarm.set_role(node_id, WORKER)
@@ -74,7 +74,7 @@ async def test_a_manager_certificate_grants_only_worker_rights_after_demotion(sw
     assert swarm.who(of_a_worker).kind == Kind.CALLER_WORKER
 
 
-async def test_a_lagging_manager_trusts_certificates_that_are_newer_than_its_store(swarm: Swarm) -> None:
+async def test_a_lagging_manager_trusts_certificates_that_are_newer_than_its_store(swarm: TrustStore) -> None:
     """Scenario: the node was promoted and became the leader while this manager was offline."""
     node_id, _ = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=WORKER))
     now = datetime.datetime.now(datetime.UTC)
@@ -83,7 +83,7 @@ async def test_a_lagging_manager_trusts_certificates_that_are_newer_than_its_sto
     assert trust.role_now(node_id, MANAGER, now - datetime.timedelta(days=1)) == WORKER
 
 
-async def test_a_nodes_new_certificate_starts_later_than_its_previous_one(swarm: Swarm) -> None:
+async def test_a_nodes_new_certificate_starts_later_than_its_previous_one(swarm: TrustStore) -> None:
     """The manager that signed the previous certificate had a clock that was half an hour ahead."""
     request, _ = create_request()
     signer = Signer.of(swarm.root)
@@ -93,7 +93,7 @@ async def test_a_nodes_new_certificate_starts_later_than_its_previous_one(swarm:
     assert begin_of(Certificate(certificate_chain=second)) > begin_of(Certificate(certificate_chain=first))
 
 
-async def test_a_node_that_withdraws_is_refused(swarm: Swarm) -> None:
+async def test_a_node_that_withdraws_is_refused(swarm: TrustStore) -> None:
     node_id, shown = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=MANAGER))
     set_caller(swarm.who(shown))
     await swarm.ca.WithdrawNode(WithdrawNodeRequest(), None)
@@ -103,7 +103,7 @@ async def test_a_node_that_withdraws_is_refused(swarm: Swarm) -> None:
         await swarm.certificate(Caller(Kind.CALLER_MANAGER, node_id))
 
 
-async def test_a_withdrawn_node_keeps_the_labels_of_the_node_that_it_has_replaced(swarm: Swarm) -> None:
+async def test_a_withdrawn_node_keeps_the_labels_of_the_node_that_it_has_replaced(swarm: TrustStore) -> None:
     node_id, shown = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=MANAGER))
     node = copy.deepcopy(swarm.store.nodes.get(node_id))
     node.replaced_node_id, node.spec.annotations.labels["disk"] = "former", "ssd"
@@ -117,7 +117,7 @@ async def test_a_withdrawn_node_keeps_the_labels_of_the_node_that_it_has_replace
         swarm.who(shown)
 
 
-async def test_an_open_connection_with_an_expired_certificate_works_only_for_a_known_node(swarm: Swarm) -> None:
+async def test_an_open_connection_with_an_expired_certificate_works_only_for_a_known_node(swarm: TrustStore) -> None:
     node_id, shown = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=WORKER))
     swarm.ahead = YEAR
     assert swarm.who(shown).node_id == node_id
@@ -126,7 +126,7 @@ async def test_an_open_connection_with_an_expired_certificate_works_only_for_a_k
         swarm.who(shown)
 
 
-async def test_a_running_call_survives_a_root_rotation_but_not_a_demotion(swarm: Swarm) -> None:
+async def test_a_running_call_survives_a_root_rotation_but_not_a_demotion(swarm: TrustStore) -> None:
     node_id, shown = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=MANAGER))
     begun = swarm.who(shown)
     cluster = Cluster()
@@ -141,7 +141,7 @@ async def test_a_running_call_survives_a_root_rotation_but_not_a_demotion(swarm:
     assert swarm.who.now(begun).kind == Kind.CALLER_WORKER
 
 
-async def test_an_oversized_certificate_request_is_refused(swarm: Swarm) -> None:
+async def test_an_oversized_certificate_request_is_refused(swarm: TrustStore) -> None:
     request, _ = create_request()
     with pytest.raises(InvalidArgument, match=f"{LARGEST_REQUEST} are allowed"):
         Signer.of(swarm.root).sign(b"x" * LARGEST_REQUEST + request, "n1", WORKER, "c1")

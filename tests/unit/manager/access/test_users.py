@@ -10,13 +10,13 @@ from flota.rpc.auth.key_requests import create_request
 from flota.rpc.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.users_pb2 import CreateUserRequest, ListUsersRequest, RemoveUserRequest, UserRole
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 
 OPERATOR, ADMIN = UserRole.USER_ROLE_OPERATOR, UserRole.USER_ROLE_ADMIN
 
 
 async def test_only_a_users_newest_certificate_is_accepted() -> None:
-    cluster = Cluster()
+    cluster = ControlPlane()
     await cluster.begin()
     users = Users(cluster.store)
     assert cluster.store.cluster is not None
@@ -43,7 +43,7 @@ async def test_only_a_users_newest_certificate_is_accepted() -> None:
 
 @pytest.mark.parametrize("name", ["", "two words", "a/b", "x" * 64, "ann\n"])
 async def test_invalid_user_names_and_roles_are_refused(name: str) -> None:
-    cluster = Cluster()
+    cluster = ControlPlane()
     await cluster.begin()
     with pytest.raises(InvalidArgument, match="invalid name"):
         await Users(cluster.store).CreateUser(CreateUserRequest(name=name, role=ADMIN), None)

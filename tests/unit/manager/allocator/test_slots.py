@@ -14,7 +14,7 @@ from flota.v1.types_pb2 import IpamConfig, NodeState, TaskState
 RUNNING, FAILED = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_FAILED
 
 
-class World:
+class SmallNetwork:
     """A store with a network "back" of six addresses, nodes n1 and n2, and a running allocator."""
 
     def __init__(self) -> None:
@@ -82,8 +82,8 @@ class World:
 
 
 @pytest.fixture
-async def world() -> AsyncIterator[World]:
-    world = World()
+async def world() -> AsyncIterator[SmallNetwork]:
+    world = SmallNetwork()
     network = Network(id="back")
     network.spec.annotations.name = "back"
     network.spec.ipam.append(IpamConfig(subnet="10.9.0.0/29"))
@@ -99,7 +99,7 @@ def address(task: Task) -> str:
     return task.networks[0].addresses[0]
 
 
-async def test_the_next_task_of_a_slot_has_the_same_address(world: World) -> None:
+async def test_the_next_task_of_a_slot_has_the_same_address(world: SmallNetwork) -> None:
     await world.service(2)
     first, second = address(await world.task("a1", 1)), address(await world.task("a2", 2))
     assert first != second
@@ -120,7 +120,7 @@ async def test_the_next_task_of_a_slot_has_the_same_address(world: World) -> Non
     assert address(await world.task("c2", 2)) == second
 
 
-async def test_a_task_waits_for_its_predecessors_address(world: World) -> None:
+async def test_a_task_waits_for_its_predecessors_address(world: SmallNetwork) -> None:
     await world.service(1)
     had = address(await world.task("a", 1, node="n1"))
     await world.state("a", RUNNING)
@@ -131,7 +131,7 @@ async def test_a_task_waits_for_its_predecessors_address(world: World) -> None:
     assert address(world.get("b")) == had
 
 
-async def test_a_predecessor_on_a_node_that_is_down_is_not_waited_for(world: World) -> None:
+async def test_a_predecessor_on_a_node_that_is_down_is_not_waited_for(world: SmallNetwork) -> None:
     await world.service(1, stable=False, address="10.9.0.4")
     assert address(await world.task("a", 1, node="n1")) == "10.9.0.4/29"
     await world.state("a", RUNNING)
@@ -144,7 +144,7 @@ async def test_a_predecessor_on_a_node_that_is_down_is_not_waited_for(world: Wor
     assert address(world.get("b")) == "10.9.0.4/29"
 
 
-async def test_slot_addresses_are_released_only_when_their_tasks_stop(world: World) -> None:
+async def test_slot_addresses_are_released_only_when_their_tasks_stop(world: SmallNetwork) -> None:
     # Five addresses are usable: two virtual IPs, and one for each of three slots.
     await world.service(3)
     had = [address(await world.task(f"a{slot}", slot)) for slot in (1, 2, 3)]
@@ -160,7 +160,7 @@ async def test_slot_addresses_are_released_only_when_their_tasks_stop(world: Wor
     assert address(world.get("o")) == had[1]
 
 
-async def test_a_task_reports_that_no_address_is_free_for_its_services_virtual_ip(world: World) -> None:
+async def test_a_task_reports_that_no_address_is_free_for_its_services_virtual_ip(world: SmallNetwork) -> None:
     await world.service(4)
     await world.task("a1", 1)
     await world.service(1, stable=False, id="late")

@@ -24,7 +24,7 @@ from tests.simulation.virtual_time import VirtualClock, run
 IDENTITY, ROOT_KEY = first_identity()
 
 
-class Swarm:
+class SubnetStore:
     """A new swarm's store, and its allocator."""
 
     def __init__(self) -> None:
@@ -90,9 +90,11 @@ class Swarm:
         await self.write(update)
 
 
-def in_swarm(story: Callable[[Swarm], Awaitable[None]], ranges: Sequence[str] = (), pools: Sequence[str] = ()) -> None:
+def in_swarm(
+    story: Callable[[SubnetStore], Awaitable[None]], ranges: Sequence[str] = (), pools: Sequence[str] = ()
+) -> None:
     async def whole() -> None:
-        swarm, init = Swarm(), InitRequest(address_ranges=ranges, address_pools=pools)
+        swarm, init = SubnetStore(), InitRequest(address_ranges=ranges, address_pools=pools)
         pem, root = IDENTITY.certificate_pem, IDENTITY.root_pem
         await swarm.write(lambda tx: create_cluster(tx, init, "c", "m1", "m1", pem, root, ROOT_KEY))
         await swarm.new_leader()
@@ -117,7 +119,7 @@ def in_swarm(story: Callable[[Swarm], Awaitable[None]], ranges: Sequence[str] = 
     ],
 )
 def test_the_initial_networks_avoid_the_nodes_routes(ranges, pools, ingress, default) -> None:
-    async def story(swarm: Swarm) -> None:
+    async def story(swarm: SubnetStore) -> None:
         assert swarm.subnets() == {"ingress": ingress, "flota": default}
 
     in_swarm(story, ranges, pools)
@@ -131,7 +133,7 @@ def test_a_pool_covered_by_a_route_causes_a_warning() -> None:
 
 @pytest.mark.parametrize("attachment", [{}, {"driver_options": {"stable-address": "true"}}])
 def test_renumbering_under_a_running_task(attachment) -> None:
-    async def story(swarm: Swarm) -> None:
+    async def story(swarm: SubnetStore) -> None:
         await swarm.create_service(**attachment)
         old, on_ingress = await swarm.start("old")
         before = swarm.store.tasks.get("old")
@@ -161,7 +163,7 @@ def test_renumbering_under_a_running_task(attachment) -> None:
 
 
 def test_changing_the_pools_renumbers_only_automatic_subnets() -> None:
-    async def story(swarm: Swarm) -> None:
+    async def story(swarm: SubnetStore) -> None:
         await swarm.create_network("mine", "10.9.0.0/24")
         [told] = await swarm.join("10.9.0.0/16")
         assert told.endswith("remove network mine, and create it with another --subnet")
@@ -176,7 +178,7 @@ def test_changing_the_pools_renumbers_only_automatic_subnets() -> None:
 
 
 def test_the_suggested_pool_resolves_a_route_that_covers_the_whole_pool() -> None:
-    async def story(swarm: Swarm) -> None:
+    async def story(swarm: SubnetStore) -> None:
         pool = (await swarm.join("10.0.0.0/8"))[0].rpartition("--default-addr-pool ")[2]
         await swarm.create_network("meanwhile")
         with pytest.raises(FlotaError, match=f"has no room for 3 more /24 .* --default-addr-pool {pool}"):
@@ -203,7 +205,7 @@ def test_the_suggested_pool_resolves_a_route_that_covers_the_whole_pool() -> Non
     ],
 )
 def test_refusals_change_nothing(change, why) -> None:
-    async def story(swarm: Swarm) -> None:
+    async def story(swarm: SubnetStore) -> None:
         before = swarm.store.index
         with pytest.raises(FlotaError, match=why):
             await swarm.change(**change)
@@ -213,7 +215,7 @@ def test_refusals_change_nothing(change, why) -> None:
 
 
 def test_a_new_pool_must_fit_the_tasks_of_the_renumbered_networks() -> None:
-    async def story(swarm: Swarm) -> None:
+    async def story(swarm: SubnetStore) -> None:
         await swarm.create_service()
         for number in range(6):
             await swarm.start(f"t{number}")
@@ -224,7 +226,7 @@ def test_a_new_pool_must_fit_the_tasks_of_the_renumbered_networks() -> None:
 
 
 def test_fixed_addresses_and_older_workers_prevent_renumbering() -> None:
-    async def story(swarm: Swarm) -> None:
+    async def story(swarm: SubnetStore) -> None:
         await swarm.create_service(addresses=["10.0.1.77"])
         with pytest.raises(FlotaError, match=r"service web has the fixed address 10\.0\.1\.77"):
             await swarm.change(address_pools=["10.5.0.0/16"])

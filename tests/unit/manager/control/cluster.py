@@ -57,7 +57,7 @@ class HeldProposer:
             applied.set_result(self._store.apply(self._index, data))
 
 
-class Cluster:
+class ControlPlane:
     """A store, the control API, and a fake list of Raft members."""
 
     def __init__(self, seed: int = 1, clock: Clock | None = None) -> None:

@@ -2,19 +2,19 @@
 
 import pytest
 
-from tests.unit.manager.control.cluster import Cluster
-from tests.unit.manager.control.users import Swarm, with_users
+from tests.unit.manager.control.cluster import ControlPlane
+from tests.unit.manager.control.users import SwarmWithUsers, with_users
 
 
 @pytest.fixture
-async def cluster() -> Cluster:
+async def cluster() -> ControlPlane:
     """A cluster with the single node m1."""
-    made = Cluster()
+    made = ControlPlane()
     await made.begin()
     return made
 
 
 @pytest.fixture
-async def swarm(cluster: Cluster) -> Swarm:
+async def swarm(cluster: ControlPlane) -> SwarmWithUsers:
     """The cluster with a viewer, the operator ann, and ben and cy, who are limited to stacks."""
     return await with_users(cluster)

@@ -4,7 +4,7 @@ from flota.rpc.errors import Unavailable
 from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest
 from flota.v1.local_pb2 import GetSignaturesResponse
 from flota.v1.specs_pb2 import RequiredSignature
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 
 ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
 
@@ -28,7 +28,7 @@ class Registry:
         return found
 
 
-async def require(cluster: Cluster, **keys: bytes) -> None:
+async def require(cluster: ControlPlane, **keys: bytes) -> None:
     """Require signatures by these keys. A keyword names a registry: `example_com_a` means `example.com/a`."""
     shown = (await cluster.control.GetCluster(GetClusterRequest(), None)).cluster
     del shown.spec.required_signatures[:]

@@ -16,7 +16,7 @@ from flota.v1.control_pb2 import (
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import Annotations, NetworkAttachmentConfig, SecretReference
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 
 
 @contextmanager
@@ -40,12 +40,12 @@ def service_spec(name: str = "web", *changes: Change) -> ServiceSpec:
     return spec
 
 
-async def create_service(cluster: Cluster, name: str = "web", *changes: Change) -> Service:
+async def create_service(cluster: ControlPlane, name: str = "web", *changes: Change) -> Service:
     request = CreateServiceRequest(spec=service_spec(name, *changes))
     return (await cluster.control.CreateService(request, None)).service
 
 
-async def update_service(cluster: Cluster, service: Service, *changes: Change) -> Service:
+async def update_service(cluster: ControlPlane, service: Service, *changes: Change) -> Service:
     """Apply `changes` to the spec of `service`, and send the update with that object's version."""
     spec = ServiceSpec.FromString(service.spec.SerializeToString())
     for change in changes:
@@ -54,19 +54,19 @@ async def update_service(cluster: Cluster, service: Service, *changes: Change) -
     return (await cluster.control.UpdateService(request, None)).service
 
 
-async def create_network(cluster: Cluster, name: str, *subnets: str) -> Network:
+async def create_network(cluster: ControlPlane, name: str, *subnets: str) -> Network:
     spec = NetworkSpec(annotations=Annotations(name=name))
     for subnet in subnets:
         spec.ipam.add(subnet=subnet)
     return (await cluster.control.CreateNetwork(CreateNetworkRequest(spec=spec), None)).network
 
 
-async def create_secret(cluster: Cluster, name: str, data: bytes = b"x") -> Secret:
+async def create_secret(cluster: ControlPlane, name: str, data: bytes = b"x") -> Secret:
     spec = SecretSpec(annotations=Annotations(name=name), data=data)
     return (await cluster.control.CreateSecret(CreateSecretRequest(spec=spec), None)).secret
 
 
-async def create_config(cluster: Cluster, name: str, data: bytes = b"x") -> Config:
+async def create_config(cluster: ControlPlane, name: str, data: bytes = b"x") -> Config:
     spec = ConfigSpec(annotations=Annotations(name=name), data=data)
     return (await cluster.control.CreateConfig(CreateConfigRequest(spec=spec), None)).config
 

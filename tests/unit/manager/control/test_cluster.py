@@ -11,15 +11,15 @@ from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, Update
 from flota.v1.objects_pb2 import Cluster as ClusterObject
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import ClusterSpec
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.control.specs import refused
 
 
-async def get(cluster: Cluster) -> ClusterObject:
+async def get(cluster: ControlPlane) -> ClusterObject:
     return (await cluster.control.GetCluster(GetClusterRequest(), None)).cluster
 
 
-async def test_responses_omit_the_root_key_and_join_tokens(cluster: Cluster) -> None:
+async def test_responses_omit_the_root_key_and_join_tokens(cluster: ControlPlane) -> None:
     stored = cluster.store.cluster
     assert stored is not None
     assert stored.root_ca.private_key
@@ -38,7 +38,7 @@ async def test_responses_omit_the_root_key_and_join_tokens(cluster: Cluster) -> 
     assert after.root_ca.private_key == stored.root_ca.private_key
 
 
-async def test_join_tokens_are_rotated_independently(cluster: Cluster) -> None:
+async def test_join_tokens_are_rotated_independently(cluster: ControlPlane) -> None:
     def tokens() -> tuple[str, str]:
         stored = cluster.store.cluster
         assert stored is not None
@@ -53,7 +53,7 @@ async def test_join_tokens_are_rotated_independently(cluster: Cluster) -> None:
     assert JoinToken.parse(after[1]).digest == JoinToken.parse(before[1]).digest
 
 
-async def test_join_addresses_list_the_leader_first(cluster: Cluster) -> None:
+async def test_join_addresses_list_the_leader_first(cluster: ControlPlane) -> None:
     cluster.members = [
         MemberStatus(1, "a", "10.0.0.1:2377", True, False, reachable=False),
         MemberStatus(2, "b", "10.0.0.2:2377", True, False, reachable=True),
@@ -65,7 +65,7 @@ async def test_join_addresses_list_the_leader_first(cluster: Cluster) -> None:
     assert answer.tokens.worker.startswith("SWMTKN-1-")
 
 
-async def test_an_update_fills_in_defaults_and_requires_the_current_version(cluster: Cluster) -> None:
+async def test_an_update_fills_in_defaults_and_requires_the_current_version(cluster: ControlPlane) -> None:
     old = await get(cluster)
     spec = ClusterSpec()
     spec.orchestration.task_history_retention_limit = 0
@@ -77,7 +77,7 @@ async def test_an_update_fills_in_defaults_and_requires_the_current_version(clus
         await cluster.control.UpdateCluster(UpdateClusterRequest(version=old.meta.version, spec=spec), None)
 
 
-async def test_the_read_lease_is_limited_to_half_a_second(cluster: Cluster) -> None:
+async def test_the_read_lease_is_limited_to_half_a_second(cluster: ControlPlane) -> None:
     old = await get(cluster)
     old.spec.raft.read_lease.FromMilliseconds(500)
     await cluster.control.UpdateCluster(UpdateClusterRequest(version=old.meta.version, spec=old.spec), None)
@@ -87,7 +87,7 @@ async def test_the_read_lease_is_limited_to_half_a_second(cluster: Cluster) -> N
         await cluster.control.UpdateCluster(UpdateClusterRequest(version=old.meta.version, spec=old.spec), None)
 
 
-async def test_a_floating_address_must_be_free_and_in_a_nodes_subnet(cluster: Cluster) -> None:
+async def test_a_floating_address_must_be_free_and_in_a_nodes_subnet(cluster: ControlPlane) -> None:
     node = Node(id="n1")
     node.status.address = "10.0.0.7"
     node.description.hostname = "w1"
@@ -112,7 +112,7 @@ async def test_a_floating_address_must_be_free_and_in_a_nodes_subnet(cluster: Cl
     await ask("10.0.0.9/24")
 
 
-async def test_an_empty_update_and_a_rename_are_refused(cluster: Cluster) -> None:
+async def test_an_empty_update_and_a_rename_are_refused(cluster: ControlPlane) -> None:
     with refused(InvalidArgument, "the request has neither a cluster spec nor a token or key to rotate"):
         await cluster.control.UpdateCluster(UpdateClusterRequest(), None)
     old = await get(cluster)
@@ -122,7 +122,7 @@ async def test_an_empty_update_and_a_rename_are_refused(cluster: Cluster) -> Non
 
 
 async def test_calls_fail_before_the_swarm_is_initialized() -> None:
-    empty = Cluster()
+    empty = ControlPlane()
     for call in (
         empty.control.GetCluster(GetClusterRequest(), None),
         empty.control.GetJoinTokens(GetJoinTokensRequest(), None),

@@ -13,13 +13,13 @@ from flota.v1.control_pb2 import EventsRequest, RemoveServiceRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.store_pb2 import StoreAction, SwarmEvent
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.control.specs import create_secret, create_service, image, refused, update_service
 
 EVER = Timestamp()
 
 
-async def past(cluster: Cluster, **more: Any) -> list[SwarmEvent]:
+async def past(cluster: ControlPlane, **more: Any) -> list[SwarmEvent]:
     return [event async for event in cluster.control.Events(EventsRequest(since=EVER, **more), None)]
 
 
@@ -27,7 +27,7 @@ def told(events: list[SwarmEvent], kind: str) -> list[tuple[str, dict[str, str]]
     return [(event.action, dict(event.attributes)) for event in events if event.kind == kind]
 
 
-async def test_a_service_has_create_update_and_remove_events(cluster: Cluster) -> None:
+async def test_a_service_has_create_update_and_remove_events(cluster: ControlPlane) -> None:
     web = await create_service(cluster, "web")
     await update_service(cluster, web, image("other"))
     await cluster.control.RemoveService(RemoveServiceRequest(service_id="web"), None)
@@ -37,7 +37,7 @@ async def test_a_service_has_create_update_and_remove_events(cluster: Cluster) -
     assert all(attributes["name"] == "web" for _, attributes in seen)
 
 
-async def test_running_and_failed_tasks_have_events_and_preparing_ones_do_not(cluster: Cluster) -> None:
+async def test_running_and_failed_tasks_have_events_and_preparing_ones_do_not(cluster: ControlPlane) -> None:
     await create_service(cluster, "web")
     await cluster.add_node("w1")
     await cluster.add_task("web", 1, "w1", TaskState.TASK_STATE_PREPARING)
@@ -51,7 +51,7 @@ async def test_running_and_failed_tasks_have_events_and_preparing_ones_do_not(cl
     assert seen[1][1]["error"] == "exit code 3"
 
 
-async def test_node_events_cover_state_and_availability_but_not_status_messages(cluster: Cluster) -> None:
+async def test_node_events_cover_state_and_availability_but_not_status_messages(cluster: ControlPlane) -> None:
     await cluster.add_node("w1")
     for change in (
         lambda node: setattr(node.status, "message", "still here"),
@@ -69,7 +69,7 @@ async def test_node_events_cover_state_and_availability_but_not_status_messages(
     ]
 
 
-async def test_internal_configs_have_no_events_and_secret_data_is_not_shown(cluster: Cluster) -> None:
+async def test_internal_configs_have_no_events_and_secret_data_is_not_shown(cluster: ControlPlane) -> None:
     await create_secret(cluster, "key", b"x")
     from flota.v1.control_pb2 import CreateConfigRequest
 
@@ -83,7 +83,7 @@ async def test_internal_configs_have_no_events_and_secret_data_is_not_shown(clus
     assert "x" not in {value for event in events for value in event.attributes.values()}
 
 
-async def test_since_and_until(cluster: Cluster) -> None:
+async def test_since_and_until(cluster: ControlPlane) -> None:
     await create_service(cluster, "a")
     first = (await past(cluster))[-1].at
     await asyncio.sleep(0.002)
@@ -101,12 +101,12 @@ def named(events: list[SwarmEvent]) -> list[str]:
     return [attributes["name"] for _, attributes in told(events, "service")]
 
 
-async def restarted(cluster: Cluster) -> None:
+async def restarted(cluster: ControlPlane) -> None:
     """Simulate a manager restart from a fresh snapshot."""
     cluster.store.restore(cluster.store.snapshot()(), cluster.store.index)
 
 
-async def test_past_events_survive_a_restart_from_a_snapshot(cluster: Cluster) -> None:
+async def test_past_events_survive_a_restart_from_a_snapshot(cluster: ControlPlane) -> None:
     await create_service(cluster, "a")
     before = await past(cluster)
     await restarted(cluster)
@@ -119,7 +119,7 @@ async def test_past_events_survive_a_restart_from_a_snapshot(cluster: Cluster) -
     assert named(await past(cluster, until=first)) == ["a"]
 
 
-async def test_a_snapshot_carries_the_newest_events_only(cluster: Cluster) -> None:
+async def test_a_snapshot_carries_the_newest_events_only(cluster: ControlPlane) -> None:
     for number in range(KEPT + 5):
         await create_secret(cluster, f"s{number}", b"x")
     await restarted(cluster)
@@ -128,7 +128,7 @@ async def test_a_snapshot_carries_the_newest_events_only(cluster: Cluster) -> No
     assert [events[0].attributes["name"], events[-1].attributes["name"]] == ["s5", f"s{KEPT + 4}"]
 
 
-async def test_events_from_a_snapshot_are_dropped_once_a_gap_follows_them(cluster: Cluster) -> None:
+async def test_events_from_a_snapshot_are_dropped_once_a_gap_follows_them(cluster: ControlPlane) -> None:
     await create_service(cluster, "a")
     await restarted(cluster)
     hub = WatchHub(retained=2)
@@ -141,7 +141,7 @@ async def test_events_from_a_snapshot_are_dropped_once_a_gap_follows_them(cluste
     assert not memory.before, "changes in between are no longer known"
 
 
-async def test_follow_streams_new_events_until_leadership_is_lost(cluster: Cluster) -> None:
+async def test_follow_streams_new_events_until_leadership_is_lost(cluster: ControlPlane) -> None:
     await create_service(cluster, "a")
     stream = cluster.control.Events(EventsRequest(follow=True), None)
     first = asyncio.ensure_future(anext(stream))

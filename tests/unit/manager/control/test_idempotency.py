@@ -18,7 +18,7 @@ from flota.rpc.servers import local_server
 from flota.rpc.trailers import UNDECIDED_KEY, has_trailer
 from flota.v1 import control_pb2 as api
 from flota.v1.control_pb2_grpc import ControlStub, add_ControlServicer_to_server
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 
 
 def service(name: str = "") -> api.CreateServiceRequest:
@@ -86,7 +86,7 @@ class LeadsHere:
 
 
 @pytest.fixture
-def control(cluster: Cluster) -> Losing:
+def control(cluster: ControlPlane) -> Losing:
     return Losing(cluster.store, cluster.clock, cluster.random, lambda: cluster.members)
 
 
@@ -122,7 +122,7 @@ async def test_a_repeated_create_returns_the_same_object_only_with_the_same_key(
         assert getattr(answer, kind.lower()).id != getattr(first, kind.lower()).id
 
 
-async def test_an_unnamed_service_is_created_once_per_key(cluster: Cluster, socket: str) -> None:
+async def test_an_unnamed_service_is_created_once_per_key(cluster: ControlPlane, socket: str) -> None:
     async with local_channel(socket) as channel:
         create = ControlStub(channel).CreateService
         made = [await create(service(), metadata=((IDEMPOTENCY_KEY, key),)) for key in ("a", "a", "b")]
@@ -131,7 +131,7 @@ async def test_an_unnamed_service_is_created_once_per_key(cluster: Cluster, sock
 
 
 async def test_the_server_retries_a_keyed_create_after_losing_leadership(
-    cluster: Cluster, control: Losing, socket: str
+    cluster: ControlPlane, control: Losing, socket: str
 ) -> None:
     control.lost = 2
     async with local_channel(socket) as channel:
@@ -143,7 +143,7 @@ async def test_the_server_retries_a_keyed_create_after_losing_leadership(
         assert has_trailer(refused.value.trailing_metadata(), UNDECIDED_KEY)
 
 
-async def test_the_client_retries_after_a_lost_response(cluster: Cluster, control: Losing, socket: str) -> None:
+async def test_the_client_retries_after_a_lost_response(cluster: ControlPlane, control: Losing, socket: str) -> None:
     control.lost, control.loses = 1, ConnectionError
     async with local_channel(socket, [IdempotentCreates()]) as channel:
         answer = await ControlStub(channel).CreateService(service())

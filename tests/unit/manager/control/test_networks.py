@@ -17,7 +17,7 @@ from flota.v1.control_pb2 import (
 from flota.v1.network_options import is_encrypted
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 from flota.v1.types_pb2 import PortConfig, TaskState
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.control.specs import create_network, create_service, on_network, refused, update_service
 
 HOST = PortConfig.PUBLISH_MODE_HOST
@@ -30,7 +30,7 @@ def spec_with(text: str) -> NetworkSpec:
     return spec
 
 
-async def test_a_created_network_is_an_overlay(cluster: Cluster) -> None:
+async def test_a_created_network_is_an_overlay(cluster: ControlPlane) -> None:
     network = await create_network(cluster, "back", "10.9.0.0/24")
     assert network.spec.driver.name == "overlay"
     answer = await cluster.control.GetNetwork(GetNetworkRequest(network_id="back"), None)
@@ -41,7 +41,7 @@ async def test_a_created_network_is_an_overlay(cluster: Cluster) -> None:
         await cluster.control.CreateNetwork(CreateNetworkRequest(), None)
 
 
-async def test_network_encryption_defaults_to_the_cluster_setting(cluster: Cluster) -> None:
+async def test_network_encryption_defaults_to_the_cluster_setting(cluster: ControlPlane) -> None:
     assert not is_encrypted((await create_network(cluster, "before")).spec)
     stored = cluster.store.cluster
     assert stored is not None
@@ -54,7 +54,7 @@ async def test_network_encryption_defaults_to_the_cluster_setting(cluster: Clust
     assert not is_encrypted(answer.network.spec)
 
 
-async def test_subnets_do_not_overlap(cluster: Cluster) -> None:
+async def test_subnets_do_not_overlap(cluster: ControlPlane) -> None:
     await create_network(cluster, "back", "10.9.0.0/24")
     with refused(InvalidArgument, "invalid subnet '10.9.0.128/25': it overlaps 10.9.0.0/24 of network back"):
         await create_network(cluster, "other", "10.9.0.128/25")
@@ -63,7 +63,7 @@ async def test_subnets_do_not_overlap(cluster: Cluster) -> None:
     await create_network(cluster, "other", "10.9.1.0/24")
 
 
-async def test_a_subnet_must_not_overlap_an_allocated_subnet(cluster: Cluster) -> None:
+async def test_a_subnet_must_not_overlap_an_allocated_subnet(cluster: ControlPlane) -> None:
     network = await create_network(cluster, "back")
     given = type(network).FromString(network.SerializeToString())
     given.ipam.add(subnet="10.0.7.0/24")
@@ -72,7 +72,7 @@ async def test_a_subnet_must_not_overlap_an_allocated_subnet(cluster: Cluster) -
         await create_network(cluster, "other", "10.0.7.0/25")
 
 
-async def test_a_network_in_use_by_services_or_tasks_cannot_be_removed(cluster: Cluster) -> None:
+async def test_a_network_in_use_by_services_or_tasks_cannot_be_removed(cluster: ControlPlane) -> None:
     network = await create_network(cluster, "back")
     for name in ("web", "db"):
         await create_service(cluster, name, on_network("back"))
@@ -97,7 +97,7 @@ async def test_a_network_in_use_by_services_or_tasks_cannot_be_removed(cluster: 
         await cluster.control.RemoveNetwork(request, None)
 
 
-async def test_the_in_use_error_names_at_most_ten_services(cluster: Cluster) -> None:
+async def test_the_in_use_error_names_at_most_ten_services(cluster: ControlPlane) -> None:
     await create_network(cluster, "back")
     for number in range(12):
         await create_service(cluster, f"web{number:02}", on_network("back"))
@@ -106,7 +106,7 @@ async def test_the_in_use_error_names_at_most_ten_services(cluster: Cluster) -> 
         await cluster.control.RemoveNetwork(RemoveNetworkRequest(network_id="back"), None)
 
 
-async def test_the_default_network_cannot_be_removed(cluster: Cluster) -> None:
+async def test_the_default_network_cannot_be_removed(cluster: ControlPlane) -> None:
     with refused(FailedPrecondition, "network flota is the default network: it cannot be removed"):
         await cluster.control.RemoveNetwork(RemoveNetworkRequest(network_id="flota"), None)
 
@@ -115,7 +115,7 @@ def published(spec: ServiceSpec) -> None:
     spec.endpoint.ports.add(target_port=80, published_port=8080)
 
 
-async def test_the_ingress_network_can_be_replaced_only_while_no_service_needs_it(cluster: Cluster) -> None:
+async def test_the_ingress_network_can_be_replaced_only_while_no_service_needs_it(cluster: ControlPlane) -> None:
     remove = RemoveNetworkRequest(network_id="ingress")
     spec = spec_with("ingress: true")
     with refused(AlreadyExists, "network ingress is the ingress network already, and there can be only one: …"):
@@ -145,7 +145,7 @@ async def test_the_ingress_network_can_be_replaced_only_while_no_service_needs_i
         await cluster.control.RemoveNetwork(RemoveNetworkRequest(network_id="back"), None)
 
 
-async def test_lists_are_filtered(cluster: Cluster) -> None:
+async def test_lists_are_filtered(cluster: ControlPlane) -> None:
     await create_network(cluster, "back")
     request = ListNetworksRequest(filters=ListFilters(name_prefixes=["b"]))
     answer = await cluster.control.ListNetworks(request, None)
@@ -257,7 +257,7 @@ LAN = """driver { name: "macvlan" options { key: "parent" value: "eth0" } }
 ipam { subnet: "192.168.1.0/24" gateway: "192.168.1.1" range: "192.168.1.64/27" }"""
 
 
-async def test_a_macvlan_network_needs_feature_level_3_and_is_not_encrypted(cluster: Cluster) -> None:
+async def test_a_macvlan_network_needs_feature_level_3_and_is_not_encrypted(cluster: ControlPlane) -> None:
     stored = cluster.store.cluster
     assert stored is not None
     changed = type(stored).FromString(stored.SerializeToString())
@@ -277,7 +277,7 @@ async def test_a_macvlan_network_needs_feature_level_3_and_is_not_encrypted(clus
     check_network(spec_with(LAN + ' attachable: true driver { options { key: "macvlan_mode" value: "vepa" } }'))
 
 
-async def test_networks_can_share_a_parent_device_only_with_the_same_driver(cluster: Cluster) -> None:
+async def test_networks_can_share_a_parent_device_only_with_the_same_driver(cluster: ControlPlane) -> None:
     async def create(name: str, driver: str, parent: str, subnet: str) -> None:
         spec = spec_with(f"""ipam {{ subnet: "{subnet}" }}
             driver {{ name: "{driver}" options {{ key: "parent" value: "{parent}" }} }}""")

@@ -21,12 +21,12 @@ from flota.v1.control_pb2 import (
 from flota.v1.objects_pb2 import ManagerStatus, Node, Service, Task
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole
-from tests.unit.manager.control.cluster import DOWN, MANAGER, WORKER, Cluster
+from tests.unit.manager.control.cluster import DOWN, MANAGER, WORKER, ControlPlane
 from tests.unit.manager.control.specs import refused
 from tests.unit.manager.control.users import copy
 
 
-async def update(cluster: Cluster, hostname: str, **fields: object) -> Node:
+async def update(cluster: ControlPlane, hostname: str, **fields: object) -> Node:
     """Set fields of a node's spec, using the node's current version."""
     node = cluster.node(hostname)
     spec = NodeSpec.FromString(node.spec.SerializeToString())
@@ -36,7 +36,7 @@ async def update(cluster: Cluster, hostname: str, **fields: object) -> Node:
     return (await cluster.control.UpdateNode(request, None)).node
 
 
-async def test_a_reservation_needs_a_valid_name_and_feature_level_5(cluster: Cluster) -> None:
+async def test_a_reservation_needs_a_valid_name_and_feature_level_5(cluster: ControlPlane) -> None:
     with refused(InvalidArgument, "invalid reserved-for 'a b': allowed are up to 63 letters…"):
         await update(cluster, "m1", reserved_for="a b")
     assert (await update(cluster, "m1", reserved_for="db")).spec.reserved_for == "db"
@@ -47,7 +47,7 @@ async def test_a_reservation_needs_a_valid_name_and_feature_level_5(cluster: Clu
         await update(cluster, "m1", reserved_for="cache")
 
 
-async def test_responses_include_a_managers_raft_status(cluster: Cluster) -> None:
+async def test_responses_include_a_managers_raft_status(cluster: ControlPlane) -> None:
     await cluster.add_node("m2", MANAGER)
     await cluster.add_node("w1")
     cluster.members[1] = MemberStatus(2, cluster.node("m2").id, "10.0.0.2:2377", True, False, reachable=False)
@@ -62,14 +62,14 @@ async def test_responses_include_a_managers_raft_status(cluster: Cluster) -> Non
     assert not cluster.node("m1").manager_status.leader
 
 
-async def test_a_manager_missing_from_raft_has_unknown_reachability(cluster: Cluster) -> None:
+async def test_a_manager_missing_from_raft_has_unknown_reachability(cluster: ControlPlane) -> None:
     await cluster.add_node("m2", MANAGER)
     cluster.members.pop()
     answer = await cluster.control.GetNode(GetNodeRequest(node_id="m2"), None)
     assert answer.node.manager_status.reachability == ManagerStatus.REACHABILITY_UNKNOWN
 
 
-async def test_nodes_are_found_by_hostname_and_listed_by_role(cluster: Cluster) -> None:
+async def test_nodes_are_found_by_hostname_and_listed_by_role(cluster: ControlPlane) -> None:
     await cluster.add_node("w1")
     node = (await cluster.control.GetNode(GetNodeRequest(node_id="w1"), None)).node
     assert node.id == cluster.node("w1").id
@@ -81,14 +81,14 @@ async def test_nodes_are_found_by_hostname_and_listed_by_role(cluster: Cluster) 
         await cluster.control.GetNode(GetNodeRequest(node_id="w1"), None)
 
 
-async def test_an_update_is_stored_and_an_unchanged_spec_keeps_the_version(cluster: Cluster) -> None:
+async def test_an_update_is_stored_and_an_unchanged_spec_keeps_the_version(cluster: ControlPlane) -> None:
     await cluster.add_node("w1")
     after = await update(cluster, "w1", availability=NodeAvailability.NODE_AVAILABILITY_DRAIN)
     assert after.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
     assert (await update(cluster, "w1")).meta.version == after.meta.version
 
 
-async def test_an_update_with_a_stale_version_is_refused(cluster: Cluster) -> None:
+async def test_an_update_with_a_stale_version_is_refused(cluster: ControlPlane) -> None:
     old = await cluster.add_node("w1")
     stale = cluster.node("w1").meta.version.index
     await update(cluster, "w1", availability=NodeAvailability.NODE_AVAILABILITY_PAUSE)
@@ -100,7 +100,7 @@ async def test_an_update_with_a_stale_version_is_refused(cluster: Cluster) -> No
         await cluster.control.UpdateNode(request, None)
 
 
-async def test_invalid_node_updates_are_refused(cluster: Cluster) -> None:
+async def test_invalid_node_updates_are_refused(cluster: ControlPlane) -> None:
     with refused(InvalidArgument, "invalid availability 7: allowed are active, pause and drain"):
         await update(cluster, "m1", availability=7)
     with refused(InvalidArgument, "invalid role 7: allowed are worker and manager"):
@@ -111,13 +111,13 @@ async def test_invalid_node_updates_are_refused(cluster: Cluster) -> None:
         await cluster.control.UpdateNode(UpdateNodeRequest(node_id="nope", spec=NodeSpec()), None)
 
 
-async def test_the_last_manager_cannot_be_demoted(cluster: Cluster) -> None:
+async def test_the_last_manager_cannot_be_demoted(cluster: ControlPlane) -> None:
     await cluster.add_node("w1")
     with refused(FailedPrecondition, "node m1: attempting to demote the last manager of the swarm"):
         await update(cluster, "m1", desired_role=WORKER)
 
 
-async def test_a_demotion_must_leave_a_quorum(cluster: Cluster) -> None:
+async def test_a_demotion_must_leave_a_quorum(cluster: ControlPlane) -> None:
     await cluster.add_node("m2", MANAGER)
     await cluster.add_node("m3", MANAGER, DOWN)
     # Without m2 the group would be m1 and m3, and both would be needed.
@@ -126,7 +126,9 @@ async def test_a_demotion_must_leave_a_quorum(cluster: Cluster) -> None:
     assert (await update(cluster, "m3", desired_role=WORKER)).spec.desired_role == WORKER
 
 
-async def test_the_only_voter_can_be_demoted_straight_after_the_promotion_of_a_ready_node(cluster: Cluster) -> None:
+async def test_the_only_voter_can_be_demoted_straight_after_the_promotion_of_a_ready_node(
+    cluster: ControlPlane,
+) -> None:
     await cluster.add_node("w1", WORKER, DOWN)
     await cluster.add_node("w2")
     await update(cluster, "w1", desired_role=MANAGER)
@@ -136,14 +138,14 @@ async def test_the_only_voter_can_be_demoted_straight_after_the_promotion_of_a_r
     assert (await update(cluster, "m1", desired_role=WORKER)).spec.desired_role == WORKER
 
 
-async def test_a_pending_promotion_can_be_cancelled(cluster: Cluster) -> None:
+async def test_a_pending_promotion_can_be_cancelled(cluster: ControlPlane) -> None:
     await cluster.add_node("w1")
     assert (await update(cluster, "w1", desired_role=MANAGER)).role == WORKER
     # The node is not a Raft member yet, so demoting it cannot break the quorum.
     assert (await update(cluster, "w1", desired_role=WORKER)).spec.desired_role == WORKER
 
 
-async def test_removal_requires_a_worker_that_is_down_or_force(cluster: Cluster) -> None:
+async def test_removal_requires_a_worker_that_is_down_or_force(cluster: ControlPlane) -> None:
     await cluster.add_node("m2", MANAGER)
     await cluster.add_node("w1")
     manager = "node m2 is a manager and a member of the Raft group: demote it to worker first"
@@ -177,7 +179,7 @@ async def test_a_stopped_daemon_is_not_removed_beside_its_running_writer(cluster
     assert cluster.store.nodes.get("w1") is None
 
 
-async def test_a_removed_node_is_blocklisted_until_its_certificate_expires(cluster: Cluster) -> None:
+async def test_a_removed_node_is_blocklisted_until_its_certificate_expires(cluster: ControlPlane) -> None:
     root_pem, root_key = create_root()
     csr, _ = create_request()
     signer = Signer(root_pem, root_key)

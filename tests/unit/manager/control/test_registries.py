@@ -8,17 +8,17 @@ from flota.specs.rules.images import comes_from
 from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest, UpdateServiceRequest
 from flota.v1.objects_pb2 import Cluster as ClusterObject
 from flota.v1.specs_pb2 import ClusterSpec
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.control.specs import create_service, image, refused, replicas, update_service
 
 
-async def allow(cluster: Cluster, *registries: str) -> None:
+async def allow(cluster: ControlPlane, *registries: str) -> None:
     shown = (await cluster.control.GetCluster(GetClusterRequest(), None)).cluster
     shown.spec.allowed_registries[:] = registries
     await cluster.control.UpdateCluster(UpdateClusterRequest(version=shown.meta.version, spec=shown.spec), None)
 
 
-async def test_images_from_other_registries_are_refused_on_create_update_and_rollback(cluster: Cluster) -> None:
+async def test_images_from_other_registries_are_refused_on_create_update_and_rollback(cluster: ControlPlane) -> None:
     old = await create_service(cluster, "old", image("quay.io/app:1"))
     await allow(cluster, "example.com:5000/team", "docker.io/library")
     words = "this swarm allows images from example.com:5000/team, docker.io/library"
@@ -42,7 +42,7 @@ async def test_images_from_other_registries_are_refused_on_create_update_and_rol
     await create_service(cluster, "any", image("quay.io/app:1"))
 
 
-async def test_a_long_allowlist_is_truncated_in_the_error(cluster: Cluster) -> None:
+async def test_a_long_allowlist_is_truncated_in_the_error(cluster: ControlPlane) -> None:
     await allow(cluster, *(f"r{number}.example.com" for number in range(100)))
     with refused(InvalidArgument, "invalid image 'busybox': this swarm allows images from r0.example.com, …"):
         await create_service(cluster)
@@ -50,7 +50,7 @@ async def test_a_long_allowlist_is_truncated_in_the_error(cluster: Cluster) -> N
         await create_service(cluster)
 
 
-async def test_an_allowlist_needs_feature_level_3(cluster: Cluster) -> None:
+async def test_an_allowlist_needs_feature_level_3(cluster: ControlPlane) -> None:
     stored = cluster.store.cluster
     assert stored is not None
     older = ClusterObject.FromString(stored.SerializeToString())

@@ -7,7 +7,7 @@ import pytest
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfSequence
 from flota.v1 import control_pb2
 from flota.v1.types_pb2 import ConfigReference
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.control.specs import create_config, create_secret, create_service, refused, with_secret
 
 KINDS = pytest.mark.parametrize("kind", ["secret", "config"])
@@ -18,17 +18,17 @@ def request(kind: str, verb: str, **fields: Any) -> Any:
     return getattr(control_pb2, f"{verb}{kind.title()}{plural}Request")(**fields)
 
 
-async def call(cluster: Cluster, kind: str, verb: str, **fields: Any) -> Any:
+async def call(cluster: ControlPlane, kind: str, verb: str, **fields: Any) -> Any:
     plural = "s" if verb == "List" else ""
     method = getattr(cluster.control, f"{verb}{kind.title()}{plural}")
     return await method(request(kind, verb, **fields), None)
 
 
-async def create(cluster: Cluster, kind: str, name: str, data: bytes = b"x") -> Any:
+async def create(cluster: ControlPlane, kind: str, name: str, data: bytes = b"x") -> Any:
     return await (create_secret if kind == "secret" else create_config)(cluster, name, data)
 
 
-async def test_a_secrets_data_is_never_returned(cluster: Cluster) -> None:
+async def test_a_secrets_data_is_never_returned(cluster: ControlPlane) -> None:
     made = await create(cluster, "secret", "key", b"very secret")
     got = (await call(cluster, "secret", "Get", secret_id="key")).secret
     (listed,) = (await call(cluster, "secret", "List")).secrets
@@ -39,7 +39,7 @@ async def test_a_secrets_data_is_never_returned(cluster: Cluster) -> None:
     assert stored.spec.data == b"very secret"
 
 
-async def test_a_configs_data_is_returned(cluster: Cluster) -> None:
+async def test_a_configs_data_is_returned(cluster: ControlPlane) -> None:
     made = await create(cluster, "config", "settings", b"level=debug")
     assert made.spec.data == b"level=debug"
     assert (await call(cluster, "config", "Get", config_id=made.id[:8])).config == made
@@ -47,7 +47,7 @@ async def test_a_configs_data_is_returned(cluster: Cluster) -> None:
 
 
 @KINDS
-async def test_sizes_have_limits(cluster: Cluster, kind: str) -> None:
+async def test_sizes_have_limits(cluster: ControlPlane, kind: str) -> None:
     most = {"secret": 500 << 10, "config": 1000 << 10}[kind] - 1
     await create(cluster, kind, "largest", b"x" * most)
     for size in (0, most + 1):
@@ -58,13 +58,13 @@ async def test_sizes_have_limits(cluster: Cluster, kind: str) -> None:
 
 @KINDS
 @pytest.mark.parametrize("name", ["-a", "a-", "a b", "a/b", "é"])
-async def test_invalid_names_are_refused(cluster: Cluster, kind: str, name: str) -> None:
+async def test_invalid_names_are_refused(cluster: ControlPlane, kind: str, name: str) -> None:
     with refused(InvalidArgument, f"invalid {kind} name {name!r}: allowed are letters, digits, '-', '_' and '.', …"):
         await create(cluster, kind, name)
 
 
 @KINDS
-async def test_a_name_is_unique_and_reusable_after_removal(cluster: Cluster, kind: str) -> None:
+async def test_a_name_is_unique_and_reusable_after_removal(cluster: ControlPlane, kind: str) -> None:
     first = await create(cluster, kind, "a.b_c-1")
     with refused(AlreadyExists, f"{kind} name 'a.b_c-1' is taken by {kind} {first.id}"):
         await create(cluster, kind, "a.b_c-1")
@@ -75,7 +75,7 @@ async def test_a_name_is_unique_and_reusable_after_removal(cluster: Cluster, kin
 
 
 @KINDS
-async def test_a_secret_or_config_in_use_cannot_be_removed(cluster: Cluster, kind: str) -> None:
+async def test_a_secret_or_config_in_use_cannot_be_removed(cluster: ControlPlane, kind: str) -> None:
     made = await create(cluster, kind, "mine")
     if kind == "secret":
         await create_service(cluster, "web", with_secret("mine"))
@@ -90,7 +90,7 @@ async def test_a_secret_or_config_in_use_cannot_be_removed(cluster: Cluster, kin
 
 
 @KINDS
-async def test_lists_are_filtered(cluster: Cluster, kind: str) -> None:
+async def test_lists_are_filtered(cluster: ControlPlane, kind: str) -> None:
     for name in ("one", "two"):
         await create(cluster, kind, name)
     filters = control_pb2.ListFilters(names=["two", "three"])
@@ -99,13 +99,13 @@ async def test_lists_are_filtered(cluster: Cluster, kind: str) -> None:
 
 
 @KINDS
-async def test_a_request_without_a_spec_is_refused(cluster: Cluster, kind: str) -> None:
+async def test_a_request_without_a_spec_is_refused(cluster: ControlPlane, kind: str) -> None:
     with refused(InvalidArgument, f"the request has no {kind} spec"):
         await call(cluster, kind, "Create")
 
 
 @KINDS
-async def test_only_labels_can_be_updated(cluster: Cluster, kind: str) -> None:
+async def test_only_labels_can_be_updated(cluster: ControlPlane, kind: str) -> None:
     made = await create(cluster, kind, "mine")
     spec = type(made.spec)(annotations={"labels": {"a": "1"}})
     key = {f"{kind}_id": "mine"}
@@ -122,7 +122,7 @@ async def test_only_labels_can_be_updated(cluster: Cluster, kind: str) -> None:
 
 
 @KINDS
-async def test_template_drivers(cluster: Cluster, kind: str) -> None:
+async def test_template_drivers(cluster: ControlPlane, kind: str) -> None:
     spec = {"annotations": {"name": "t"}, "data": b"x", "template_driver": "golang"}
     assert getattr(await call(cluster, kind, "Create", spec=spec), kind).spec.template_driver == "golang"
     with refused(InvalidArgument, f"invalid template driver of a {kind} 'jinja': golang, or none, is allowed"):

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.scheduler.demand import BINPACK
 from flota.rpc.errors import (
     AlreadyExists,
@@ -32,7 +32,7 @@ from flota.v1.control_pb2 import (
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig, TaskState, UpdateStatus, Version
-from tests.unit.manager.control.cluster import Cluster, HeldProposer
+from tests.unit.manager.control.cluster import ControlPlane, HeldProposer
 from tests.unit.manager.control.specs import (
     Change,
     create_config,
@@ -49,7 +49,7 @@ from tests.unit.manager.control.specs import (
 )
 
 
-async def test_a_created_service_has_all_defaults_filled_in(cluster: Cluster) -> None:
+async def test_a_created_service_has_all_defaults_filled_in(cluster: ControlPlane) -> None:
     service = await create_service(cluster)
     spec = service.spec
     assert spec.replicated.replicas == 1
@@ -64,7 +64,7 @@ async def test_a_created_service_has_all_defaults_filled_in(cluster: Cluster) ->
     assert cluster.service("web") == service
 
 
-async def test_explicit_zeros_are_not_replaced_by_defaults(cluster: Cluster) -> None:
+async def test_explicit_zeros_are_not_replaced_by_defaults(cluster: ControlPlane) -> None:
     def zeros(spec: ServiceSpec) -> None:
         spec.update.parallelism = 0
         spec.update.delay.seconds = 0
@@ -77,20 +77,20 @@ async def test_explicit_zeros_are_not_replaced_by_defaults(cluster: Cluster) -> 
     assert spec.task.restart.HasField("delay")
 
 
-async def test_a_service_without_a_name_gets_one(cluster: Cluster) -> None:
+async def test_a_service_without_a_name_gets_one(cluster: ControlPlane) -> None:
     names = {(await create_service(cluster, "")).spec.annotations.name for _ in range(60)}
     assert len(names) == 60
     assert all(re.fullmatch(r"[a-z]+-[a-z]+(-\d+)?", name) for name in names)
 
 
-async def test_a_duplicate_name_is_refused(cluster: Cluster) -> None:
+async def test_a_duplicate_name_is_refused(cluster: ControlPlane) -> None:
     first = await create_service(cluster, "web")
     with refused(AlreadyExists, f"service name 'web' is taken by service {first.id}"):
         await create_service(cluster, "web")
     assert len(cluster.store.services) == 1
 
 
-async def test_of_two_concurrent_creates_with_the_same_name_one_is_refused(cluster: Cluster) -> None:
+async def test_of_two_concurrent_creates_with_the_same_name_one_is_refused(cluster: ControlPlane) -> None:
     held = HeldProposer(cluster.store)
     both = [asyncio.create_task(create_service(cluster, "web")) for _ in range(2)]
     await held.until_waiting(2)
@@ -102,7 +102,7 @@ async def test_of_two_concurrent_creates_with_the_same_name_one_is_refused(clust
     assert len(cluster.store.services) == 1
 
 
-async def test_references_are_validated_and_resolved_to_ids(cluster: Cluster) -> None:
+async def test_references_are_validated_and_resolved_to_ids(cluster: ControlPlane) -> None:
     network, secret = await create_network(cluster, "back"), await create_secret(cluster, "key")
     config = await create_config(cluster, "settings")
 
@@ -138,7 +138,7 @@ def publishing(number: int, mode: "PortConfig.PublishMode.ValueType", protocol: 
     )
 
 
-async def test_a_published_port_belongs_to_one_service(cluster: Cluster) -> None:
+async def test_a_published_port_belongs_to_one_service(cluster: ControlPlane) -> None:
     ingress, host = PortConfig.PUBLISH_MODE_INGRESS, PortConfig.PUBLISH_MODE_HOST
     await create_service(cluster, "web", publishing(8080, ingress), publishing(9090, host))
     taken = "port 8080/tcp is already in use by service web, in ingress mode"
@@ -168,7 +168,7 @@ def routed(*places: str) -> Change:
     return lambda spec: spec.routes.extend(map(parse_route, places))
 
 
-async def test_a_route_belongs_to_one_service(cluster: Cluster) -> None:
+async def test_a_route_belongs_to_one_service(cluster: ControlPlane) -> None:
     await create_service(cluster, "web", routed("shop.example.com", "shop.example.com/api", "/any"))
     taken = "route shop.example.com/api of service x leads to service web already"
     with refused(AlreadyExists, taken):
@@ -187,7 +187,7 @@ def labelled(rule: str, middlewares: str = "") -> Change:
 
 
 async def test_routers_can_share_a_host_and_must_be_plain_routes_below_feature_level_4(
-    cluster: Cluster,
+    cluster: ControlPlane,
 ) -> None:
     await create_service(cluster, "web", labelled("Host(`a.b`)"))
     await create_service(cluster, "posts", labelled("Host(`a.b`) && Method(`POST`)"))
@@ -205,7 +205,7 @@ async def test_routers_can_share_a_host_and_must_be_plain_routes_below_feature_l
         await create_service(cluster, "x", labelled("Host(`d.b`)", "guard@file"))
 
 
-async def test_a_new_route_warns_of_a_broken_reverse_proxy_and_of_occupied_ports(cluster: Cluster) -> None:
+async def test_a_new_route_warns_of_a_broken_reverse_proxy_and_of_occupied_ports(cluster: ControlPlane) -> None:
     node = Node(id="n9")
     node.description.hostname, node.description.door_trouble = "w9", "haproxy is not installed: apt-get install haproxy"
     traefik = Service(id="traefik")
@@ -222,7 +222,7 @@ async def test_a_new_route_warns_of_a_broken_reverse_proxy_and_of_occupied_ports
     assert not (await cluster.control.CreateService(CreateServiceRequest(spec=service_spec("x")), None)).warnings
 
 
-async def test_objects_used_by_a_service_that_is_being_created_cannot_be_removed(cluster: Cluster) -> None:
+async def test_objects_used_by_a_service_that_is_being_created_cannot_be_removed(cluster: ControlPlane) -> None:
     await create_network(cluster, "back")
     await create_secret(cluster, "key")
     held = HeldProposer(cluster.store)
@@ -238,7 +238,7 @@ async def test_objects_used_by_a_service_that_is_being_created_cannot_be_removed
         await cluster.control.RemoveNetwork(RemoveNetworkRequest(network_id="back"), None)
 
 
-async def test_a_create_fails_if_the_removal_of_its_network_commits_first(cluster: Cluster) -> None:
+async def test_a_create_fails_if_the_removal_of_its_network_commits_first(cluster: ControlPlane) -> None:
     await create_network(cluster, "back")
     held = HeldProposer(cluster.store)
     removing = asyncio.create_task(cluster.control.RemoveNetwork(RemoveNetworkRequest(network_id="back"), None))
@@ -251,7 +251,7 @@ async def test_a_create_fails_if_the_removal_of_its_network_commits_first(cluste
         await creating
 
 
-async def test_an_update_keeps_the_previous_spec_and_refuses_a_stale_version(cluster: Cluster) -> None:
+async def test_an_update_keeps_the_previous_spec_and_refuses_a_stale_version(cluster: ControlPlane) -> None:
     first = await create_service(cluster, "web")
     second = await update_service(cluster, first, image("busybox:2"))
     assert second.spec_version.index > first.spec_version.index
@@ -266,7 +266,7 @@ async def test_an_update_keeps_the_previous_spec_and_refuses_a_stale_version(clu
     assert cluster.service("web") == second
 
 
-async def test_of_two_concurrent_updates_one_is_refused(cluster: Cluster) -> None:
+async def test_of_two_concurrent_updates_one_is_refused(cluster: ControlPlane) -> None:
     service = await create_service(cluster, "web")
     held = HeldProposer(cluster.store)
     both = [asyncio.create_task(update_service(cluster, service, image(f"busybox:{number}"))) for number in (2, 3)]
@@ -278,13 +278,13 @@ async def test_of_two_concurrent_updates_one_is_refused(cluster: Cluster) -> Non
     assert cluster.service("web").spec.task.container.image == "busybox:2"
 
 
-async def test_an_update_that_changes_nothing_keeps_the_version(cluster: Cluster) -> None:
+async def test_an_update_that_changes_nothing_keeps_the_version(cluster: ControlPlane) -> None:
     service = await create_service(cluster, "web")
     assert await update_service(cluster, service) == service
     assert not cluster.service("web").HasField("previous_spec")
 
 
-async def test_a_rollback_that_only_undoes_scaling_names_the_previous_version(cluster: Cluster) -> None:
+async def test_a_rollback_that_only_undoes_scaling_names_the_previous_version(cluster: ControlPlane) -> None:
     service = await update_service(cluster, await create_service(cluster, "web"), image("app:2"))
     for count in range(2, 15):
         service = await update_service(cluster, service, replicas(count))
@@ -295,7 +295,7 @@ async def test_a_rollback_that_only_undoes_scaling_names_the_previous_version(cl
     ]
 
 
-async def test_an_update_with_the_same_spec_resumes_a_paused_update(cluster: Cluster) -> None:
+async def test_an_update_with_the_same_spec_resumes_a_paused_update(cluster: ControlPlane) -> None:
     service = await create_service(cluster, "web")
     paused = Service.FromString(service.SerializeToString())
     paused.update_status.state = UpdateStatus.STATE_PAUSED
@@ -306,7 +306,7 @@ async def test_an_update_with_the_same_spec_resumes_a_paused_update(cluster: Clu
     assert again.spec_version == service.spec_version
 
 
-async def test_name_and_mode_are_immutable(cluster: Cluster) -> None:
+async def test_name_and_mode_are_immutable(cluster: ControlPlane) -> None:
     service = await create_service(cluster, "web")
     with refused(Unsupported, "service web cannot be renamed to 'other': create another one"):
         await update_service(cluster, service, lambda spec: setattr(spec.annotations, "name", "other"))
@@ -314,7 +314,7 @@ async def test_name_and_mode_are_immutable(cluster: Cluster) -> None:
         await update_service(cluster, service, lambda spec: getattr(spec, "global").SetInParent())
 
 
-async def test_a_rollback_swaps_the_current_and_previous_specs(cluster: Cluster) -> None:
+async def test_a_rollback_swaps_the_current_and_previous_specs(cluster: ControlPlane) -> None:
     first = await create_service(cluster, "web", image("busybox:1"))
     with refused(FailedPrecondition, "service web has no previous spec to go back to"):
         await rollback(cluster, first)
@@ -331,7 +331,7 @@ async def test_a_rollback_swaps_the_current_and_previous_specs(cluster: Cluster)
 
 @pytest.mark.parametrize("state", [UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_UPDATING])
 async def test_a_rollback_returns_to_the_newest_completed_version(
-    cluster: Cluster, state: "UpdateStatus.State.ValueType"
+    cluster: ControlPlane, state: "UpdateStatus.State.ValueType"
 ) -> None:
     async def stands(service: Service, state: "UpdateStatus.State.ValueType") -> Service:
         changed = Service.FromString(service.SerializeToString())
@@ -354,14 +354,14 @@ async def test_a_rollback_returns_to_the_newest_completed_version(
     assert back.HasField("previous_spec") == (state == UpdateStatus.STATE_UPDATING)
 
 
-async def rollback(cluster: Cluster, service: Service) -> Service:
+async def rollback(cluster: ControlPlane, service: Service) -> Service:
     request = UpdateServiceRequest(
         service_id=service.id, version=service.meta.version, rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS
     )
     return (await cluster.control.UpdateService(request, None)).service
 
 
-async def test_a_job_starts_a_new_iteration_when_its_task_spec_changes(cluster: Cluster) -> None:
+async def test_a_job_starts_a_new_iteration_when_its_task_spec_changes(cluster: ControlPlane) -> None:
     def job(spec: ServiceSpec) -> None:
         spec.replicated_job.total_completions = 5
         spec.replicated_job.max_concurrent = 9
@@ -377,7 +377,7 @@ async def test_a_job_starts_a_new_iteration_when_its_task_spec_changes(cluster: 
     assert forced.job_status.iteration.index == 2
 
 
-async def test_credentials_are_kept_and_never_shown(cluster: Cluster) -> None:
+async def test_credentials_are_kept_and_never_shown(cluster: ControlPlane) -> None:
     def credentials(value: str):  # type: ignore[no-untyped-def]
         return lambda spec: setattr(spec.task.container, "registry_auth", value)
 
@@ -394,7 +394,7 @@ async def test_credentials_are_kept_and_never_shown(cluster: Cluster) -> None:
     assert cluster.service("web").spec.task.container.registry_auth == "newer"
 
 
-async def test_unsatisfiable_constraints_and_ineffective_binpack_cause_warnings(cluster: Cluster) -> None:
+async def test_unsatisfiable_constraints_and_ineffective_binpack_cause_warnings(cluster: ControlPlane) -> None:
     spec = service_spec("web", lambda spec: spec.task.placement.constraints.append("node.zone==a"))
     answer = await cluster.control.CreateService(CreateServiceRequest(spec=spec), None)
     assert list(answer.warnings) == [
@@ -408,7 +408,7 @@ async def test_unsatisfiable_constraints_and_ineffective_binpack_cause_warnings(
     ]
 
 
-async def test_a_service_is_found_by_id_name_or_id_prefix(cluster: Cluster) -> None:
+async def test_a_service_is_found_by_id_name_or_id_prefix(cluster: ControlPlane) -> None:
     service = await create_service(cluster, "web")
 
     async def get(reference: str) -> Service:
@@ -424,7 +424,7 @@ async def test_a_service_is_found_by_id_name_or_id_prefix(cluster: Cluster) -> N
     assert await get(service.id[:4]) == other
 
 
-async def test_a_prefix_of_several_ids_is_ambiguous(cluster: Cluster) -> None:
+async def test_a_prefix_of_several_ids_is_ambiguous(cluster: ControlPlane) -> None:
     for id in ("abc1", "abc2"):
         service = Service(id=id)
         service.spec.annotations.name = id
@@ -433,7 +433,7 @@ async def test_a_prefix_of_several_ids_is_ambiguous(cluster: Cluster) -> None:
         await cluster.control.GetService(GetServiceRequest(service_id="abc"), None)
 
 
-async def test_lists_are_filtered(cluster: Cluster) -> None:
+async def test_lists_are_filtered(cluster: ControlPlane) -> None:
     web = await create_service(cluster, "web", lambda spec: spec.annotations.labels.update({"tier": "front", "a": ""}))
     await create_service(cluster, "worker", lambda spec: spec.annotations.labels.update({"tier": "back"}))
 
@@ -451,7 +451,7 @@ async def test_lists_are_filtered(cluster: Cluster) -> None:
     assert await names(labels={"tier": "front"}, names=["worker"]) == []
 
 
-async def test_a_removed_service_cannot_be_removed_again(cluster: Cluster) -> None:
+async def test_a_removed_service_cannot_be_removed_again(cluster: ControlPlane) -> None:
     await create_service(cluster, "web")
     request = RemoveServiceRequest(service_id="web")
     await cluster.control.RemoveService(request, None)
@@ -462,14 +462,14 @@ async def test_a_removed_service_cannot_be_removed_again(cluster: Cluster) -> No
         await update_service(cluster, Service(id="x", spec=service_spec()))
 
 
-async def test_a_request_without_a_spec_is_refused(cluster: Cluster) -> None:
+async def test_a_request_without_a_spec_is_refused(cluster: ControlPlane) -> None:
     with refused(InvalidArgument, "the request has no service spec"):
         await cluster.control.CreateService(CreateServiceRequest(), None)
     with refused(InvalidArgument, "the request has no service spec"):
         await cluster.control.UpdateService(UpdateServiceRequest(service_id="x", version=Version(index=1)), None)
 
 
-async def test_statuses_count_running_and_desired_tasks(cluster: Cluster) -> None:
+async def test_statuses_count_running_and_desired_tasks(cluster: ControlPlane) -> None:
     web = await create_service(cluster, "web", replicas(3))
     agent = await create_service(cluster, "agent", lambda spec: getattr(spec, "global").SetInParent())
     await cluster.add_node("w1")
@@ -490,7 +490,7 @@ async def test_statuses_count_running_and_desired_tasks(cluster: Cluster) -> Non
     assert only.service_id == agent.id
 
 
-async def test_a_jobs_earlier_runs_do_not_count(cluster: Cluster) -> None:
+async def test_a_jobs_earlier_runs_do_not_count(cluster: ControlPlane) -> None:
     def job(spec: ServiceSpec) -> None:
         spec.replicated_job.total_completions = 10
         spec.replicated_job.max_concurrent = 2
@@ -507,17 +507,17 @@ async def test_a_jobs_earlier_runs_do_not_count(cluster: Cluster) -> None:
     assert (status.running_tasks, status.desired_tasks, status.completed_tasks) == (1, 2, 1)
 
 
-async def test_a_monitor_time_of_five_seconds_is_explicit_only_if_the_user_gave_it(cluster: Cluster) -> None:
+async def test_a_monitor_time_of_five_seconds_is_explicit_only_if_the_user_gave_it(cluster: ControlPlane) -> None:
     def five_seconds(spec: ServiceSpec) -> None:
         spec.update.monitor.seconds = 5
 
     service = await create_service(cluster, "web", five_seconds)
-    assert not Plan.of(service).strict
+    assert not UpdatePlan.of(service).strict
 
     async def is_explicit_after(spec: ServiceSpec, **fields) -> bool:
         request = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=spec, **fields)
         service.CopyFrom((await cluster.control.UpdateService(request, None)).service)
-        return not Plan.of(service).strict
+        return not UpdatePlan.of(service).strict
 
     assert await is_explicit_after(service.spec)
     assert not await is_explicit_after(service_spec("web"))

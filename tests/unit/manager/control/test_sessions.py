@@ -26,14 +26,14 @@ from flota.v1.sessions_pb2 import (
 )
 from flota.v1.users_pb2 import GetCallerRequest, Owner, RenewCertificateRequest, UserRole
 from tests.simulation.scenes import on_virtual_time
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.control.users import copy
 
 ISSUER = "https://id.example.com"
 
 
-async def with_provider() -> tuple[Cluster, Sessions]:
-    cluster = Cluster(clock=VirtualClock())
+async def with_provider() -> tuple[ControlPlane, Sessions]:
+    cluster = ControlPlane(clock=VirtualClock())
     await cluster.begin()
     changed = copy(cluster.store.cluster)
     dashboard = changed.spec.dashboard

@@ -9,20 +9,20 @@ from flota.v1.control_pb2 import (
     CreateServiceRequest,
     UpdateServiceRequest,
 )
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.control.signatures import ONE, TWO, Registry, require
 from tests.unit.manager.control.specs import create_service, image, refused, replicas, service_spec, update_service
 from tests.unit.worker.images.signing import SigningKey
 
 
 @pytest.fixture
-def registry(cluster: Cluster) -> Registry:
+def registry(cluster: ControlPlane) -> Registry:
     made = Registry()
     cluster.control._operations.registry = made
     return made
 
 
-async def test_a_signed_image_is_pinned_and_others_are_refused(cluster: Cluster, registry: Registry) -> None:
+async def test_a_signed_image_is_pinned_and_others_are_refused(cluster: ControlPlane, registry: Registry) -> None:
     ours, theirs = SigningKey(), SigningKey()
     old = await create_service(cluster, "old", image("example.com/app"))
     await require(cluster, example_com=ours.public)
@@ -47,7 +47,7 @@ async def test_a_signed_image_is_pinned_and_others_are_refused(cluster: Cluster,
     assert len(registry.asked) == asked
 
 
-async def test_rollbacks_and_dry_runs_also_check_signatures(cluster: Cluster, registry: Registry) -> None:
+async def test_rollbacks_and_dry_runs_also_check_signatures(cluster: ControlPlane, registry: Registry) -> None:
     key = SigningKey()
     web = await create_service(cluster, "web", image(f"example.com/app@{ONE}"))
     web = await update_service(cluster, web, image("busybox"))
@@ -68,7 +68,7 @@ async def test_rollbacks_and_dry_runs_also_check_signatures(cluster: Cluster, re
     assert after.spec.task.container.image == f"example.com/app@{ONE}"
 
 
-async def test_the_longest_matching_registry_prefix_selects_the_key(cluster: Cluster, registry: Registry) -> None:
+async def test_the_longest_matching_registry_prefix_selects_the_key(cluster: ControlPlane, registry: Registry) -> None:
     everybody, team = SigningKey(), SigningKey()
     registry.tags["example.com/team/app"] = TWO
     registry.signed = {ONE: [everybody.sign(ONE)], TWO: [everybody.sign(TWO)]}
@@ -84,7 +84,7 @@ async def test_the_longest_matching_registry_prefix_selects_the_key(cluster: Clu
         await create_service(cluster, "three", image("example.com/gone"))
 
 
-async def test_invalid_and_oversized_keys_are_refused(cluster: Cluster) -> None:
+async def test_invalid_and_oversized_keys_are_refused(cluster: ControlPlane) -> None:
     words = "invalid key for signatures: a public key as PEM is needed (ECDSA, RSA or Ed25519)"
     with refused(InvalidArgument, words):
         await require(cluster, example_com=b"x" * LARGEST_KEY)
@@ -92,7 +92,7 @@ async def test_invalid_and_oversized_keys_are_refused(cluster: Cluster) -> None:
         await require(cluster, example_com=b"x" * (LARGEST_KEY + 1))
 
 
-async def test_a_mounted_image_needs_a_signature_too(cluster: Cluster, registry: Registry) -> None:
+async def test_a_mounted_image_needs_a_signature_too(cluster: ControlPlane, registry: Registry) -> None:
     key = SigningKey()
     await require(cluster, example_com=key.public)
 

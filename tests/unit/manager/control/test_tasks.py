@@ -12,13 +12,13 @@ from flota.v1.control_pb2 import GetTaskRequest, ListFilters, ListTasksRequest
 from flota.v1.control_pb2_grpc import ControlStub, add_ControlServicer_to_server
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.control.specs import create_service, refused, replicas
 
 RUNNING, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 
 
-async def test_lists_are_filtered(cluster: Cluster) -> None:
+async def test_lists_are_filtered(cluster: ControlPlane) -> None:
     await cluster.add_node("w1")
     web = await create_service(cluster, "web", replicas(2))
     await create_service(cluster, "db", lambda spec: spec.annotations.labels.update({"tier": "back"}))
@@ -44,7 +44,7 @@ async def test_lists_are_filtered(cluster: Cluster) -> None:
     assert await ids(id_prefixes=[two.id[:9]]) == {two.id}
 
 
-async def test_a_task_is_found_by_id_id_prefix_or_full_name(cluster: Cluster) -> None:
+async def test_a_task_is_found_by_id_id_prefix_or_full_name(cluster: ControlPlane) -> None:
     await create_service(cluster, "web")
     task = await cluster.add_task("web", 1, "m1")
     for reference in (task.id, task.id[:10], f"web.1.{task.id}", "web.1"):
@@ -53,7 +53,7 @@ async def test_a_task_is_found_by_id_id_prefix_or_full_name(cluster: Cluster) ->
         await cluster.control.GetTask(GetTaskRequest(task_id="web.2"), None)
 
 
-async def test_registry_credentials_are_not_shown(cluster: Cluster) -> None:
+async def test_registry_credentials_are_not_shown(cluster: ControlPlane) -> None:
     await create_service(cluster, "web", lambda spec: setattr(spec.task.container, "registry_auth", "secret"))
     task = await cluster.add_task("web", 1, "m1")
     stored = cluster.store.tasks.get(task.id)
@@ -63,7 +63,7 @@ async def test_registry_credentials_are_not_shown(cluster: Cluster) -> None:
     assert listed.spec.container.registry_auth == ""
 
 
-async def test_a_long_list_is_complete_and_does_not_block_the_event_loop(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_long_list_is_complete_and_does_not_block_the_event_loop(cluster: ControlPlane, tmp_path: Path) -> None:
     tasks = [Task(id=f"t{number:04}", slot=number, desired_state=RUNNING) for number in range(5000)]
     await cluster.store.batch([partial(Transaction.create, thing=task) for task in tasks])
     server = local_server(tmp_path / "socket")

@@ -9,7 +9,7 @@ import pytest
 from flota.rpc.errors import InvalidArgument, ResourceExhausted, Unavailable
 from flota.v1.control_pb2 import RemoveServiceRequest, WatchMessage, WatchRequest
 from flota.v1.store_pb2 import StoreAction
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.control.specs import (
     create_network,
     create_secret,
@@ -30,7 +30,7 @@ CREATE, UPDATE, REMOVE, MARK = (
 class Watching:
     """One client's stream."""
 
-    def __init__(self, cluster: Cluster, *selectors: WatchRequest.Selector, existing: bool = False) -> None:
+    def __init__(self, cluster: ControlPlane, *selectors: WatchRequest.Selector, existing: bool = False) -> None:
         request = WatchRequest(selectors=selectors, include_existing=existing)
         self.stream: AsyncIterator[WatchMessage] = cluster.control.Watch(request, None)
 
@@ -58,7 +58,7 @@ def selector(kind: str, **more: Any) -> WatchRequest.Selector:
     return WatchRequest.Selector(kind=kind, **more)
 
 
-async def test_a_watch_sends_existing_objects_then_a_marker_then_changes(cluster: Cluster) -> None:
+async def test_a_watch_sends_existing_objects_then_a_marker_then_changes(cluster: ControlPlane) -> None:
     web = await create_service(cluster, "web")
     watching = Watching(cluster, selector("service"), selector("network"), existing=True)
     seen = [await watching.next() for _ in range(4)]
@@ -79,7 +79,7 @@ async def test_a_watch_sends_existing_objects_then_a_marker_then_changes(cluster
     await watching.end()
 
 
-async def test_in_batches_sends_many_changes_per_message(cluster: Cluster) -> None:
+async def test_in_batches_sends_many_changes_per_message(cluster: ControlPlane) -> None:
     for number in range(600):
         await create_secret(cluster, f"s{number}")
     request = WatchRequest(selectors=[selector("secret")], include_existing=True, in_batches=True)
@@ -92,7 +92,7 @@ async def test_in_batches_sends_many_changes_per_message(cluster: Cluster) -> No
     await stream.aclose()
 
 
-async def test_five_large_services_fit_into_one_batch(cluster: Cluster) -> None:
+async def test_five_large_services_fit_into_one_batch(cluster: ControlPlane) -> None:
     for number in range(5):
         service = await create_service(cluster, f"s{number}")
         await update_service(cluster, service, lambda spec: spec.annotations.labels.update({"notes": "x" * 60_000}))
@@ -102,7 +102,7 @@ async def test_five_large_services_fit_into_one_batch(cluster: Cluster) -> None:
     await stream.aclose()
 
 
-async def test_no_change_is_lost_while_existing_objects_are_being_sent(cluster: Cluster) -> None:
+async def test_no_change_is_lost_while_existing_objects_are_being_sent(cluster: ControlPlane) -> None:
     for number in range(20):
         await create_service(cluster, f"s{number}")
     watching = Watching(cluster, selector("service"), existing=True)
@@ -115,7 +115,7 @@ async def test_no_change_is_lost_while_existing_objects_are_being_sent(cluster: 
     await watching.end()
 
 
-async def test_selectors_filter_by_id_and_by_service(cluster: Cluster) -> None:
+async def test_selectors_filter_by_id_and_by_service(cluster: ControlPlane) -> None:
     web, db = await create_service(cluster, "web"), await create_service(cluster, "db")
     by_id = await Watching(cluster, selector("service", ids=[db.id])).begin()
     tasks = await Watching(cluster, selector("task", service_ids=[web.id])).begin()
@@ -132,14 +132,14 @@ async def test_selectors_filter_by_id_and_by_service(cluster: Cluster) -> None:
         await watching.end()
 
 
-async def test_invalid_selectors_are_refused(cluster: Cluster) -> None:
+async def test_invalid_selectors_are_refused(cluster: ControlPlane) -> None:
     with refused(InvalidArgument, "invalid watch kind 'pod': allowed are cluster, config, network, node, …"):
         await Watching(cluster, selector("pod")).next()
     with refused(InvalidArgument, "invalid watch kind 'node': only tasks are selected by service"):
         await Watching(cluster, selector("node", service_ids=["x"])).next()
 
 
-async def test_secrets_are_shown_without_their_data(cluster: Cluster) -> None:
+async def test_secrets_are_shown_without_their_data(cluster: ControlPlane) -> None:
     watching = await Watching(cluster, selector("secret")).begin()
     await create_secret(cluster, "key", b"very secret")
     message = await watching.next()
@@ -148,7 +148,7 @@ async def test_secrets_are_shown_without_their_data(cluster: Cluster) -> None:
     await watching.end()
 
 
-async def test_only_the_client_that_falls_behind_is_disconnected(cluster: Cluster) -> None:
+async def test_only_the_client_that_falls_behind_is_disconnected(cluster: ControlPlane) -> None:
     cluster.control.max_waiting = 10
     slow = await Watching(cluster, selector("service")).begin()
     quick = await Watching(cluster, selector("service")).begin()
@@ -162,7 +162,7 @@ async def test_only_the_client_that_falls_behind_is_disconnected(cluster: Cluste
     await quick.end()
 
 
-async def test_streams_end_when_leadership_is_lost(cluster: Cluster) -> None:
+async def test_streams_end_when_leadership_is_lost(cluster: ControlPlane) -> None:
     leading = asyncio.create_task(cluster.control.run())
     watching = await Watching(cluster, selector("service")).begin()
     leading.cancel()
@@ -172,14 +172,14 @@ async def test_streams_end_when_leadership_is_lost(cluster: Cluster) -> None:
         await leading
 
 
-async def test_streams_end_when_the_store_is_replaced(cluster: Cluster) -> None:
+async def test_streams_end_when_the_store_is_replaced(cluster: ControlPlane) -> None:
     watching = await Watching(cluster, selector("service")).begin()
     cluster.store.restore(cluster.store.snapshot()(), cluster.store.index)
     with refused(Unavailable, "the store was replaced by a snapshot: open the watch again with include_existing"):
         await watching.next()
 
 
-async def test_closing_a_stream_leaks_no_asyncio_task(cluster: Cluster) -> None:
+async def test_closing_a_stream_leaks_no_asyncio_task(cluster: ControlPlane) -> None:
     before = asyncio.all_tasks()
     watching = Watching(cluster, existing=True)
     await watching.next()

@@ -39,7 +39,7 @@ def log(driver, option, value):
     return f"task {{ log_driver {{ name: '{driver}' options {{ key: '{option}' value: '{value}' }} {more} }} }}"
 
 
-class Swarm:
+class SwarmWithUsers:
     def __init__(self, cluster):
         self.cluster, self.store = cluster, cluster.store
         self.audit = Audit(cluster.store, cluster.clock)
@@ -70,4 +70,4 @@ async def with_users(cluster):
     for name, (role, stacks) in USERS.items():
         changed.users[name].CopyFrom(User(name=name, role=role, serial="1", stacks=stacks))
     await cluster.put(changed)
-    return Swarm(cluster)
+    return SwarmWithUsers(cluster)

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.manager.dispatcher.swarm import Swarm
+from tests.unit.manager.dispatcher.swarm import DispatcherSwarm
 
 
 @pytest.fixture
-async def swarm(tmp_path: Path) -> AsyncIterator[Swarm]:
-    async with Swarm(tmp_path).serving() as swarm:
+async def swarm(tmp_path: Path) -> AsyncIterator[DispatcherSwarm]:
+    async with DispatcherSwarm(tmp_path).serving() as swarm:
         yield swarm

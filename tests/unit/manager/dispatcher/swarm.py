@@ -276,7 +276,7 @@ class CountingProposer:
         pass
 
 
-class Swarm:
+class DispatcherSwarm:
     """One manager, which can gain and lose leadership, with its store and its simulated workers."""
 
     def __init__(
@@ -301,7 +301,7 @@ class Swarm:
         self._leading: list[asyncio.Task[None]] = []
 
     @asynccontextmanager
-    async def serving(self) -> AsyncIterator["Swarm"]:
+    async def serving(self) -> AsyncIterator["DispatcherSwarm"]:
         """Start the server and become leader."""
         self.address = free_address(self._host)
         self.managers = [Peer(node_id="m1", address=self.address)]

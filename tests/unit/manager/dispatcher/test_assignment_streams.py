@@ -9,7 +9,16 @@ from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, UpdateTaskStatusRequest
 from flota.v1.objects_pb2 import Config, NodeDescription, Secret
 from flota.v1.types_pb2 import PortConfig, TaskState, TaskStatus, TunnelKey
-from tests.unit.manager.dispatcher.swarm import READY, RUNNING, Agent, Swarm, network, service, set_desired, task
+from tests.unit.manager.dispatcher.swarm import (
+    READY,
+    RUNNING,
+    Agent,
+    DispatcherSwarm,
+    network,
+    service,
+    set_desired,
+    task,
+)
 
 SHUTDOWN = TaskState.TASK_STATE_SHUTDOWN
 
@@ -27,7 +36,7 @@ def config(id: str) -> Config:
     return made
 
 
-async def test_a_snapshot_restore_ends_the_stream_and_a_new_stream_is_complete(swarm: Swarm) -> None:
+async def test_a_snapshot_restore_ends_the_stream_and_a_new_stream_is_complete(swarm: DispatcherSwarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).join()
     snapshot = list(swarm.store.snapshot()())
@@ -42,7 +51,7 @@ async def test_a_snapshot_restore_ends_the_stream_and_a_new_stream_is_complete(s
     assert swarm.state("w1") == READY
 
 
-async def test_the_complete_set_is_followed_by_incremental_changes(swarm: Swarm) -> None:
+async def test_the_complete_set_is_followed_by_incremental_changes(swarm: DispatcherSwarm) -> None:
     await swarm.create(network("n1"), service("web", "n1"), task("t1", "w1", "n1"), task("t2", "w2", "n1"))
     agent = await (await swarm.node("w1")).join()
     await (await swarm.node("w2")).connect()
@@ -60,7 +69,7 @@ async def test_the_complete_set_is_followed_by_incremental_changes(swarm: Swarm)
     assert all(message.type == AssignmentsMessage.TYPE_INCREMENTAL for message in agent.messages[1:])
 
 
-async def test_a_second_stream_replaces_the_first_and_starts_with_the_complete_set(swarm: Swarm) -> None:
+async def test_a_second_stream_replaces_the_first_and_starts_with_the_complete_set(swarm: DispatcherSwarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).join()
     await swarm.create(task("t2", "w1"))
@@ -72,7 +81,7 @@ async def test_a_second_stream_replaces_the_first_and_starts_with_the_complete_s
     assert isinstance(await agent.ending(stream), FailedPrecondition)
 
 
-async def stopping(swarm: Swarm) -> list[Agent]:
+async def stopping(swarm: DispatcherSwarm) -> list[Agent]:
     """Start stopping task t1 on w1, to which three nodes route. w3 has not confirmed its withdrawal yet."""
     agents = [await (await swarm.node(f"w{n}")).join() for n in (1, 2, 3)]
     await swarm.create(network("n1"), service("web", "n1"), *(task(f"t{n}", f"w{n}", "n1") for n in (1, 2, 3)))
@@ -89,7 +98,7 @@ async def stopping(swarm: Swarm) -> list[Agent]:
 
 
 async def test_a_task_is_stopped_only_after_all_nodes_stopped_routing_to_it(
-    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+    swarm: DispatcherSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_draining, "LIMIT", 10_000)
     own, other, slow = await stopping(swarm)
@@ -103,7 +112,7 @@ async def test_a_task_is_stopped_only_after_all_nodes_stopped_routing_to_it(
 
 
 async def test_a_task_is_stopped_only_after_dns_answers_with_its_address_have_expired(
-    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+    swarm: DispatcherSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_draining, "LIMIT", 10_000)
     monkeypatch.setattr(connection_draining, "DNS_CACHE_TIMEOUT", 0.5)
@@ -114,7 +123,7 @@ async def test_a_task_is_stopped_only_after_dns_answers_with_its_address_have_ex
     assert time.monotonic() - confirmed_at > 0.45
 
 
-async def test_a_new_leader_continues_to_drain_a_task(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_new_leader_continues_to_drain_a_task(swarm: DispatcherSwarm, monkeypatch: pytest.MonkeyPatch) -> None:
     for limit in ("LIMIT", "RETURN"):
         monkeypatch.setattr(connection_draining, limit, 10_000)
     _, second, third = await stopping(swarm)
@@ -130,7 +139,7 @@ async def test_a_new_leader_continues_to_drain_a_task(swarm: Swarm, monkeypatch:
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-async def test_connections_are_held_only_during_a_planned_replacement(swarm: Swarm, crashes: bool) -> None:
+async def test_connections_are_held_only_during_a_planned_replacement(swarm: DispatcherSwarm, crashes: bool) -> None:
     agent = await (await swarm.node("w1")).join()
     await swarm.create(network("n1"), service("web", "n1"), task("old", "w1", "n1"))
     await agent.report({"old": TaskState.TASK_STATE_FAILED if crashes else RUNNING})
@@ -150,7 +159,7 @@ async def test_connections_are_held_only_during_a_planned_replacement(swarm: Swa
 
 
 async def test_a_disconnected_or_unresponsive_node_does_not_block_a_tasks_shutdown(
-    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+    swarm: DispatcherSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_draining, "LIMIT", 10_000)
     monkeypatch.setattr(connection_draining, "RETURN", 0.01)
@@ -167,7 +176,7 @@ async def test_a_disconnected_or_unresponsive_node_does_not_block_a_tasks_shutdo
 
 
 async def test_a_tasks_shutdown_waits_for_a_restarted_worker_to_confirm_its_complete_set(
-    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+    swarm: DispatcherSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for limit in ("LIMIT", "RETURN"):
         monkeypatch.setattr(connection_draining, limit, 10_000)
@@ -182,7 +191,7 @@ async def test_a_tasks_shutdown_waits_for_a_restarted_worker_to_confirm_its_comp
 
 
 async def test_a_new_task_waits_until_the_nodes_that_enforce_a_policy_know_it(
-    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+    swarm: DispatcherSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_draining, "START_LIMIT", 10_000)
     own, receiver = [await (await swarm.node(name)).join() for name in ("w1", "w2")]
@@ -202,7 +211,7 @@ async def test_a_new_task_waits_until_the_nodes_that_enforce_a_policy_know_it(
     await own.until(lambda: "client" in own.held.ids("task"))
 
 
-async def test_an_older_worker_gets_no_port_with_allow_until_it_is_upgraded(swarm: Swarm) -> None:
+async def test_an_older_worker_gets_no_port_with_allow_until_it_is_upgraded(swarm: DispatcherSwarm) -> None:
     def published() -> list[int]:
         return [port.published_port for port in agent.held["service", "mesh", "db"].ports]
 
@@ -218,7 +227,7 @@ async def test_an_older_worker_gets_no_port_with_allow_until_it_is_upgraded(swar
     await agent.until(lambda: published() == [80, 81])
 
 
-async def test_a_task_of_a_removed_service_stops_without_draining(swarm: Swarm) -> None:
+async def test_a_task_of_a_removed_service_stops_without_draining(swarm: DispatcherSwarm) -> None:
     agent = await (await swarm.node("w1")).join()
     agent.confirms = False
     await swarm.create(network("n1"), task("t1", "w1", "n1"))
@@ -228,7 +237,7 @@ async def test_a_task_of_a_removed_service_stops_without_draining(swarm: Swarm) 
     assert not any(message.confirm for message in agent.messages)
 
 
-async def test_peers_of_encrypted_networks_come_with_their_nodes_keys(swarm: Swarm) -> None:
+async def test_peers_of_encrypted_networks_come_with_their_nodes_keys(swarm: DispatcherSwarm) -> None:
     secret = network("n2")
     secret.spec.driver.options["encrypted"] = ""
     await swarm.create(network("n1"), secret)
@@ -248,7 +257,7 @@ async def test_peers_of_encrypted_networks_come_with_their_nodes_keys(swarm: Swa
     assert not here.held["peer", "n1", "t21"].tunnel_keys
 
 
-async def test_an_unhealthy_task_is_not_a_ready_peer(swarm: Swarm) -> None:
+async def test_an_unhealthy_task_is_not_a_ready_peer(swarm: DispatcherSwarm) -> None:
     await swarm.create(network("n1"), service("web", "n1"), task("t1", "w1", "n1"))
     agent = await (await swarm.node("w1")).join()
     await agent.report({"t1": RUNNING})
@@ -259,7 +268,7 @@ async def test_an_unhealthy_task_is_not_a_ready_peer(swarm: Swarm) -> None:
     await agent.until(lambda: not agent.held["peer", "n1", "t1"].ready)
 
 
-async def test_a_workers_status_reports_are_not_sent_back_to_it(swarm: Swarm) -> None:
+async def test_a_workers_status_reports_are_not_sent_back_to_it(swarm: DispatcherSwarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).join()
     await agent.report({"t1": TaskState.TASK_STATE_PREPARING})
@@ -269,7 +278,7 @@ async def test_a_workers_status_reports_are_not_sent_back_to_it(swarm: Swarm) ->
     assert [len(message.changes) for message in agent.messages] == [1, 1]
 
 
-async def test_secrets_and_configs_are_sent_only_to_nodes_that_need_them(swarm: Swarm) -> None:
+async def test_secrets_and_configs_are_sent_only_to_nodes_that_need_them(swarm: DispatcherSwarm) -> None:
     await swarm.create(secret("s1"), secret("s2"), config("k1"))
     needy, other = await (await swarm.node("w1")).join(), await (await swarm.node("w2")).join()
     await swarm.create(
@@ -293,7 +302,7 @@ async def test_secrets_and_configs_are_sent_only_to_nodes_that_need_them(swarm: 
     assert all(change.WhichOneof("item") == "task" for message in other.messages for change in message.changes)
 
 
-async def test_peers_follow_the_tasks_of_a_network(swarm: Swarm) -> None:
+async def test_peers_follow_the_tasks_of_a_network(swarm: DispatcherSwarm) -> None:
     here, there, stranger = [await (await swarm.node(f"w{n}")).join() for n in (1, 2, 3)]
     await swarm.create(network("n1"), service("web", "n1"), task("t1", "w1", "n1"), task("t9", "w3"))
     await here.until(lambda: "t1" in here.held.ids("peer"))
@@ -317,7 +326,7 @@ async def test_peers_follow_the_tasks_of_a_network(swarm: Swarm) -> None:
     assert not stranger.held.ids("peer")
 
 
-async def test_a_changed_address_of_a_node_reaches_the_others(swarm: Swarm) -> None:
+async def test_a_changed_address_of_a_node_reaches_the_others(swarm: DispatcherSwarm) -> None:
     here, there = await (await swarm.node("w1")).join(), await swarm.node("w2")
     await swarm.create(network("n1"), task("t1", "w1", "n1"), task("t2", "w2", "n1"))
     await here.until(lambda: len(here.held.ids("peer")) == 2)
@@ -327,7 +336,7 @@ async def test_a_changed_address_of_a_node_reaches_the_others(swarm: Swarm) -> N
     await here.until(lambda: here.held.ids("peer") == {"t1"})
 
 
-async def test_many_changes_are_split_into_messages_of_at_most_100(swarm: Swarm) -> None:
+async def test_many_changes_are_split_into_messages_of_at_most_100(swarm: DispatcherSwarm) -> None:
     agent = await (await swarm.node("w1")).join()
     await swarm.create(*(task(f"t{n}", "w1") for n in range(250)))
     await agent.until(lambda: len(agent.held) == 250)
@@ -337,7 +346,7 @@ async def test_many_changes_are_split_into_messages_of_at_most_100(swarm: Swarm)
     assert len(sizes) == 4
 
 
-async def test_assignments_need_the_current_session(swarm: Swarm) -> None:
+async def test_assignments_need_the_current_session(swarm: DispatcherSwarm) -> None:
     agent = await swarm.node("w1")
     await agent.connect()
     agent.sessions[-1].session_id = "other"

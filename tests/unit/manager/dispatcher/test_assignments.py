@@ -30,7 +30,7 @@ class Loose(Held):
     checks = False
 
 
-class World:
+class AssignmentFeed:
     """A store, its assignments index, and workers that fetch their pending changes when `tell` is called."""
 
     def __init__(self) -> None:
@@ -116,7 +116,7 @@ def comparable(held: Held) -> dict[tuple[str, ...], Any]:
 
 
 async def test_a_node_gets_the_image_variant_for_its_architecture() -> None:
-    world, arm, made = World(), Node(id="w1"), task("t1", "w1")
+    world, arm, made = AssignmentFeed(), Node(id="w1"), task("t1", "w1")
     arm.description.platform.architecture = "aarch64"
     made.spec.container.image = "app@sha256:1"
     made.spec.container.image_variants.add(image="app@sha256:1", architecture="arm64", id="sha256:2")
@@ -143,7 +143,7 @@ def publishing(id: str, *modes: "PortConfig.PublishMode.ValueType") -> Service:
     return made
 
 
-async def step(world: World, rng: Random) -> None:
+async def step(world: AssignmentFeed, rng: Random) -> None:
     """Apply one random change to the cluster."""
     store = world.store
     tasks = list(store.tasks)
@@ -209,7 +209,7 @@ async def step(world: World, rng: Random) -> None:
 @pytest.mark.parametrize("seed", range(30))
 async def test_changes_add_up_to_the_complete_set(seed: int) -> None:
     rng = Random(seed)
-    world = World()
+    world = AssignmentFeed()
     for name in ("n1", "n2", "n3"):
         await world.put(network(name))
     for name in ("a", "b", "c"):
@@ -243,7 +243,7 @@ def with_tunnels(policy: "NodeTunnels.ValueType") -> Cluster:
 
 @pytest.mark.parametrize("seed", range(5))
 async def test_nodes_that_lack_a_required_tunnel_never_know_each_others_endpoints(seed: int) -> None:
-    rng, world = Random(seed), World()
+    rng, world = Random(seed), AssignmentFeed()
     await world.put(network("n1"), ingress(), publishing("web", INGRESS), with_tunnels(REQUIRED))
     await world.put(*(placed(one, f"10.1.0.{one[1]}", has_key=False) for one in NODES))
     await world.put(*(task(f"t{one}", one, "n1", state=RUNNING) for one in NODES))
@@ -267,8 +267,8 @@ async def test_nodes_that_lack_a_required_tunnel_never_know_each_others_endpoint
             assert peer in [change.peer for change in world.assignments.complete(here)]
 
 
-async def ready_world() -> World:
-    world = World()
+async def ready_world() -> AssignmentFeed:
+    world = AssignmentFeed()
     for node_id in NODES:
         await world.put(Node(id=node_id))
     await world.put(network("n1"), service("web", "n1"))
@@ -338,9 +338,9 @@ async def test_a_task_rejected_by_the_managers_stays_assigned_to_its_worker() ->
     assert world.anew("w1").ids("task") == {"t1"}
 
 
-async def mesh_world(*, encrypted: bool = False) -> World:
+async def mesh_world(*, encrypted: bool = False) -> AssignmentFeed:
     """Return a world with an ingress network and no published ports. w1 and w2 are READY, w3 is DOWN."""
-    world = World()
+    world = AssignmentFeed()
     for number, state in enumerate([READY_NODE, READY_NODE, DOWN], 1):
         node = Node(id=f"w{number}")
         node.description.data_path_address = f"10.1.0.{number}"
@@ -485,7 +485,7 @@ async def test_an_unreachable_node_still_gets_replies_until_another_node_has_its
 
 
 async def test_the_dashboards_route_alone_enables_the_reverse_proxy() -> None:
-    world, cluster = World(), Cluster(id="c")
+    world, cluster = AssignmentFeed(), Cluster(id="c")
     node = Node(id="w1", status={"state": READY_NODE, "address": "10.0.0.1"})
     await world.put(ingress(), node, cluster)
     for route, port, wanted in (("admin.test", 8443, ["admin.test"]), ("admin.test", 0, []), ("", 8443, [])):
@@ -498,7 +498,7 @@ async def test_the_dashboards_route_alone_enables_the_reverse_proxy() -> None:
 
 
 async def test_a_task_that_has_closed_its_ports_gets_traffic_only_as_the_last_replica() -> None:
-    world = World()
+    world = AssignmentFeed()
     await world.put(Node(id="w1"), network("n1"), *(task(id, "w1", "n1", state=RUNNING) for id in ("t1", "t2")))
     for id, closed, backends in (("t1", True, {"t2"}), ("t2", True, {"t1", "t2"}), ("t1", False, {"t1"})):
         await world.alter(id, lambda task, closed=closed: setattr(task.status.container, "served_ports_closed", closed))

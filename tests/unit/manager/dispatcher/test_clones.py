@@ -18,7 +18,7 @@ from flota.rpc.errors import AlreadyExists, Unavailable
 from flota.specs.node_identity import displaced_data
 from flota.v1.dispatcher_pb2 import ReportCloneRequest
 from flota.v1.objects_pb2 import Node, NodeDescription
-from tests.unit.manager.dispatcher.swarm import DISCONNECTED, DOWN, READY, UNKNOWN, Swarm
+from tests.unit.manager.dispatcher.swarm import DISCONNECTED, DOWN, READY, UNKNOWN, DispatcherSwarm
 
 ORIGINAL = NodeDescription(hostname="db", boot_id="a", data_path_address="10.1.0.1")
 
@@ -29,7 +29,7 @@ ORIGINAL = NodeDescription(hostname="db", boot_id="a", data_path_address="10.1.0
     ids=["booted", "copied while it ran", "behind another router", "of an older release"],
 )
 async def test_a_clone_is_refused_once_the_originals_heartbeats_prove_it_alive(
-    swarm: Swarm, boot_id: str, address: str
+    swarm: DispatcherSwarm, boot_id: str, address: str
 ) -> None:
     original = await (await swarm.node("w1")).connect(ORIGINAL)
     clone, told = swarm.agent("w1"), NodeDescription(hostname="db", boot_id=boot_id, data_path_address=address)
@@ -48,13 +48,13 @@ async def test_a_clone_is_refused_once_the_originals_heartbeats_prove_it_alive(
     assert swarm.dispatcher.clones("w1") == ["127.0.0.1"]
 
 
-async def test_the_same_machine_may_have_two_connections(swarm: Swarm) -> None:
+async def test_the_same_machine_may_have_two_connections(swarm: DispatcherSwarm) -> None:
     first = await (await swarm.node("w1")).connect(ORIGINAL)
     second = await swarm.agent("w1").connect(ORIGINAL, first.session_id)
     assert second.session_id == first.session_id
 
 
-async def test_a_clone_can_report_itself_to_the_leader(swarm: Swarm) -> None:
+async def test_a_clone_can_report_itself_to_the_leader(swarm: DispatcherSwarm) -> None:
     clone = await swarm.node("w1")
     await clone.stub.ReportClone(ReportCloneRequest(), wait_for_ready=True)
     assert swarm.dispatcher.clones("w1") == ["127.0.0.1"]
@@ -108,7 +108,9 @@ def test_an_overdue_session_yields_to_a_moved_machine_but_not_to_another_boot_id
     [(("b", "10.1.0.2"), "a"), (("b", "10.1.0.2"), "c"), (("b", "10.1.0.1"), "a"), (("a", "10.1.0.2"), "a")],
     ids=["it was cut off", "it was switched off to be cloned", "both have one address", "copied while it ran"],
 )
-async def test_a_returning_original_machine_reclaims_the_node_from_its_clone(swarm: Swarm, clone, original) -> None:
+async def test_a_returning_original_machine_reclaims_the_node_from_its_clone(
+    swarm: DispatcherSwarm, clone, original
+) -> None:
     first = await (await swarm.node("w1")).connect(ORIGINAL)
     await first.end_session()
     await swarm.until(lambda: swarm.state("w1") == DOWN)

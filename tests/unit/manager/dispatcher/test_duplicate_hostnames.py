@@ -9,19 +9,19 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import SessionMessage, SessionRequest
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 from flota.v1.objects_pb2 import Node, NodeDescription
-from tests.unit.manager.dispatcher.swarm import DOWN, MANAGER, READY, WORKER, Swarm
+from tests.unit.manager.dispatcher.swarm import DOWN, MANAGER, READY, WORKER, DispatcherSwarm
 
 HERE, ELSEWHERE = "192.0.2.7", "192.0.2.8"
 
 
-async def former(swarm: Swarm, state=DOWN, role=WORKER) -> None:
+async def former(swarm: DispatcherSwarm, state=DOWN, role=WORKER) -> None:
     node = Node(id="w1", role=role, description=NodeDescription(hostname="db", data_path_address=HERE))
     node.status.state, node.status.address = state, HERE
     node.spec.annotations.labels["disk"] = "ssd"
     await swarm.create(node)
 
 
-async def join(swarm: Swarm, seen: str = HERE, own: str = HERE, then=None) -> SessionMessage:
+async def join(swarm: DispatcherSwarm, seen: str = HERE, own: str = HERE, then=None) -> SessionMessage:
     await swarm.create(Node(id="w2"))
     async with node_channel(swarm.identity("m2", MANAGER), swarm.address) as channel:
         call = DispatcherStub(channel).Session(
@@ -35,7 +35,9 @@ async def join(swarm: Swarm, seen: str = HERE, own: str = HERE, then=None) -> Se
         return first
 
 
-async def test_a_machine_rejoining_at_its_old_address_replaces_its_node_and_keeps_the_labels(swarm: Swarm) -> None:
+async def test_a_machine_rejoining_at_its_old_address_replaces_its_node_and_keeps_the_labels(
+    swarm: DispatcherSwarm,
+) -> None:
     await swarm.lose()
     await former(swarm)
     await swarm.lead()
@@ -57,7 +59,7 @@ async def test_a_machine_rejoining_at_its_old_address_replaces_its_node_and_keep
     ids=["seen elsewhere", "behind the same router", "the other may live", "the other is a manager"],
 )
 async def test_an_ambiguous_rejoin_only_gets_a_notice_of_the_duplicate_hostname(
-    swarm: Swarm, seen, own, state, role
+    swarm: DispatcherSwarm, seen, own, state, role
 ) -> None:
     await swarm.lose()
     await former(swarm, state, role)
@@ -68,7 +70,7 @@ async def test_an_ambiguous_rejoin_only_gets_a_notice_of_the_duplicate_hostname(
     assert swarm.store.nodes.get("w1") is not None
 
 
-async def test_a_rejoined_machine_replaces_its_old_node_once_that_node_is_down(swarm: Swarm) -> None:
+async def test_a_rejoined_machine_replaces_its_old_node_once_that_node_is_down(swarm: DispatcherSwarm) -> None:
     await former(swarm, READY)
     await swarm.until(lambda: swarm.state("w1") != READY)
 

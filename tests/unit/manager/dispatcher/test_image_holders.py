@@ -19,7 +19,7 @@ from flota.v1.images_pb2 import (
     HeldImages,
 )
 from flota.v1.objects_pb2 import Service, ServiceHistory
-from tests.unit.manager.dispatcher.swarm import MANAGER, Agent, Swarm, task
+from tests.unit.manager.dispatcher.swarm import MANAGER, Agent, DispatcherSwarm, task
 
 ID = "sha256:" + "1" * 64
 NAME = "docker.io/library/app:latest"
@@ -34,7 +34,7 @@ async def allowed(agent: Agent, node_id: str) -> bool:
     return (await agent.stub.GetImageAccess(request, wait_for_ready=True)).allowed
 
 
-async def test_a_worker_can_look_up_only_the_images_of_its_own_tasks(swarm: Swarm) -> None:
+async def test_a_worker_can_look_up_only_the_images_of_its_own_tasks(swarm: DispatcherSwarm) -> None:
     one, two = await swarm.node("n1"), await swarm.node("n2")
     await one.join()
     await two.join()
@@ -59,7 +59,7 @@ async def test_a_worker_can_look_up_only_the_images_of_its_own_tasks(swarm: Swar
     assert (await ask(swarm.agent("n3"), NAME)).id == ID, "a manager's node resolves names"
 
 
-async def test_a_node_may_fetch_the_image_of_an_update_to_its_services(swarm: Swarm) -> None:
+async def test_a_node_may_fetch_the_image_of_an_update_to_its_services(swarm: DispatcherSwarm) -> None:
     full, layer = f"docker.io/library/app@{ID}", "sha256:" + "2" * 64
     agents = [await swarm.node(name) for name in ("n1", "n2", "n3", "n4")]
     service = Service(id="s9")
@@ -85,7 +85,7 @@ async def test_a_node_may_fetch_the_image_of_an_update_to_its_services(swarm: Sw
     assert [[source.node_id for source in claim.sources] for claim in claims] == [[], [], [], ["n2"]]
 
 
-async def test_a_private_image_is_granted_only_to_services_with_an_accepted_login(swarm: Swarm) -> None:
+async def test_a_private_image_is_granted_only_to_services_with_an_accepted_login(swarm: DispatcherSwarm) -> None:
     digest, agent = "sha256:" + "3" * 64, await swarm.node("n1")
     await agent.join()
     held = HeldImages(port=7946, images=[HeldImage(id=ID, digests=[digest], private_repositories=["r.test/app"])])
@@ -146,7 +146,7 @@ def test_an_image_is_lost_only_when_every_node_has_reported() -> None:
     assert not any(holders.is_lost(ID, ["lacks", other]) for other in ("has", "serves none", "not heard from"))
 
 
-async def test_a_tag_does_not_resolve_to_the_image_of_a_removed_node(swarm: Swarm) -> None:
+async def test_a_tag_does_not_resolve_to_the_image_of_a_removed_node(swarm: DispatcherSwarm) -> None:
     await swarm.change("c1", lambda cluster: setattr(cluster, "feature_level", features.IMAGE_IDS.level), "clusters")
     for name, image_id, created in (("n1", ID, 10), ("n2", "newer", 20)):
         agent = await swarm.node(name)

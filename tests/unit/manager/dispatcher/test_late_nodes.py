@@ -21,7 +21,7 @@ from tests.simulation.virtual_time import VirtualClock, run
 from tests.unit.manager.dispatcher.swarm import DOWN, READY, RUNNING, network, service, task
 
 
-class Scene:
+class ServerAndClient:
     """Two workers on one network. w1 runs the only replica of `web`, and w2 a client."""
 
     def __init__(self):
@@ -87,7 +87,7 @@ class Scene:
 
 @asynccontextmanager
 async def running():
-    scene = Scene()
+    scene = ServerAndClient()
     tasks = task("t1", "w1", "n1", state=RUNNING), task("client", "w2", "n1", state=RUNNING, service_id="client")
     await scene.create(Node(id="w1"), Node(id="w2"), network("n1"), service("web", "n1"), *tasks)
     scene.lead()

@@ -7,7 +7,7 @@ from flota.specs.networks.local_subnets import Source
 from flota.specs.networks.subnets import Pools
 from flota.v1.objects_pb2 import Cluster, Network, NodeDescription
 from flota.v1.types_pb2 import IpamConfig
-from tests.unit.manager.dispatcher.swarm import Swarm
+from tests.unit.manager.dispatcher.swarm import DispatcherSwarm
 
 
 def test_a_configured_pool_offers_its_highest_free_subnets() -> None:
@@ -21,7 +21,7 @@ def test_a_configured_pool_offers_its_highest_free_subnets() -> None:
         assert source.clear_of(map(source.span, taken)) == free[:64]
 
 
-async def test_offered_subnets_avoid_the_address_ranges_of_all_nodes(swarm: Swarm) -> None:
+async def test_offered_subnets_avoid_the_address_ranges_of_all_nodes(swarm: DispatcherSwarm) -> None:
     w1 = await (await swarm.node("w1")).connect()
     w2 = await (await swarm.node("w2")).connect()
 
@@ -37,7 +37,7 @@ async def test_offered_subnets_avoid_the_address_ranges_of_all_nodes(swarm: Swar
     await first_is("172.17.0.0/16")
 
 
-async def test_offered_subnets_avoid_swarm_networks_even_if_the_pool_is_full(swarm: Swarm) -> None:
+async def test_offered_subnets_avoid_swarm_networks_even_if_the_pool_is_full(swarm: DispatcherSwarm) -> None:
     def name_pool(cluster: Cluster) -> None:
         cluster.address_pools[:], cluster.has_named_pools = ["10.200.0.0/23"], True
 

@@ -6,11 +6,11 @@ import pytest
 
 from flota.v1.objects_pb2 import Node, NodeDescription
 from flota.v1.types_pb2 import NodeRole
-from tests.unit.manager.dispatcher.swarm import DOWN, MANAGER, Swarm
+from tests.unit.manager.dispatcher.swarm import DOWN, MANAGER, DispatcherSwarm
 
 
 @pytest.mark.parametrize(("moved", "waits"), [([True], True), ([True, True], True), ([False, True], False)])
-async def test_task_replacement_is_delayed_if_all_managers_have_moved(swarm: Swarm, moved, waits) -> None:
+async def test_task_replacement_is_delayed_if_all_managers_have_moved(swarm: DispatcherSwarm, moved, waits) -> None:
     now = int(time.time())
     for number, has_moved in enumerate(moved):
         await swarm.create(Node(id=f"n{number}", role=MANAGER))
@@ -21,7 +21,7 @@ async def test_task_replacement_is_delayed_if_all_managers_have_moved(swarm: Swa
     assert (swarm.store.nodes.get("w1").status.replace_after.seconds > now + 290) == waits
 
 
-async def test_a_manager_that_advertises_a_hostname_has_an_ip_address_in_its_status(swarm: Swarm) -> None:
+async def test_a_manager_that_advertises_a_hostname_has_an_ip_address_in_its_status(swarm: DispatcherSwarm) -> None:
     node = Node(id="n1", role=MANAGER)
     node.manager_status.address = "m1.example:2377"
     await swarm.create(node)
@@ -30,7 +30,9 @@ async def test_a_manager_that_advertises_a_hostname_has_an_ip_address_in_its_sta
 
 
 @pytest.mark.parametrize("removed", [True, False])
-async def test_a_former_manager_that_has_not_moved_does_not_prevent_the_delay(swarm: Swarm, removed: bool) -> None:
+async def test_a_former_manager_that_has_not_moved_does_not_prevent_the_delay(
+    swarm: DispatcherSwarm, removed: bool
+) -> None:
     now = int(time.time())
     await swarm.create(Node(id="n0", role=MANAGER), Node(id="n1", role=MANAGER))
     await swarm.agent("n0").connect(NodeDescription())

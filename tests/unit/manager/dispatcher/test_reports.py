@@ -10,12 +10,12 @@ from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDeni
 from flota.v1.dispatcher_pb2 import HeartbeatRequest, UpdateTaskStatusRequest, WorkerReport
 from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import TaskState
-from tests.unit.manager.dispatcher.swarm import RUNNING, Swarm, network, task
+from tests.unit.manager.dispatcher.swarm import RUNNING, DispatcherSwarm, network, task
 
 SHUTDOWN = TaskState.TASK_STATE_SHUTDOWN
 
 
-async def test_a_report_is_committed_before_it_is_acknowledged(swarm: Swarm) -> None:
+async def test_a_report_is_committed_before_it_is_acknowledged(swarm: DispatcherSwarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).connect()
     await agent.report({"t1": RUNNING}, "started")
@@ -24,7 +24,7 @@ async def test_a_report_is_committed_before_it_is_acknowledged(swarm: Swarm) -> 
     assert status.HasField("applied_at")
 
 
-async def test_a_tasks_state_only_moves_forward(swarm: Swarm) -> None:
+async def test_a_tasks_state_only_moves_forward(swarm: DispatcherSwarm) -> None:
     await swarm.create(task("t1", "w1", state=RUNNING))
     agent = await (await swarm.node("w1")).connect()
     entries = swarm.proposer.entries
@@ -40,7 +40,7 @@ async def test_a_tasks_state_only_moves_forward(swarm: Swarm) -> None:
     assert (status.state, status.message) == (SHUTDOWN, "")
 
 
-async def test_a_worker_may_report_only_its_own_tasks_and_only_worker_states(swarm: Swarm) -> None:
+async def test_a_worker_may_report_only_its_own_tasks_and_only_worker_states(swarm: DispatcherSwarm) -> None:
     await swarm.create(task("t1", "w1"), task("t2", "w2"))
     agent = await (await swarm.node("w1")).connect()
     with pytest.raises(PermissionDenied, match="task t2 is not on node w1"):
@@ -50,7 +50,7 @@ async def test_a_worker_may_report_only_its_own_tasks_and_only_worker_states(swa
     assert swarm.store.tasks.get("t1").status.state < RUNNING
 
 
-async def test_many_reports_are_batched_into_few_commits(swarm: Swarm) -> None:
+async def test_many_reports_are_batched_into_few_commits(swarm: DispatcherSwarm) -> None:
     await swarm.create(*(task(f"t{n}", "w1") for n in range(250)))
     agent = await (await swarm.node("w1")).connect()
     entries = swarm.proposer.entries
@@ -63,7 +63,7 @@ async def test_many_reports_are_batched_into_few_commits(swarm: Swarm) -> None:
     assert {swarm.store.tasks.get(f"t{n}").status.state for n in range(20)} == {SHUTDOWN}
 
 
-async def test_a_status_report_fails_without_a_quorum(swarm: Swarm) -> None:
+async def test_a_status_report_fails_without_a_quorum(swarm: DispatcherSwarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).connect()
     swarm.proposer.refuses = True
@@ -74,7 +74,7 @@ async def test_a_status_report_fails_without_a_quorum(swarm: Swarm) -> None:
     assert swarm.store.tasks.get("t1").status.state == RUNNING
 
 
-async def test_long_error_texts_are_truncated(swarm: Swarm) -> None:
+async def test_long_error_texts_are_truncated(swarm: DispatcherSwarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).connect()
     update = UpdateTaskStatusRequest.Update(task_id="t1")
@@ -84,7 +84,7 @@ async def test_long_error_texts_are_truncated(swarm: Swarm) -> None:
     assert len(swarm.store.tasks.get("t1").status.error) == 4096
 
 
-async def test_an_evicted_task_becomes_rejected_once_it_has_stopped(swarm: Swarm) -> None:
+async def test_an_evicted_task_becomes_rejected_once_it_has_stopped(swarm: DispatcherSwarm) -> None:
     leaving = task("t1", "w1", state=RUNNING)
     leaving.evicted = "assigned node no longer meets constraints"
     await swarm.create(leaving)
@@ -94,7 +94,7 @@ async def test_an_evicted_task_becomes_rejected_once_it_has_stopped(swarm: Swarm
     assert (status.state, status.error) == (TaskState.TASK_STATE_REJECTED, leaving.evicted)
 
 
-async def test_the_report_stream_answers_heartbeats_during_a_commit_and_survives_errors(swarm: Swarm) -> None:
+async def test_the_report_stream_answers_heartbeats_during_a_commit_and_survives_errors(swarm: DispatcherSwarm) -> None:
     await swarm.create(task("t1", "w1"), task("t2", "w2"))
     agent = await (await swarm.node("w1")).connect()
     heartbeat = HeartbeatRequest(session_id=agent.session_id)
@@ -137,7 +137,7 @@ async def test_the_report_stream_ends_if_the_reports_end_while_answers_are_queue
         assert [answer.number async for answer in stream.answers(reports())] == [1]
 
 
-async def test_a_task_of_an_earlier_boot_gets_traffic_only_once_it_is_confirmed(swarm: Swarm) -> None:
+async def test_a_task_of_an_earlier_boot_gets_traffic_only_once_it_is_confirmed(swarm: DispatcherSwarm) -> None:
     await swarm.create(network("n1"), task("t1", "w1", "n1"))
     agent = await (await swarm.node("w1")).connect(NodeDescription(boot_id="first"))
     await agent.report({"t1": RUNNING})

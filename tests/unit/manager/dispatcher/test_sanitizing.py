@@ -74,7 +74,7 @@ def test_invalid_numbers_timestamps_and_control_characters_are_removed() -> None
     assert status.message.encode()
 
 
-class Swarm:
+class StoredNodes:
     """Nodes in a store whose changes are applied at once."""
 
     def __init__(self, *names: str) -> None:
@@ -84,7 +84,7 @@ class Swarm:
         self.index += 1
         return self.store.apply(self.index, data)
 
-    async def __aenter__(self) -> "Swarm":
+    async def __aenter__(self) -> "StoredNodes":
         self.store.use(self)  # type: ignore[arg-type]
         await self.store.update(lambda tx: [tx.create(Node(id=name)) for name in self.names])
         self.writer = NodeWriter(self.store, SystemClock())
@@ -104,7 +104,7 @@ class Swarm:
 
 
 async def test_an_oversized_description_does_not_block_other_nodes_status_commits() -> None:
-    async with Swarm("bad", "worse", "good") as swarm:
+    async with StoredNodes("bad", "worse", "good") as swarm:
         for name in ("bad", "worse"):
             large = NodeDescription(hostname=name)
             large.engine.labels["x"] = "y" * 2_000_000
@@ -121,7 +121,7 @@ async def test_a_description_that_the_store_refuses_is_dropped_and_the_status_is
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sanitizing, "described", lambda description: description)
-    async with Swarm("bad") as swarm:
+    async with StoredNodes("bad") as swarm:
         large = NodeDescription(hostname="x" * 2_000_000)
         swarm.writer.want("bad", StatusChange(READY, "", large))
         await asyncio.wait_for(swarm.writer.written("bad"), 60)
@@ -129,7 +129,7 @@ async def test_a_description_that_the_store_refuses_is_dropped_and_the_status_is
 
 
 async def test_an_address_or_key_belongs_to_one_node() -> None:
-    async with Swarm("one", "two", "three") as swarm:
+    async with StoredNodes("one", "two", "three") as swarm:
         assert (await swarm.says("one", "10.0.0.1", key(b"a"))).data_path_address == "10.0.0.1"
         claimed = await swarm.says("two", "10.0.0.1", key(b"a"), key(b"b"), seen="10.0.0.2")
         assert (claimed.data_path_address, list(claimed.tunnel_keys)) == ("", [key(b"b")])
@@ -148,7 +148,7 @@ async def test_an_address_or_key_belongs_to_one_node() -> None:
 
 
 async def test_checking_a_claim_does_not_scan_all_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Swarm("one", "two") as swarm:
+    async with StoredNodes("one", "two") as swarm:
         iterate = Table.__iter__
 
         def iterate_unless_nodes(table):
@@ -161,7 +161,7 @@ async def test_checking_a_claim_does_not_scan_all_nodes(monkeypatch: pytest.Monk
 
 
 async def test_a_state_change_keeps_the_pending_address_and_description() -> None:
-    async with Swarm("n1") as swarm:
+    async with StoredNodes("n1") as swarm:
         swarm.writer.want("n1", StatusChange(READY, "", NodeDescription(hostname="new"), "192.0.2.1"))
         swarm.writer.want("n1", StatusChange(DOWN, "no heartbeats"))
         await asyncio.wait_for(swarm.writer.written("n1"), 60)

@@ -22,13 +22,13 @@ from tests.unit.manager.dispatcher.swarm import (
     READY,
     RUNNING,
     UNKNOWN,
-    Swarm,
+    DispatcherSwarm,
     network,
     task,
 )
 
 
-async def test_a_session_makes_the_node_ready_and_sends_the_managers_and_root_ca(swarm: Swarm) -> None:
+async def test_a_session_makes_the_node_ready_and_sends_the_managers_and_root_ca(swarm: DispatcherSwarm) -> None:
     agent = await swarm.node("w1")
     await agent.connect(NodeDescription(hostname="one", data_path_address="10.1.0.1"))
     first = agent.sessions[0]
@@ -41,7 +41,7 @@ async def test_a_session_makes_the_node_ready_and_sends_the_managers_and_root_ca
     assert 27 <= await agent.heartbeat() <= 33
 
 
-async def test_a_session_starts_with_the_current_manager_list(swarm: Swarm) -> None:
+async def test_a_session_starts_with_the_current_manager_list(swarm: DispatcherSwarm) -> None:
     agent = await swarm.node("w1")
     for count in range(2, 5):
         swarm.managers.append(Peer(node_id=f"m{count}", address=f"10.0.0.{count}:2377"))
@@ -49,7 +49,7 @@ async def test_a_session_starts_with_the_current_manager_list(swarm: Swarm) -> N
         assert len(agent.sessions[-1].managers) == count
 
 
-async def test_heartbeats_are_not_written_to_the_store(swarm: Swarm) -> None:
+async def test_heartbeats_are_not_written_to_the_store(swarm: DispatcherSwarm) -> None:
     agent = await swarm.node("w1")
     await agent.connect(NodeDescription(hostname="one"))
     entries = swarm.proposer.entries
@@ -61,7 +61,7 @@ async def test_heartbeats_are_not_written_to_the_store(swarm: Swarm) -> None:
     assert swarm.proposer.entries == entries
 
 
-async def test_a_heartbeat_can_update_the_node_description(swarm: Swarm) -> None:
+async def test_a_heartbeat_can_update_the_node_description(swarm: DispatcherSwarm) -> None:
     agent = await swarm.node("w1")
     await agent.connect(NodeDescription(hostname="one"))
     await agent.heartbeat(NodeDescription(hostname="one", volumes=[Volume(name="data")]))
@@ -72,7 +72,7 @@ async def test_a_heartbeat_can_update_the_node_description(swarm: Swarm) -> None
     assert len(agent.sessions) == 1
 
 
-async def test_a_worker_is_notified_when_its_new_key_is_stored(swarm: Swarm) -> None:
+async def test_a_worker_is_notified_when_its_new_key_is_stored(swarm: DispatcherSwarm) -> None:
     """The worker starts using a new tunnel key only after this notification."""
     agent = await (await swarm.node("w1")).join()
     described = NodeDescription(hostname="w1", tunnel_keys=[TunnelKey(public_key=b"n" * 32, generation=2, port=51820)])
@@ -80,7 +80,7 @@ async def test_a_worker_is_notified_when_its_new_key_is_stored(swarm: Swarm) -> 
     await agent.until(lambda: agent.sessions[-1].node.description.tunnel_keys == described.tunnel_keys)
 
 
-async def test_registry_credentials_are_for_the_nodes_own_tasks(swarm: Swarm) -> None:
+async def test_registry_credentials_are_for_the_nodes_own_tasks(swarm: DispatcherSwarm) -> None:
     agent, other = await swarm.node("w1"), await swarm.node("w2")
     await agent.connect()
     await other.connect()
@@ -92,7 +92,7 @@ async def test_registry_credentials_are_for_the_nodes_own_tasks(swarm: Swarm) ->
             await asking.registry_auth(task_id)
 
 
-async def test_a_standalone_container_can_attach_only_to_an_attachable_network(swarm: Swarm) -> None:
+async def test_a_standalone_container_can_attach_only_to_an_attachable_network(swarm: DispatcherSwarm) -> None:
     agent = await swarm.node("w1")
     await agent.connect()
     open_to_all, closed = network("open"), network("closed")
@@ -131,7 +131,7 @@ async def test_a_standalone_container_can_attach_only_to_an_attachable_network(s
     await attach("open", "10.0.7.6")
 
 
-async def test_only_changes_relevant_to_the_worker_are_pushed(swarm: Swarm) -> None:
+async def test_only_changes_relevant_to_the_worker_are_pushed(swarm: DispatcherSwarm) -> None:
     agent = await swarm.node("w1")
     await agent.connect()
     await swarm.change("w1", lambda node: setattr(node.description, "hostname", "echo"), "nodes")
@@ -149,7 +149,7 @@ async def test_only_changes_relevant_to_the_worker_are_pushed(swarm: Swarm) -> N
     assert [peer.node_id for peer in agent.sessions[3].managers] == ["m1", "m2"]
 
 
-async def test_a_second_session_replaces_the_first(swarm: Swarm) -> None:
+async def test_a_second_session_replaces_the_first(swarm: DispatcherSwarm) -> None:
     first = await (await swarm.node("w1")).join()
     second = await swarm.agent("w1").connect()
     assert isinstance(await first.ending(first.session_stream), FailedPrecondition)
@@ -160,7 +160,7 @@ async def test_a_second_session_replaces_the_first(swarm: Swarm) -> None:
     assert swarm.state("w1") == READY
 
 
-async def test_a_broken_session_is_disconnected_and_can_be_resumed(swarm: Swarm) -> None:
+async def test_a_broken_session_is_disconnected_and_can_be_resumed(swarm: DispatcherSwarm) -> None:
     agent = await (await swarm.node("w1")).join()
     id = agent.session_id
     await agent.drop()
@@ -174,7 +174,7 @@ async def test_a_broken_session_is_disconnected_and_can_be_resumed(swarm: Swarm)
     await agent.listen()
 
 
-async def test_a_node_that_ends_its_session_is_down_immediately(swarm: Swarm) -> None:
+async def test_a_node_that_ends_its_session_is_down_immediately(swarm: DispatcherSwarm) -> None:
     agent = await (await swarm.node("w1")).join()
     await agent.end_session()
     assert await agent.ending(agent.session_stream) is None
@@ -188,7 +188,7 @@ async def test_a_node_that_ends_its_session_is_down_immediately(swarm: Swarm) ->
 
 
 async def test_a_node_without_heartbeats_is_down_and_may_come_back(tmp_path: Path) -> None:
-    async with Swarm(tmp_path, period=0.1).serving() as swarm:
+    async with DispatcherSwarm(tmp_path, period=0.1).serving() as swarm:
         agent = await (await swarm.node("w1")).join()
         await swarm.until(lambda: swarm.state("w1") == DOWN)
         assert isinstance(await agent.ending(agent.session_stream), FailedPrecondition)
@@ -197,13 +197,13 @@ async def test_a_node_without_heartbeats_is_down_and_may_come_back(tmp_path: Pat
 
 
 async def test_a_node_that_never_connects_is_eventually_down(tmp_path: Path) -> None:
-    async with Swarm(tmp_path, period=0.1).serving() as swarm:
+    async with DispatcherSwarm(tmp_path, period=0.1).serving() as swarm:
         await swarm.node("w1")
         assert swarm.state("w1") == UNKNOWN
         await swarm.until(lambda: swarm.state("w1") == DOWN)
 
 
-async def test_a_new_leader_marks_live_nodes_unknown_until_they_reconnect(swarm: Swarm) -> None:
+async def test_a_new_leader_marks_live_nodes_unknown_until_they_reconnect(swarm: DispatcherSwarm) -> None:
     agents = [await (await swarm.node(f"w{n}")).join() for n in (1, 2)]
     gone = await swarm.node("w3")
     await gone.connect()
@@ -225,7 +225,7 @@ async def test_a_new_leader_marks_live_nodes_unknown_until_they_reconnect(swarm:
     assert swarm.state("w2") == UNKNOWN
 
 
-async def test_losing_leadership_fails_calls_that_wait_for_consensus(swarm: Swarm) -> None:
+async def test_losing_leadership_fails_calls_that_wait_for_consensus(swarm: DispatcherSwarm) -> None:
     agent = await (await swarm.node("w1")).join()
     await swarm.create(task("t1", "w1"))
     swarm.proposer.open.clear()
@@ -240,7 +240,7 @@ async def test_losing_leadership_fails_calls_that_wait_for_consensus(swarm: Swar
     swarm.proposer.open.set()
 
 
-async def test_a_removed_node_loses_its_session_and_cannot_reconnect(swarm: Swarm) -> None:
+async def test_a_removed_node_loses_its_session_and_cannot_reconnect(swarm: DispatcherSwarm) -> None:
     agent = await (await swarm.node("w1")).join()
     await swarm.remove("w1", "nodes")
     assert isinstance(await agent.ending(agent.session_stream), NotFound)
@@ -248,7 +248,7 @@ async def test_a_removed_node_loses_its_session_and_cannot_reconnect(swarm: Swar
         await agent.connect()
 
 
-async def test_a_node_that_opens_sessions_too_often_is_rate_limited(swarm: Swarm) -> None:
+async def test_a_node_that_opens_sessions_too_often_is_rate_limited(swarm: DispatcherSwarm) -> None:
     agent = await swarm.node("w1")
     for _ in range(10):
         await agent.connect()
@@ -257,7 +257,7 @@ async def test_a_node_that_opens_sessions_too_often_is_rate_limited(swarm: Swarm
     await (await swarm.node("w2")).connect()
 
 
-async def test_a_status_change_that_consensus_refuses_is_retried(swarm: Swarm) -> None:
+async def test_a_status_change_that_consensus_refuses_is_retried(swarm: DispatcherSwarm) -> None:
     agent = await (await swarm.node("w1")).connect()
     swarm.proposer.refuses = True
     await agent.end_session()
@@ -267,7 +267,9 @@ async def test_a_status_change_that_consensus_refuses_is_retried(swarm: Swarm) -
     await swarm.until(lambda: swarm.state("w1") == DOWN)
 
 
-async def test_the_status_has_the_nodes_real_address_even_through_loopback_or_a_follower(swarm: Swarm) -> None:
+async def test_the_status_has_the_nodes_real_address_even_through_loopback_or_a_follower(
+    swarm: DispatcherSwarm,
+) -> None:
     agent = await swarm.node("w1")
     await swarm.change("w1", lambda node: setattr(node.manager_status, "address", "10.0.0.7:2377"), "nodes")
     # A manager's own worker connects over loopback.

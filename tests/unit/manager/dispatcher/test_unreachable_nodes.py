@@ -12,7 +12,7 @@ from flota.manager.dispatcher.liveness.unreachable_nodes import UnreachableNodes
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import PermissionDenied
 from flota.v1.dispatcher_pb2 import TellSilentNodesRequest
-from tests.unit.manager.dispatcher.swarm import DOWN, MANAGER, READY, Swarm
+from tests.unit.manager.dispatcher.swarm import DOWN, MANAGER, READY, DispatcherSwarm
 from tests.unit.manager.dispatcher.wire import Wire
 
 
@@ -21,7 +21,7 @@ async def test_a_dead_connection_is_detected_long_before_the_heartbeat_timeout(
 ) -> None:
     # Heartbeats are minutes apart, as in a very large cluster.
     monkeypatch.setattr(presence, "SPACING", 300)
-    async with Swarm(tmp_path, period=1).serving() as swarm:
+    async with DispatcherSwarm(tmp_path, period=1).serving() as swarm:
         await swarm.node("w1")
         other = await (await swarm.node("w2")).connect()
         wire = Wire(swarm.address)
@@ -41,7 +41,7 @@ async def test_a_follower_reports_its_unreachable_workers_to_the_leader(
     monkeypatch.setattr(presence, "SPACING", 300)
     monkeypatch.setattr(presence, "_MAX_TRANSIT_TIME", 60)
     monkeypatch.setattr(IdleTimes, "seconds", lambda self, peer: 5.0 if peer == "ipv4:10.0.0.1:1" else 0.1)
-    async with Swarm(tmp_path, period=1).serving() as swarm:
+    async with DispatcherSwarm(tmp_path, period=1).serving() as swarm:
         for name in ("w1", "w2"):
             await (await swarm.node(name)).connect()
         async with node_channel(swarm.identity("m2", MANAGER), swarm.address) as to_leader:

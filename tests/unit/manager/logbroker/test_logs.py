@@ -26,7 +26,7 @@ from flota.v1.logs_pb2 import (
 from flota.v1.logs_pb2_grpc import LogBrokerStub, LogsStub
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import NodeState, TaskState
-from tests.unit.manager.dispatcher.swarm import MANAGER, RUNNING, TIMEOUT, UNKNOWN, Swarm, set_state, task
+from tests.unit.manager.dispatcher.swarm import MANAGER, RUNNING, TIMEOUT, UNKNOWN, DispatcherSwarm, set_state, task
 
 FAILED = TaskState.TASK_STATE_FAILED
 
@@ -34,7 +34,7 @@ FAILED = TaskState.TASK_STATE_FAILED
 class Worker:
     """A simulated worker that records log subscriptions. Tests publish its lines."""
 
-    def __init__(self, swarm: Swarm, node_id: str) -> None:
+    def __init__(self, swarm: DispatcherSwarm, node_id: str) -> None:
         self.channel = node_channel(swarm.identity(node_id), swarm.address)
         self.stub = LogBrokerStub(self.channel)
         self.asked: list[SubscriptionMessage] = []
@@ -135,10 +135,10 @@ class Subscriber:
             raise self.error
 
 
-class Scene:
+class LoggingService:
     """A swarm with a service `web` that has a task on each of two nodes."""
 
-    def __init__(self, swarm: Swarm) -> None:
+    def __init__(self, swarm: DispatcherSwarm) -> None:
         self.swarm = swarm
         self.channel = node_channel(swarm.identity("m9", MANAGER), swarm.address)
         self.workers: list[Worker] = []
@@ -186,25 +186,25 @@ class Scene:
 
 
 @pytest.fixture
-async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
-    async with Swarm(tmp_path).serving() as swarm:
-        scene = Scene(swarm)
+async def scene(tmp_path: Path) -> AsyncIterator[LoggingService]:
+    async with DispatcherSwarm(tmp_path).serving() as swarm:
+        scene = LoggingService(swarm)
         await scene.fill()
         yield scene
         await scene.close()
 
 
 @pytest.fixture
-async def hasty(tmp_path: Path) -> AsyncIterator[Scene]:
+async def hasty(tmp_path: Path) -> AsyncIterator[LoggingService]:
     """A scene whose broker gives up on a node after 0.1 s without an answer."""
-    async with Swarm(tmp_path, answer_limit=0.1).serving() as swarm:
-        scene = Scene(swarm)
+    async with DispatcherSwarm(tmp_path, answer_limit=0.1).serving() as swarm:
+        scene = LoggingService(swarm)
         await scene.fill()
         yield scene
         await scene.close()
 
 
-async def test_logs_of_all_nodes_are_merged_by_timestamp(scene: Scene) -> None:
+async def test_logs_of_all_nodes_are_merged_by_timestamp(scene: LoggingService) -> None:
     one, two = await scene.worker("w1"), await scene.worker("w2")
     subscriber = scene.subscribe(tail=5, streams=[LogStream.LOG_STREAM_STDERR])
     question = await one.question()
@@ -227,7 +227,7 @@ async def test_logs_of_all_nodes_are_merged_by_timestamp(scene: Scene) -> None:
     await second.finish()
 
 
-async def test_follow_delivers_the_backlog_in_order_and_then_lines_as_they_arrive(scene: Scene) -> None:
+async def test_follow_delivers_the_backlog_in_order_and_then_lines_as_they_arrive(scene: LoggingService) -> None:
     one, two = await scene.worker("w1"), await scene.worker("w2")
     subscriber = scene.subscribe(follow=True)
     first, second = Publication(one, (await one.question()).id), Publication(two, (await two.question()).id)
@@ -243,7 +243,7 @@ async def test_follow_delivers_the_backlog_in_order_and_then_lines_as_they_arriv
     assert subscriber.warnings == []
 
 
-async def test_follow_with_until_ends_at_that_time(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follow_with_until_ends_at_that_time(scene: LoggingService, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscription, "_LAST_LINES", 0.2)
     one, two = await scene.worker("w1"), await scene.worker("w2")
     subscriber = scene.subscribe(follow=True, until=time.time() + 1)
@@ -258,7 +258,7 @@ async def test_follow_with_until_ends_at_that_time(scene: Scene, monkeypatch: py
     assert subscriber.warnings == []
 
 
-async def test_a_tasks_logs_are_requested_only_from_its_node(scene: Scene) -> None:
+async def test_a_tasks_logs_are_requested_only_from_its_node(scene: LoggingService) -> None:
     one, two = await scene.worker("w1"), await scene.worker("w2")
     subscriber = scene.subscribe([], ["t2"])
     publication = Publication(two, (await two.question()).id)
@@ -270,7 +270,7 @@ async def test_a_tasks_logs_are_requested_only_from_its_node(scene: Scene) -> No
     assert one.asked == []
 
 
-async def test_follow_includes_tasks_and_nodes_that_are_added_later(scene: Scene) -> None:
+async def test_follow_includes_tasks_and_nodes_that_are_added_later(scene: LoggingService) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe([], ["t1"], follow=True)
     await Publication(one, (await one.question()).id).send(line("t1", "only"))
@@ -289,7 +289,7 @@ async def test_follow_includes_tasks_and_nodes_that_are_added_later(scene: Scene
     assert subscriber.lines == ["only"]
 
 
-async def test_workers_are_notified_when_a_subscriber_disconnects(scene: Scene) -> None:
+async def test_workers_are_notified_when_a_subscriber_disconnects(scene: LoggingService) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe(follow=True)
     id = (await one.question()).id
@@ -304,7 +304,7 @@ async def test_workers_are_notified_when_a_subscriber_disconnects(scene: Scene) 
     await publication.finish()
 
 
-async def test_follow_ends_when_the_followed_task_ends(scene: Scene) -> None:
+async def test_follow_ends_when_the_followed_task_ends(scene: LoggingService) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe([], ["t1"], follow=True)
     publication = Publication(one, (await one.question()).id)
@@ -316,7 +316,7 @@ async def test_follow_ends_when_the_followed_task_ends(scene: Scene) -> None:
     assert subscriber.lines == ["a", "last words"]
 
 
-async def test_a_worker_that_closed_its_log_stream_is_asked_for_the_logs_of_a_new_task(scene: Scene) -> None:
+async def test_a_worker_that_closed_its_log_stream_is_asked_for_the_logs_of_a_new_task(scene: LoggingService) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe(follow=True)
     first = Publication(one, (await one.question()).id)
@@ -334,7 +334,7 @@ async def test_a_worker_that_closed_its_log_stream_is_asked_for_the_logs_of_a_ne
     assert subscriber.lines == ["a", "b"]
 
 
-async def test_a_reconnected_worker_resumes_after_its_last_line(scene: Scene) -> None:
+async def test_a_reconnected_worker_resumes_after_its_last_line(scene: LoggingService) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe(follow=True, tail=10)
     id = (await one.question()).id
@@ -352,7 +352,7 @@ async def test_a_reconnected_worker_resumes_after_its_last_line(scene: Scene) ->
     await subscriber.until(lines=2)
 
 
-async def test_down_or_removed_nodes_cause_an_immediate_warning(scene: Scene) -> None:
+async def test_down_or_removed_nodes_cause_an_immediate_warning(scene: LoggingService) -> None:
     def down(node: Node) -> None:
         node.status.state = NodeState.NODE_STATE_DOWN
 
@@ -375,7 +375,7 @@ async def test_down_or_removed_nodes_cause_an_immediate_warning(scene: Scene) ->
     assert gone.warnings == ["node w2 was removed from the cluster: lines are missing"]
 
 
-async def test_unresponsive_nodes_time_out_with_a_warning(hasty: Scene) -> None:
+async def test_unresponsive_nodes_time_out_with_a_warning(hasty: LoggingService) -> None:
     # w2 never listens for subscriptions. w1 listens but publishes nothing.
     one = await hasty.worker("w1")
     subscriber = hasty.subscribe()
@@ -394,7 +394,7 @@ async def test_unresponsive_nodes_time_out_with_a_warning(hasty: Scene) -> None:
     assert one.asked[-1].options.follow
 
 
-async def test_a_subscriber_that_does_not_read_applies_backpressure_to_workers(scene: Scene) -> None:
+async def test_a_subscriber_that_does_not_read_applies_backpressure_to_workers(scene: LoggingService) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe([], ["t1"], reads=False)
     publication = Publication(one, (await one.question()).id)
@@ -426,7 +426,7 @@ async def test_a_subscriber_that_does_not_read_applies_backpressure_to_workers(s
     assert lines == 18_000
 
 
-async def test_a_worker_can_publish_only_the_requested_logs_of_its_own_tasks(scene: Scene) -> None:
+async def test_a_worker_can_publish_only_the_requested_logs_of_its_own_tasks(scene: LoggingService) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe([], ["t1"])
     id = (await one.question()).id
@@ -445,7 +445,7 @@ async def test_a_worker_can_publish_only_the_requested_logs_of_its_own_tasks(sce
     other.call.cancel()
 
 
-async def test_losing_leadership_ends_all_log_streams(scene: Scene) -> None:
+async def test_losing_leadership_ends_all_log_streams(scene: LoggingService) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe(follow=True)
     await one.question()
@@ -470,13 +470,18 @@ async def test_losing_leadership_ends_all_log_streams(scene: Scene) -> None:
     ],
 )
 async def test_invalid_subscriptions_are_refused(
-    scene: Scene, services: list[str], tasks: list[str], options: dict[str, Any], error: type[FlotaError], text: str
+    scene: LoggingService,
+    services: list[str],
+    tasks: list[str],
+    options: dict[str, Any],
+    error: type[FlotaError],
+    text: str,
 ) -> None:
     with pytest.raises(error, match=text):
         await scene.subscribe(services, tasks, **options).end()
 
 
-async def test_an_access_log_must_be_enabled_and_is_requested_from_all_nodes(scene: Scene) -> None:
+async def test_an_access_log_must_be_enabled_and_is_requested_from_all_nodes(scene: LoggingService) -> None:
     with pytest.raises(FailedPrecondition, match="service web has no access log: flota service update --access-log"):
         await scene.subscribe(access=True).end()
     quiet = Service(id="quiet")
@@ -495,7 +500,7 @@ async def test_an_access_log_must_be_enabled_and_is_requested_from_all_nodes(sce
     assert sorted(subscriber.lines) == ["w1\n", "w2\n"]
 
 
-async def test_invalid_and_oversized_searches_are_refused(scene: Scene) -> None:
+async def test_invalid_and_oversized_searches_are_refused(scene: LoggingService) -> None:
     for search, said in (
         ({"texts": ["("], "regex": True}, "RE2's syntax"),
         ({"texts": ["a"] * 21}, "1 to 20"),

@@ -10,7 +10,7 @@ import pytest
 
 from flota.v1.tasks_pb2 import AnswerMessage, ListenCallsRequest
 from flota.v1.tasks_pb2_grpc import NodeCallsStub
-from tests.unit.manager.dispatcher.swarm import TIMEOUT, Swarm
+from tests.unit.manager.dispatcher.swarm import TIMEOUT, DispatcherSwarm
 
 
 async def only(request: bytes) -> AsyncIterator[bytes]:
@@ -18,7 +18,7 @@ async def only(request: bytes) -> AsyncIterator[bytes]:
 
 
 async def test_a_new_listen_stream_receives_only_the_unanswered_calls(tmp_path: Path) -> None:
-    async with Swarm(tmp_path).serving() as swarm, asyncio.timeout(TIMEOUT):
+    async with DispatcherSwarm(tmp_path).serving() as swarm, asyncio.timeout(TIMEOUT):
         stub: Any = NodeCallsStub((await swarm.node("w1")).channel)
         former = stub.ListenCalls(ListenCallsRequest())
         answers = swarm.node_calls.call("w1", "/flota.v1.Tasks/Top", only(b"question"))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.task_status import note_start
 from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
@@ -211,14 +211,14 @@ def test_the_monitor_time_is_longer_than_the_delay() -> None:
     service = Service()
     service.spec.update.delay.seconds = 7
     service.spec.update.monitor.seconds = 5
-    assert Plan.of(service).monitor == 8
+    assert UpdatePlan.of(service).monitor == 8
     service.spec.update.monitor.seconds = 9
-    assert Plan.of(service).monitor == 9
+    assert UpdatePlan.of(service).monitor == 9
     service.spec.update.monitor.seconds = 0
-    assert Plan.of(service).monitor == 0
+    assert UpdatePlan.of(service).monitor == 0
     service.spec.update.ClearField("monitor")
     service.spec.update.delay.seconds = 0
-    assert Plan.of(service).monitor == 5
+    assert UpdatePlan.of(service).monitor == 5
 
 
 def test_a_paused_update_is_superseded_by_a_new_spec() -> None:

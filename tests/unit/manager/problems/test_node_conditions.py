@@ -10,11 +10,11 @@ from flota.manager.problems.evaluator import Evaluator
 from flota.manager.problems.model import CRITICAL, WARNING, Undecided, View
 from flota.v1.objects_pb2 import Node, NodeCondition, Service, Task
 from flota.v1.types_pb2 import NodePressure, NodeState
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.problems.support import found
 
 
-class Swarm(Cluster):
+class ReportingNodes(ControlPlane):
     async def report(self, hostname, *conditions, state=NodeState.NODE_STATE_READY, **fields):
         node = Node.FromString(self.node(hostname).SerializeToString())
         node.status.state = state
@@ -40,7 +40,7 @@ class Swarm(Cluster):
 
 @pytest.fixture
 async def swarm():
-    made = Swarm()
+    made = ReportingNodes()
     await made.begin()
     for name in ("w1", "w2", "w3"):
         await made.add_node(name)

@@ -11,7 +11,7 @@ from flota.client.errors import ClientError
 from flota.v1.objects_pb2 import Service
 from flota.v1.problems_pb2 import Problem
 from flota.v1.types_pb2 import NodeTunnels, OnLoss
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.problems.support import found
 
 CODES = ("protection-volumes", "protection-tunnels")
@@ -26,7 +26,7 @@ async def change(cluster, level=5, **settings):
 
 
 async def upgraded(level=5):
-    cluster = Cluster()
+    cluster = ControlPlane()
     await cluster.begin()
     await change(cluster, level, volume_on_loss=0, node_tunnels=0)
     return cluster

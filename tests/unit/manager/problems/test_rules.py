@@ -20,14 +20,14 @@ from flota.v1.objects_pb2 import Service, Task, VolumeHome
 from flota.v1.problems_pb2 import Acknowledgement
 from flota.v1.stack_pb2 import StackRun
 from flota.v1.types_pb2 import NodeRole, NodeState, TaskState
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.problems.support import found
 
 MANAGER = NodeRole.NODE_ROLE_MANAGER
 RUNNING, FAILED, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_SHUTDOWN
 
 
-class Swarm(Cluster):
+class EditableSwarm(ControlPlane):
     async def change(self, thing, text):
         changed = Merge(text, type(thing).FromString(thing.SerializeToString()))
         await self.put(changed)
@@ -47,7 +47,7 @@ class Swarm(Cluster):
 
 @pytest.fixture
 async def swarm():
-    made = Swarm()
+    made = EditableSwarm()
     await made.begin()
     return made
 

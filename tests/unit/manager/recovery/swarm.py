@@ -34,13 +34,13 @@ from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import TaskState
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.problems.support import found
 
 SNAPSHOT = BackupSnapshot(id="abc", size_bytes=1, node="w1")
 
 
-class Swarm(Cluster):
+class RecoverySwarm(ControlPlane):
     """A cluster with the backup target `nas`. It also fakes the nodes' responses."""
 
     def __init__(self):
@@ -132,7 +132,7 @@ class Swarm(Cluster):
 
 def in_virtual_time(test):
     async def main():
-        swarm = Swarm()
+        swarm = RecoverySwarm()
         await swarm.prepare()
         await swarm.add_node("w1")
         await test(swarm)

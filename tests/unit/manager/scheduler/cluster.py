@@ -23,7 +23,7 @@ def node(name: str, cpus: float = 8, memory: int = 16, **labels: str) -> Node:
     return made
 
 
-class Cluster:
+class SchedulerNodes:
     """A set of nodes and the tasks placed on them."""
 
     def __init__(self, *nodes: Node) -> None:

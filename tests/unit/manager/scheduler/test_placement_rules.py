@@ -14,7 +14,7 @@ from flota.v1.network_devices import MAX_DEVICES, has_device, reported
 from flota.v1.objects_pb2 import Cluster as StoredCluster
 from flota.v1.objects_pb2 import Network, Node, Task
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, NodeTunnels
-from tests.unit.manager.scheduler.cluster import GIB, Cluster, node
+from tests.unit.manager.scheduler.cluster import GIB, SchedulerNodes, node
 
 # Filters.
 
@@ -32,7 +32,7 @@ def test_only_nodes_that_are_ready_and_active_are_used() -> None:
     down.status.state = NodeState.NODE_STATE_DOWN
     paused.spec.availability = NodeAvailability.NODE_AVAILABILITY_PAUSE
     drained.spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
-    cluster = Cluster(down, paused, drained, node("good"))
+    cluster = SchedulerNodes(down, paused, drained, node("good"))
     cluster.place(4)
     assert cluster.on() == {"good": 4}
 
@@ -40,7 +40,7 @@ def test_only_nodes_that_are_ready_and_active_are_used() -> None:
 def test_a_node_under_resource_pressure_gets_no_new_tasks() -> None:
     full = node("full")
     full.description.pressures.append(NodePressure.NODE_PRESSURE_DISK)
-    cluster = Cluster(full, node("good"))
+    cluster = SchedulerNodes(full, node("good"))
     cluster.place(4)
     assert cluster.on() == {"good": 4}
     demand, info = Demand(service_id="web"), cluster.set.nodes["full"]
@@ -52,12 +52,12 @@ def test_a_node_under_resource_pressure_gets_no_new_tasks() -> None:
 def test_only_a_task_that_ignores_pressure_is_placed_on_a_full_node() -> None:
     full = node("full")
     full.description.pressures.append(NodePressure.NODE_PRESSURE_DISK)
-    cluster = Cluster(full)
+    cluster = SchedulerNodes(full)
     assert [len(cluster.place(1, despite_pressure=one).placed) for one in (False, True, False)] == [0, 1, 0]
 
 
 def test_reservations_never_exceed_a_nodes_capacity() -> None:
-    cluster = Cluster(node("a", cpus=2), node("b", cpus=1))
+    cluster = SchedulerNodes(node("a", cpus=2), node("b", cpus=1))
     outcome = cluster.place(4, cpu=10**9)
     assert cluster.on() == {"a": 2, "b": 1}
     assert [why for _, why in outcome.unplaced] == ["no suitable node (insufficient resources on 2 nodes)"]
@@ -67,12 +67,12 @@ def test_reservations_never_exceed_a_nodes_capacity() -> None:
 def test_the_system_reserve_is_not_available_to_tasks() -> None:
     small = node("a", memory=4)
     small.description.system_reserve_bytes = 1
-    assert len(Cluster(small).place(4, memory=GIB).placed) == 3
+    assert len(SchedulerNodes(small).place(4, memory=GIB).placed) == 3
 
 
 @pytest.mark.parametrize("demand", [{}, {"memory": 1}, {"binpack": True, "memory": 1}, {"apart": ("db",)}])
 def test_max_replicas_per_node_defaults_to_500(demand: dict[str, object]) -> None:
-    cluster = Cluster(node("a"), node("b"))
+    cluster = SchedulerNodes(node("a"), node("b"))
     for count in (1001, 1):
         assert [why for _, why in cluster.place(count, **demand).unplaced] == [
             "no suitable node (2 nodes have 500 of its replicas, the default of --replicas-max-per-node)"
@@ -86,7 +86,7 @@ def test_generic_resources_are_counted_or_named() -> None:
     counted.description.resources.generic.add(kind="gpu", count=2)
     for name in ("g1", "g2", "g3"):
         named.description.resources.generic.add(kind="gpu", name=name)
-    cluster = Cluster(counted, named)
+    cluster = SchedulerNodes(counted, named)
     outcome = cluster.place(3, generic=(("gpu", 2),))
     assert cluster.on() == {"counted": 1, "named": 1}
     given_ = {info.id: [(each.name, each.count) for each in generic] for _, info, generic, _ in outcome.placed}
@@ -99,7 +99,7 @@ def test_requesting_all_of_a_generic_resource_needs_a_node_where_none_is_in_use(
     counted.description.resources.generic.add(kind="gpu", count=2)
     for name in ("g1", "g2", "g3"):
         named.description.resources.generic.add(kind="gpu", name=name)
-    cluster = Cluster(counted, named, none)
+    cluster = SchedulerNodes(counted, named, none)
     cluster.place(1, service_id="one", generic=(("gpu", 1),), constraints=("node.id==named",))
     outcome = cluster.place(2, generic=(("gpu", ALL_OF_NODE),))
     assert [(info.id, generic[0].count) for _, info, generic, _ in outcome.placed] == [("counted", 2)]
@@ -107,7 +107,7 @@ def test_requesting_all_of_a_generic_resource_needs_a_node_where_none_is_in_use(
 
 
 def test_a_host_port_is_used_once_on_a_node() -> None:
-    cluster = Cluster(node("a"), node("b"))
+    cluster = SchedulerNodes(node("a"), node("b"))
     outcome = cluster.place(3, ports=((0, 8080),))
     assert cluster.on() == {"a": 1, "b": 1}
     assert outcome.unplaced[0][1] == "no suitable node (host-mode port already in use on 2 nodes)"
@@ -116,7 +116,7 @@ def test_a_host_port_is_used_once_on_a_node() -> None:
 
 
 def test_max_replicas_per_node() -> None:
-    cluster = Cluster(node("a"), node("b"))
+    cluster = SchedulerNodes(node("a"), node("b"))
     outcome = cluster.place(5, max_replicas=2)
     assert cluster.on() == {"a": 2, "b": 2}
     assert outcome.unplaced[0][1] == "no suitable node (max replicas per node limit exceed)"
@@ -132,13 +132,13 @@ def test_max_replicas_per_node() -> None:
     ],
 )  # fmt: skip
 def test_a_node_must_match_one_of_the_images_platforms(platforms: tuple[tuple[str, str], ...], fits: bool) -> None:
-    assert bool(Cluster(node("a")).place(platforms=platforms).placed) == fits
+    assert bool(SchedulerNodes(node("a")).place(platforms=platforms).placed) == fits
 
 
 def test_explain_counts_each_nodes_first_refusal_and_sorts_by_frequency() -> None:
     down = node("down")
     down.status.state = NodeState.NODE_STATE_DOWN
-    cluster = Cluster(down, node("a", cpus=1), node("b", cpus=1), node("c", zone="east"))
+    cluster = SchedulerNodes(down, node("a", cpus=1), node("b", cpus=1), node("c", zone="east"))
     demand = Demand(service_id="web", cpu=2 * 10**9, constraints=("node.labels.zone==west",))
     assert explain(demand, cluster.set.nodes.values(), cluster.set) == (
         "no suitable node (insufficient resources on 2 nodes; 1 node not available for new tasks; "
@@ -147,7 +147,7 @@ def test_explain_counts_each_nodes_first_refusal_and_sorts_by_frequency() -> Non
 
 
 def test_every_refusal_of_a_node_has_its_reason() -> None:
-    cluster = Cluster(node("a", cpus=1, zone="east"))
+    cluster = SchedulerNodes(node("a", cpus=1, zone="east"))
     demand = Demand(service_id="web", cpu=2 * 10**9, constraints=("node.labels.zone==west", "node.role==worker"))
     info = cluster.set.nodes["a"]
     assert [(one.name, one.reason(demand, info, cluster.set)) for one in refusals(demand, info, cluster.set)] == [
@@ -188,7 +188,7 @@ def test_malformed_constraints_are_refused(expression: str) -> None:
 
 
 def test_nodes_are_ranked_by_tasks_of_the_service_then_by_total_tasks() -> None:
-    cluster = Cluster(node("a"), node("b"), node("c"))
+    cluster = SchedulerNodes(node("a"), node("b"), node("c"))
     cluster.put("a", 1)
     cluster.put("b", 5, service="other")
     cluster.place(1)
@@ -201,14 +201,14 @@ def test_nodes_are_ranked_by_tasks_of_the_service_then_by_total_tasks() -> None:
 
 
 def test_tasks_are_spread_evenly_over_label_values_and_a_missing_label_is_one_value() -> None:
-    cluster = Cluster(node("e1", zone="east"), node("e2", zone="east"), node("e3", zone="east"),
+    cluster = SchedulerNodes(node("e1", zone="east"), node("e2", zone="east"), node("e3", zone="east"),
                       node("w1", zone="west"), node("n1"))  # fmt: skip
     cluster.place(9, preferences=("node.labels.zone",))
     assert cluster.on() == {"e1": 1, "e2": 1, "e3": 1, "w1": 3, "n1": 3}
 
 
 def test_spread_preferences_are_applied_hierarchically() -> None:
-    cluster = Cluster(node("a", zone="z1", rack="r1"), node("b", zone="z1", rack="r1"),
+    cluster = SchedulerNodes(node("a", zone="z1", rack="r1"), node("b", zone="z1", rack="r1"),
                       node("c", zone="z1", rack="r2"), node("d", zone="z2", rack="r3"))  # fmt: skip
     cluster.place(8, preferences=("node.labels.zone", "node.labels.rack"))
     assert cluster.on() == {"a": 1, "b": 1, "c": 2, "d": 4}
@@ -217,7 +217,7 @@ def test_spread_preferences_are_applied_hierarchically() -> None:
 def test_spread_counts_tasks_on_paused_nodes_and_overflows_from_a_full_zone() -> None:
     paused = node("e1", zone="east")
     paused.spec.availability = NodeAvailability.NODE_AVAILABILITY_PAUSE
-    cluster = Cluster(paused, node("e2", zone="east", cpus=1), node("w1", zone="west"))
+    cluster = SchedulerNodes(paused, node("e2", zone="east", cpus=1), node("w1", zone="west"))
     cluster.put("e1", 2)
     cluster.place(2, preferences=("node.labels.zone",), cpu=10**9)
     assert cluster.on() == {"e1": 2, "w1": 2}
@@ -229,7 +229,7 @@ def test_spread_counts_tasks_on_paused_nodes_and_overflows_from_a_full_zone() ->
 
 
 def test_binpack_prefers_the_fullest_node_with_free_capacity() -> None:
-    cluster = Cluster(node("a", cpus=4), node("b", cpus=4), node("c", cpus=4))
+    cluster = SchedulerNodes(node("a", cpus=4), node("b", cpus=4), node("c", cpus=4))
     cluster.put("b", 1, service="other", cpu=10**9)
     cluster.place(5, binpack=True, cpu=10**9)
     assert cluster.on()["b"] == 3
@@ -267,7 +267,7 @@ def test_a_node_without_required_tunnels_takes_no_task_of_an_unencrypted_network
     for number, one in enumerate(nodes):
         one.meta.created_at.seconds, one.status.address = number, f"203.0.113.{number}"
     nodes[2].description.reach.key.port, nodes[3].status.address = 51822, "10.0.0.3"
-    cluster, stored = Cluster(*nodes), StoredCluster()
+    cluster, stored = SchedulerNodes(*nodes), StoredCluster()
     stored.spec.node_tunnels = NodeTunnels.NODE_TUNNELS_REQUIRED
     cluster.set.put_cluster(stored)
     cluster.place(4, service_id="secret")
@@ -292,7 +292,7 @@ def test_tasks_of_unencrypted_networks_prefer_the_connected_nodes_with_most_task
         one.meta.created_at.seconds, one.status.address = number, f"203.0.113.{number}"
         one.description.reach.key.port = 51822
     nodes[0].meta.created_at.seconds, nodes[0].status.address = 1, address
-    cluster, stored = Cluster(*nodes), StoredCluster()
+    cluster, stored = SchedulerNodes(*nodes), StoredCluster()
     stored.spec.node_tunnels = NodeTunnels.NODE_TUNNELS_REQUIRED
     cluster.set.put_cluster(stored)
     cluster.place(service_id="db", plain_networks=True, constraints=(f"node.hostname=={busy}",))
@@ -306,7 +306,7 @@ def test_tasks_of_unencrypted_networks_prefer_the_connected_nodes_with_most_task
 def test_a_task_with_volume_copies_avoids_older_workers() -> None:
     old, new = node("old"), node("new")
     new.description.copies_volumes = True
-    cluster = Cluster(old, new)
+    cluster = SchedulerNodes(old, new)
     cluster.place(2, service_id="plain")
     cluster.place(2, copies=True)
     assert cluster.on() == {"new": 2}
@@ -318,7 +318,7 @@ def test_a_task_with_volume_copies_avoids_older_workers() -> None:
 def test_a_task_with_a_network_policy_avoids_older_workers(text: str) -> None:
     old, new = node("old"), node("new")
     new.description.enforces_policy = True
-    cluster = Cluster(old, new)
+    cluster = SchedulerNodes(old, new)
     cluster.place(2, service_id="plain")
     cluster.place(2, policy=Demand.of(text_format.Parse(text, Task())).policy)
     assert cluster.on() == {"new": 2}
@@ -338,7 +338,7 @@ def test_a_task_with_a_network_policy_avoids_older_workers(text: str) -> None:
 def test_a_task_with_a_newer_container_setting_avoids_older_workers(text: str) -> None:
     old, new = node("old"), node("new")
     old.description.engine.version = "0.2.0"
-    cluster = Cluster(old, new)
+    cluster = SchedulerNodes(old, new)
     cluster.place(2, service_id="plain")
     demand = Demand.of(text_format.Parse(f"spec {{ container {{ {text} }} }}", Task()))
     cluster.place(2, feature=demand.feature)
@@ -354,10 +354,10 @@ def test_macvlan_tasks_go_to_nodes_that_have_the_parent_device_or_report_no_devi
     demand = Demand.of(task, SPREAD, {"lan": lan, "other": Network(id="other")}.get)
     assert demand.devices == ("eth1",)
 
-    cluster = Cluster(with_devices("a", "eth0", "lo"), with_devices("b", "eth0", "eth1", "lo"), node("older"))
+    cluster = SchedulerNodes(with_devices("a", "eth0", "lo"), with_devices("b", "eth0", "eth1", "lo"), node("older"))
     cluster.place(4, devices=demand.devices)
     assert cluster.on() == {"b": 2, "older": 2}
-    cluster = Cluster(with_devices("a", "eth0", "lo"), with_devices("b", "lo"))
+    cluster = SchedulerNodes(with_devices("a", "eth0", "lo"), with_devices("b", "lo"))
     [(_, why)] = cluster.place(devices=demand.devices).unplaced
     assert why == "no suitable node (no device eth1 on 2 nodes)"
     [refusal] = refusals(demand, cluster.set.nodes["a"], cluster.set)
@@ -389,7 +389,7 @@ def test_a_node_with_too_many_devices_reports_none() -> None:
 
 
 def test_affinity_and_anti_affinity_are_checked_for_every_task_of_a_group() -> None:
-    cluster = Cluster(node("a"), node("b"), node("c"))
+    cluster = SchedulerNodes(node("a"), node("b"), node("c"))
     cluster.put("a", 1, service="db")
     cluster.place(4, apart=("db",))
     assert cluster.on() == {"b": 2, "c": 2}
@@ -411,7 +411,7 @@ def test_no_node_is_overcommitted_and_unplaced_tasks_fit_nowhere(
     cpus: list[int], zones: list[str], groups: list[tuple[int, int, bool, bool, int]]
 ) -> None:
     nodes = [node(f"n{at}", cpus=many, zone=zone) for at, (many, zone) in enumerate(zip(cpus, zones, strict=False))]
-    cluster = Cluster(*nodes)
+    cluster = SchedulerNodes(*nodes)
     for number, (count, cpu, spread, binpack, most) in enumerate(groups):
         demand = Demand(
             service_id=f"s{number}", version=1, cpu=cpu * 10**9, max_replicas=most, binpack=binpack,

@@ -16,7 +16,7 @@ from flota.manager.scheduler.priority import Priorities
 from flota.manager.store import Store
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
-from tests.unit.manager.scheduler.cluster import GIB, Cluster, node
+from tests.unit.manager.scheduler.cluster import GIB, SchedulerNodes, node
 
 MIB = 1 << 20
 ZONE = ("node.labels.zone",)
@@ -42,7 +42,7 @@ def best(cluster, now=100, **demand):
 
 
 def test_one_early_failure_outranks_the_spread_for_five_minutes_and_one_version():
-    cluster = Cluster(node("bad", zone="east"), node("good", zone="west"))
+    cluster = SchedulerNodes(node("bad", zone="east"), node("good", zone="west"))
     cluster.put("good", 10)
     fail(cluster, "bad")
     cluster.set.failures.purge(100 + FAILURES_COUNT_FOR)
@@ -54,14 +54,14 @@ def test_one_early_failure_outranks_the_spread_for_five_minutes_and_one_version(
 
 @pytest.mark.parametrize("fields", [{"interrupted": True}, {"lost": True}, {"kind": Task.KIND_RUN, "one_off": {}}])
 def test_unwanted_lost_and_one_off_tasks_are_no_failures_of_their_node(fields):
-    cluster = Cluster(node("a"), node("b"))
+    cluster = SchedulerNodes(node("a"), node("b"))
     cluster.put("b", service="other")
     fail(cluster, "a", 5, **fields)
     assert best(cluster) == "a"
 
 
 def test_one_crash_of_a_stable_task_outranks_the_load_and_a_second_the_spread():
-    cluster = Cluster(node("a"), node("b"))
+    cluster = SchedulerNodes(node("a"), node("b"))
     cluster.put("b", 5, service="other")
     fail(cluster, "a", ran=60)
     assert best(cluster) == "b"
@@ -73,7 +73,7 @@ def test_one_crash_of_a_stable_task_outranks_the_load_and_a_second_the_spread():
 
 @pytest.mark.parametrize(("failures", "expected"), [(4, "a"), (5, "b")])
 def test_a_service_that_fails_everywhere_stays_spread_unless_one_node_stands_out(failures, expected):
-    cluster = Cluster(node("a"), node("b"))
+    cluster = SchedulerNodes(node("a"), node("b"))
     cluster.put("b")
     fail(cluster, "b", 2)
     fail(cluster, "a", failures)
@@ -82,7 +82,9 @@ def test_a_service_that_fails_everywhere_stays_spread_unless_one_node_stands_out
 
 @pytest.mark.parametrize("preferences", [(), ZONE])
 def test_single_replicas_fill_nodes_in_proportion_to_their_size(preferences):
-    cluster = Cluster(node("a", memory=2, zone="a"), node("b", memory=4, zone="b"), node("c", memory=6, zone="c"))
+    cluster = SchedulerNodes(
+        node("a", memory=2, zone="a"), node("b", memory=4, zone="b"), node("c", memory=6, zone="c")
+    )
     for number in range(12):
         cluster.place(service_id=f"s{number}", preferences=preferences, is_single=True)
     assert [info.active for info in cluster.set.nodes.values()] == [2, 4, 6]
@@ -100,7 +102,7 @@ def test_single_replicas_fill_nodes_in_proportion_to_their_size(preferences):
     ],
 )
 def test_a_task_counts_by_its_usage_else_by_its_limit_and_at_least_by_its_reservation(demand, seen, expected):
-    cluster = Cluster(node("a"), node("b"))
+    cluster = SchedulerNodes(node("a"), node("b"))
     cluster.put("a", service="db", **demand)
     cluster.put("b", 3, service="small")
     measure(cluster, **seen)
@@ -111,7 +113,7 @@ def test_a_task_counts_by_its_usage_else_by_its_limit_and_at_least_by_its_reserv
 
 
 def test_a_node_without_the_measured_memory_comes_last_but_leaves_no_task_pending():
-    cluster = Cluster(node("small", memory=1), node("large"))
+    cluster = SchedulerNodes(node("small", memory=1), node("large"))
     cluster.put("large")
     assert best(cluster, memory_limit=2 * GIB) == "small"
     measure(cluster, web=GIB)
@@ -125,7 +127,7 @@ def test_a_node_without_the_measured_memory_comes_last_but_leaves_no_task_pendin
 
 @pytest.mark.parametrize(("available", "expected"), [(8 * GIB - 900 * MIB, "a"), (2 * GIB, "b")])
 def test_memory_that_other_programs_use_counts_but_its_noise_does_not(available, expected):
-    cluster, usage = Cluster(node("a"), node("b")), MemoryUsage()
+    cluster, usage = SchedulerNodes(node("a"), node("b")), MemoryUsage()
     cluster.put("b", service="other")
     usage.report("a", 16 * GIB, available, [], 0)
     usage.report("b", 16 * GIB, 8 * GIB + MIB, [], 0)
@@ -134,21 +136,21 @@ def test_memory_that_other_programs_use_counts_but_its_noise_does_not(available,
 
 
 def test_a_node_that_is_too_small_is_worse_than_one_with_failures():
-    cluster = Cluster(node("small", memory=1), node("large"))
+    cluster = SchedulerNodes(node("small", memory=1), node("large"))
     measure(cluster, web=2 * GIB)
     fail(cluster, "large", 5)
     assert best(cluster) == "large"
 
 
 def test_an_unmeasured_task_does_not_move_to_a_node_below_its_limit():
-    cluster = Cluster(node("small", memory=1), node("large"))
+    cluster = SchedulerNodes(node("small", memory=1), node("large"))
     cluster.put("large")
     group = Group(Demand("web", memory_limit=2 * GIB), ["new"], {"new": "large"})
     assert cluster.placement.best(group, 0).id == "large"
 
 
 def test_a_limit_above_every_nodes_memory_does_not_keep_a_task_where_it_fails():
-    cluster = Cluster(node("bad", memory=1), node("good", memory=1))
+    cluster = SchedulerNodes(node("bad", memory=1), node("good", memory=1))
     cluster.put("good")
     fail(cluster, "bad")
     group = Group(Demand("web", VERSION, memory_limit=2 * GIB), ["new"], {"new": "bad"})
@@ -157,7 +159,7 @@ def test_a_limit_above_every_nodes_memory_does_not_keep_a_task_where_it_fails():
 
 @pytest.mark.parametrize(("tasks_on_b", "preferences", "expected"), [(12, (), "c"), (12, ZONE, "b"), (20, ZONE, "c")])
 def test_a_single_replica_avoids_the_others_unless_a_node_gets_too_full(tasks_on_b, preferences, expected):
-    cluster = Cluster(node("a", zone="x"), node("b", zone="y"), node("c", zone="x"))
+    cluster = SchedulerNodes(node("a", zone="x"), node("b", zone="y"), node("c", zone="x"))
     for name, count in (("a", 9), ("b", tasks_on_b), ("c", 11)):
         cluster.put(name, count, service="replicated")
     cluster.put("a", service="single")
@@ -172,7 +174,7 @@ def test_a_single_replica_avoids_the_others_unless_a_node_gets_too_full(tasks_on
 
 @pytest.mark.parametrize(("size", "expected"), [({"cpu": 10**8}, "b"), ({"memory_limit": 1400 * MIB}, "a")])
 def test_single_replicas_also_avoid_each_other_if_cpus_decide_the_load_but_overfill_no_node(size, expected):
-    cluster = Cluster(node("a"), node("b"))
+    cluster = SchedulerNodes(node("a"), node("b"))
     cluster.put("a", 9, service="replicated", **size)
     cluster.put("b", 11, service="replicated", **size)
     cluster.put("a", service="single", **size)
@@ -182,13 +184,13 @@ def test_single_replicas_also_avoid_each_other_if_cpus_decide_the_load_but_overf
 def test_tasks_spread_over_engine_labels_and_ignore_other_descriptors():
     nodes = [node(name) for name in "abc"]
     nodes[0].description.engine.labels["zone"] = "x"
-    cluster = Cluster(*nodes)
+    cluster = SchedulerNodes(*nodes)
     cluster.place(4, preferences=("node.id", "engine.labels.zone"))
     assert cluster.on() == {"a": 2, "b": 1, "c": 1}
 
 
 def test_a_service_that_was_only_scored_can_be_measured():
-    cluster = Cluster(node("small", memory=1), node("large"))
+    cluster = SchedulerNodes(node("small", memory=1), node("large"))
     cluster.put("large", 20, service="other")
     assert best(cluster) == "small"
     measure(cluster, web=2 * GIB)
@@ -196,26 +198,26 @@ def test_a_service_that_was_only_scored_can_be_measured():
 
 
 def test_a_single_replica_that_must_leave_its_node_counts_for_the_mean_load_of_the_others():
-    cluster = Cluster(node("a"), node("b"))
+    cluster = SchedulerNodes(node("a"), node("b"))
     cluster.put("a")
     scorer = cluster.placement.scorer(Demand("web", constraints=("node.id==b",), is_single=True), 0)
     assert scorer.score(cluster.set.nodes["b"]).singles == (0,)
 
 
 def test_each_fitting_node_is_counted_once_for_the_decision_log():
-    placed = Cluster(*map(node, "abc")).place(4).placed
+    placed = SchedulerNodes(*map(node, "abc")).place(4).placed
     assert [why for *_, why in placed] == [(3, 0, 0)] * 3 + [(3, 1, 1)]
 
 
 def test_binpacking_also_goes_by_reserved_memory():
-    cluster = Cluster(node("a"), node("b"))
+    cluster = SchedulerNodes(node("a"), node("b"))
     cluster.put("a", 2, service="small")
     cluster.put("b", service="db", memory=GIB)
     assert best(cluster, memory=GIB, binpack=True) == "b"
 
 
 def test_a_task_that_replaces_another_on_a_full_node_needs_no_more_memory():
-    cluster = Cluster(node("a", memory=1))
+    cluster = SchedulerNodes(node("a", memory=1))
     cluster.put("a", 2)
     measure(cluster, web=GIB)
     cluster.set.note_leaving("t1", True)
@@ -223,7 +225,7 @@ def test_a_task_that_replaces_another_on_a_full_node_needs_no_more_memory():
 
 
 def test_one_large_replica_does_not_make_the_nodes_of_the_small_ones_full():
-    cluster, usage = Cluster(node("small", memory=2), node("large")), MemoryUsage()
+    cluster, usage = SchedulerNodes(node("small", memory=2), node("large")), MemoryUsage()
     for name, used in (("small", 100 * MIB), ("large", 3 * GIB)):
         cluster.put(name, service="agent")
         usage.report(name, 0, 0, [("agent", used), ("web", 32 * MIB)], 0)
@@ -233,7 +235,7 @@ def test_one_large_replica_does_not_make_the_nodes_of_the_small_ones_full():
 
 
 def test_with_limited_restart_attempts_a_late_failure_counts_fully():
-    cluster, spec = Cluster(node("a"), node("b")), {"restart": {"max_attempts": 1}}
+    cluster, spec = SchedulerNodes(node("a"), node("b")), {"restart": {"max_attempts": 1}}
     cluster.put("b")
     fail(cluster, "a", ran=60, spec=spec)
     assert best(cluster, version=version_of(Task(spec=spec))) == "b"
@@ -249,21 +251,21 @@ def test_a_services_peak_counts_for_five_to_ten_minutes():
 
 @pytest.mark.parametrize("name", "abcd")
 def test_in_a_forced_update_the_former_node_wins_a_tie(name):
-    cluster = Cluster(*map(node, "abcd"))
+    cluster = SchedulerNodes(*map(node, "abcd"))
     cluster.put(name)
     cluster.set.note_leaving("t1", True)
     assert cluster.placement.best(Group(Demand("web"), ["new"], {"new": name}, afresh=True), 0).id == name
 
 
 def test_of_tasks_that_are_updated_together_only_those_move_that_improve_the_spread():
-    cluster = Cluster(*map(node, "abc"))
+    cluster = SchedulerNodes(*map(node, "abc"))
     former = {"1": "a", "2": "a", "3": "b"}
     outcome = cluster.placement.place([Group(Demand("web"), list(former), former)], 0)
     assert {task_id: info.id for task_id, info, *_ in outcome.placed} == {"1": "a", "2": "c", "3": "b"}
 
 
 def test_only_one_task_of_a_service_with_nothing_running_precedes_spare_replicas():
-    cluster = Cluster(node("a"))
+    cluster = SchedulerNodes(node("a"))
     cluster.put("a")
     slots = [("web", 2), ("api", 1), ("api", 2), ("agent", 0)]
     web, first, second, agent = tasks = [Task(service_id=name, slot=slot) for name, slot in slots]
@@ -271,7 +273,7 @@ def test_only_one_task_of_a_service_with_nothing_running_precedes_spare_replicas
 
 
 def test_only_services_on_a_circle_of_affinities_are_circular():
-    affinities = Affinities(Cluster().set)
+    affinities = Affinities(SchedulerNodes().set)
     for name, followed in ("ab", "bc", "ca", "da", "ee"):
         placement = {"constraints": [f"service.{followed}==same-node"]}
         affinities.note(Service(id=name, spec={"annotations": {"name": name}, "task": {"placement": placement}}))
@@ -284,7 +286,7 @@ def test_each_task_of_a_group_gets_the_fitting_node_with_the_best_score(rng):
     nodes = [
         node(name, rng.randint(1, 4), rng.randint(1, 4), zone=rng.choice("xy"), rack=rng.choice("xy")) for name in names
     ]
-    fast, slow = Cluster(*nodes), Cluster(*nodes)
+    fast, slow = SchedulerNodes(*nodes), SchedulerNodes(*nodes)
     failing, seen = rng.choices(names, k=rng.randint(0, 2)), rng.choice([0, GIB, 2 * GIB])
     for cluster in (fast, slow):
         measure(cluster, web=seen)

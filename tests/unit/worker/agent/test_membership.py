@@ -39,7 +39,7 @@ from flota.worker.agent.managers import Managers
 from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.reporter import Reporter
 from tests.addresses import free_address
-from tests.unit.manager.dispatcher.swarm import DISCONNECTED, DOWN, READY, RUNNING, Swarm, key_of, task
+from tests.unit.manager.dispatcher.swarm import DISCONNECTED, DOWN, READY, RUNNING, DispatcherSwarm, key_of, task
 from tests.unit.manager.dispatcher.wire import Wire
 
 TIMEOUT = 60.0
@@ -104,13 +104,13 @@ class Member:
 
 
 @pytest.fixture
-async def swarm(tmp_path: Path) -> AsyncIterator[Swarm]:
-    async with Swarm(tmp_path).serving() as swarm:
+async def swarm(tmp_path: Path) -> AsyncIterator[DispatcherSwarm]:
+    async with DispatcherSwarm(tmp_path).serving() as swarm:
         yield swarm
 
 
 @asynccontextmanager
-async def member(swarm: Swarm, *addresses: str) -> AsyncIterator[Member]:
+async def member(swarm: DispatcherSwarm, *addresses: str) -> AsyncIterator[Member]:
     await swarm.node("w1")
     one = Member(Identity(swarm._directory / "w1"), *(addresses or (swarm.address,)))
     try:
@@ -119,7 +119,7 @@ async def member(swarm: Swarm, *addresses: str) -> AsyncIterator[Member]:
         await one.close()
 
 
-async def test_a_worker_receives_its_assignments_and_their_changes(swarm: Swarm) -> None:
+async def test_a_worker_receives_its_assignments_and_their_changes(swarm: DispatcherSwarm) -> None:
     async with member(swarm) as one:
         await swarm.create(task("t1", "w1"))
         await one.taken.until(lambda: ("task", "t1") in one.taken.keys)
@@ -136,7 +136,7 @@ async def test_a_worker_receives_its_assignments_and_their_changes(swarm: Swarm)
     assert not one.membership.connected
 
 
-async def test_session_messages_reach_all_listeners(swarm: Swarm) -> None:
+async def test_session_messages_reach_all_listeners(swarm: DispatcherSwarm) -> None:
     async with member(swarm) as one:
         words = one.words.all()
         async with asyncio.timeout(TIMEOUT):
@@ -151,12 +151,12 @@ async def test_session_messages_reach_all_listeners(swarm: Swarm) -> None:
         assert await anext(one.words.all()) == second
 
 
-async def test_a_dead_manager_is_skipped(swarm: Swarm) -> None:
+async def test_a_dead_manager_is_skipped(swarm: DispatcherSwarm) -> None:
     async with member(swarm, "127.0.0.1:1", swarm.address, "127.0.0.1:2") as one:
         await one.taken.until(lambda: one.taken.completes > 0)
 
 
-async def test_a_worker_that_knows_only_a_dead_manager_falls_back_to_its_join_address(swarm: Swarm) -> None:
+async def test_a_worker_that_knows_only_a_dead_manager_falls_back_to_its_join_address(swarm: DispatcherSwarm) -> None:
     await swarm.node("w1")
     by_name = swarm.address.replace("127.0.0.1", "localhost")
     one = Member(Identity(swarm._directory / "w1"), "127.0.0.1:1", last_resort=[by_name])
@@ -166,7 +166,7 @@ async def test_a_worker_that_knows_only_a_dead_manager_falls_back_to_its_join_ad
         await one.close()
 
 
-async def test_a_new_leader_gets_a_session_and_the_pending_reports(swarm: Swarm) -> None:
+async def test_a_new_leader_gets_a_session_and_the_pending_reports(swarm: DispatcherSwarm) -> None:
     await swarm.create(task("t1", "w1"))
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
@@ -178,7 +178,7 @@ async def test_a_new_leader_gets_a_session_and_the_pending_reports(swarm: Swarm)
         assert ("task", "t1") in one.taken.keys
 
 
-async def test_a_session_is_resumed_after_a_broken_connection(swarm: Swarm) -> None:
+async def test_a_session_is_resumed_after_a_broken_connection(swarm: DispatcherSwarm) -> None:
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
         before = one.words.last
@@ -191,7 +191,7 @@ async def test_a_session_is_resumed_after_a_broken_connection(swarm: Swarm) -> N
         assert one.words.last.session_id == before.session_id
 
 
-async def test_an_expired_session_is_replaced(swarm: Swarm) -> None:
+async def test_an_expired_session_is_replaced(swarm: DispatcherSwarm) -> None:
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
         agent = swarm.agent("w1")
@@ -206,7 +206,7 @@ async def test_an_expired_session_is_replaced(swarm: Swarm) -> None:
             assert one.words.last.session_id != before.session_id
 
 
-async def test_a_removed_node_drops_all_its_assignments(swarm: Swarm) -> None:
+async def test_a_removed_node_drops_all_its_assignments(swarm: DispatcherSwarm) -> None:
     await swarm.create(task("t1", "w1"))
     async with member(swarm) as one:
         await one.taken.until(lambda: ("task", "t1") in one.taken.keys)
@@ -214,7 +214,7 @@ async def test_a_removed_node_drops_all_its_assignments(swarm: Swarm) -> None:
         await one.taken.until(lambda: one.taken.messages[-1] == (True, []))
 
 
-async def test_an_exception_in_one_component_does_not_affect_the_others(swarm: Swarm) -> None:
+async def test_an_exception_in_one_component_does_not_affect_the_others(swarm: DispatcherSwarm) -> None:
     await swarm.node("w1")
 
     class Broken:
@@ -238,7 +238,7 @@ async def test_an_exception_in_one_component_does_not_affect_the_others(swarm: S
         await one.close()
 
 
-async def test_leave_marks_the_node_down_and_stops_the_membership(swarm: Swarm) -> None:
+async def test_leave_marks_the_node_down_and_stops_the_membership(swarm: DispatcherSwarm) -> None:
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
         await one.membership.leave()
@@ -248,7 +248,7 @@ async def test_leave_marks_the_node_down_and_stops_the_membership(swarm: Swarm) 
         assert not one.membership.connected
 
 
-async def test_an_announced_restart_is_not_undone_by_a_new_session(swarm: Swarm) -> None:
+async def test_an_announced_restart_is_not_undone_by_a_new_session(swarm: DispatcherSwarm) -> None:
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
         await one.membership.announce_restart()
@@ -257,7 +257,7 @@ async def test_an_announced_restart_is_not_undone_by_a_new_session(swarm: Swarm)
         assert is_restarting(swarm.store.nodes.get("w1"))
 
 
-async def test_an_unresponsive_manager_does_not_delay_connecting_to_another(swarm: Swarm) -> None:
+async def test_an_unresponsive_manager_does_not_delay_connecting_to_another(swarm: DispatcherSwarm) -> None:
     await swarm.node("w1")
     identity, given_up = Identity(swarm._directory / "w1"), []
     with socket.create_server(("127.0.0.1", 0)) as mute:
@@ -269,14 +269,14 @@ async def test_an_unresponsive_manager_does_not_delay_connecting_to_another(swar
     assert (link.address, given_up) == (swarm.address, [])
 
 
-async def test_leave_finishes_when_no_manager_is_reachable(swarm: Swarm) -> None:
+async def test_leave_finishes_when_no_manager_is_reachable(swarm: DispatcherSwarm) -> None:
     async with member(swarm, "127.0.0.1:1") as one:
         await one.membership.leave()
         async with asyncio.timeout(TIMEOUT):
             await one.running
 
 
-def _state(swarm: Swarm, task_id: str) -> TaskState.ValueType:
+def _state(swarm: DispatcherSwarm, task_id: str) -> TaskState.ValueType:
     stored = swarm.store.tasks.get(task_id)
     assert stored is not None
     return stored.status.state
@@ -410,7 +410,7 @@ async def test_a_worker_keeps_its_session_with_an_overloaded_leader(tmp_path: Pa
 @pytest.mark.parametrize("has_another", [True, False])
 async def test_a_worker_leaves_a_dead_connection_for_one_that_answers(tmp_path: Path, monkeypatch, has_another) -> None:
     monkeypatch.setattr("flota.worker.agent.session.REPORT_TIMEOUT", 10 * TIMEOUT)
-    async with Swarm(tmp_path, period=1).serving() as swarm:
+    async with DispatcherSwarm(tmp_path, period=1).serving() as swarm:
         wire = Wire(swarm.address)
         async with wire.up() as address, member(swarm, address) as one:
             await one.taken.until(lambda: one.taken.completes == 1)

@@ -24,7 +24,7 @@ from flota.worker.agent.reporter import Reporter
 from flota.worker.calls.reverse_calls import ReverseCalls
 from flota.worker.logs import LogPublisher, TaskLog
 from flota.worker.logs.archive import Archive
-from tests.unit.manager.dispatcher.swarm import MANAGER, READY, RUNNING, TIMEOUT, WORKER, Swarm, task
+from tests.unit.manager.dispatcher.swarm import MANAGER, READY, RUNNING, TIMEOUT, WORKER, DispatcherSwarm, task
 from tests.unit.worker.logs.conmon import Conmon
 
 
@@ -39,7 +39,7 @@ class Echo:
 class Call:
     """A command that runs on the node."""
 
-    def __init__(self, swarm: Swarm) -> None:
+    def __init__(self, swarm: DispatcherSwarm) -> None:
         self._asked: asyncio.Queue[bytes] = asyncio.Queue()
         self._answers = swarm.node_calls.call("w1", "/flota.v1.Tasks/Exec", self._requests())
 
@@ -62,7 +62,7 @@ class Call:
 class Node:
     """The worker w1. Its hostname is a hash of its certificate, so tests can see which one it uses."""
 
-    def __init__(self, swarm: Swarm, directory: Path) -> None:
+    def __init__(self, swarm: DispatcherSwarm, directory: Path) -> None:
         self.identity = swarm.identity("w1")
         self.conmon = Conmon(directory / "t1" / "log")
         archive = Archive(self.conmon.path.parent / "archive")
@@ -81,13 +81,13 @@ class Node:
 
 
 @pytest.fixture
-async def swarm(tmp_path: Path) -> AsyncIterator[Swarm]:
+async def swarm(tmp_path: Path) -> AsyncIterator[DispatcherSwarm]:
     # Heartbeats are rare, so that a refused heartbeat cannot cause the reconnections that the tests observe.
-    async with Swarm(tmp_path, period=30.0).serving() as swarm:
+    async with DispatcherSwarm(tmp_path, period=30.0).serving() as swarm:
         yield swarm
 
 
-async def until_described(swarm: Swarm, node: Node, former: str = "") -> None:
+async def until_described(swarm: DispatcherSwarm, node: Node, former: str = "") -> None:
     """Wait until the stored description shows the node's current certificate, which must differ from `former`."""
 
     def is_so() -> bool:
@@ -98,7 +98,7 @@ async def until_described(swarm: Swarm, node: Node, former: str = "") -> None:
 
 
 @asynccontextmanager
-async def member(swarm: Swarm, directory: Path) -> AsyncIterator[Node]:
+async def member(swarm: DispatcherSwarm, directory: Path) -> AsyncIterator[Node]:
     """Yield w1 with an open session and a task of the service web."""
     await swarm.node("w1")
     web = Service(id="web")
@@ -117,7 +117,9 @@ async def member(swarm: Swarm, directory: Path) -> AsyncIterator[Node]:
         await node.logs.stop()
 
 
-async def test_a_commands_data_does_not_share_the_connection_of_heartbeats(swarm: Swarm, tmp_path: Path) -> None:
+async def test_a_commands_data_does_not_share_the_connection_of_heartbeats(
+    swarm: DispatcherSwarm, tmp_path: Path
+) -> None:
     def connections() -> int:
         port, established = f":{int(swarm.address.rpartition(':')[2]):04X}", "01"
         rows = (line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines())
@@ -130,7 +132,9 @@ async def test_a_commands_data_does_not_share_the_connection_of_heartbeats(swarm
         await call.ends()
 
 
-async def test_a_call_survives_the_end_of_a_session_on_a_healthy_connection(swarm: Swarm, tmp_path: Path) -> None:
+async def test_a_call_survives_the_end_of_a_session_on_a_healthy_connection(
+    swarm: DispatcherSwarm, tmp_path: Path
+) -> None:
     async with member(swarm, tmp_path) as node:
         call = Call(swarm)
         assert await call.says(b"before") == b"before"
@@ -151,7 +155,7 @@ async def test_a_call_survives_the_end_of_a_session_on_a_healthy_connection(swar
             await asyncio.gather(*node.membership._retired)
 
 
-async def test_calls_and_log_streams_survive_a_certificate_renewal(swarm: Swarm, tmp_path: Path) -> None:
+async def test_calls_and_log_streams_survive_a_certificate_renewal(swarm: DispatcherSwarm, tmp_path: Path) -> None:
     person = node_channel(swarm.identity("m9", MANAGER), swarm.address)
     async with person, member(swarm, tmp_path) as node:
         call = Call(swarm)
@@ -192,7 +196,7 @@ async def test_calls_and_log_streams_survive_a_certificate_renewal(swarm: Swarm,
             await asyncio.gather(*node.membership._retired)
 
 
-def renew(swarm: Swarm) -> bytes:
+def renew(swarm: DispatcherSwarm) -> bytes:
     """Trust an additional root, and issue w1 a certificate under it. Return that root."""
     certificate, key = create_root("next")
     swarm._trust = Trust(swarm.root_pem + certificate)

@@ -26,7 +26,7 @@ from flota.worker.images.peer_transfer.fetching import OtherNodes
 from flota.worker.images.store import ImageStore
 
 
-class Cluster:
+class ImageNodes:
     """Nodes with one image store each, and the leader's index of their images."""
 
     def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
@@ -79,6 +79,6 @@ class Cluster:
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+async def cluster(tmp_path: Path) -> AsyncIterator[ImageNodes]:
     async with AsyncExitStack() as stack:
-        yield Cluster(tmp_path, stack)
+        yield ImageNodes(tmp_path, stack)

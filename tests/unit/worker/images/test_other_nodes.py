@@ -31,7 +31,7 @@ from flota.worker.images.peer_transfer import fetching, serving
 from flota.worker.images.peer_transfer.fetching import NodesUnavailable, OtherNodes
 from flota.worker.images.store import ImageStore
 from tests.unit.worker.images.making import INDEX, MANIFEST, MadeImage, directory, docker_save, parts, sha256, tar
-from tests.unit.worker.images.nodes import Cluster, cluster
+from tests.unit.worker.images.nodes import ImageNodes, cluster
 
 __all__ = ["cluster"]
 
@@ -43,7 +43,7 @@ APP = MadeImage([BASE, BIG], {"Cmd": ["/app"]})
 PINNED = f"app:latest@{APP.id}"
 
 
-async def test_a_node_gets_an_image_from_another_one(cluster: Cluster) -> None:
+async def test_a_node_gets_an_image_from_another_one(cluster: ImageNodes) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
     answer = await one.resolve("app")
@@ -65,7 +65,7 @@ async def test_a_node_gets_an_image_from_another_one(cluster: Cluster) -> None:
         await three.find(APP.id)
 
 
-async def test_a_task_gets_a_new_image_that_the_leader_learns_of_late(cluster: Cluster, monkeypatch) -> None:
+async def test_a_task_gets_a_new_image_that_the_leader_learns_of_late(cluster: ImageNodes, monkeypatch) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
     # The node asks once before it tries the registry, and once right after.
@@ -74,7 +74,7 @@ async def test_a_task_gets_a_new_image_that_the_leader_learns_of_late(cluster: C
     assert (await two.provide(f"127.0.0.1:1/{PINNED}")).id == APP.id
 
 
-async def test_the_image_server_presents_a_renewed_certificate(cluster: Cluster) -> None:
+async def test_the_image_server_presents_a_renewed_certificate(cluster: ImageNodes) -> None:
     one = await cluster.node("n1", "127.0.0.11")
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
     host, _, port = cluster.leader.find(APP.id, "n2").holders[0].address.rpartition(":")
@@ -95,7 +95,7 @@ async def test_the_image_server_presents_a_renewed_certificate(cluster: Cluster)
     assert presented == renewed.certificate.serial_number
 
 
-async def test_the_image_server_follows_a_rotated_root(cluster: Cluster) -> None:
+async def test_the_image_server_follows_a_rotated_root(cluster: ImageNodes) -> None:
     one = await cluster.node("n1", "127.0.0.11")
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
     for number in (2, 3):
@@ -106,7 +106,7 @@ async def test_the_image_server_follows_a_rotated_root(cluster: Cluster) -> None
 
 
 async def test_existing_layers_and_partial_downloads_are_not_sent_again(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ImageNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
@@ -126,7 +126,7 @@ async def test_existing_layers_and_partial_downloads_are_not_sent_again(
 
 
 @pytest.mark.slow
-async def test_an_aborted_layer_read_releases_its_thread(cluster: Cluster) -> None:
+async def test_an_aborted_layer_read_releases_its_thread(cluster: ImageNodes) -> None:
     one = await cluster.node("n1", "127.0.0.11")
     huge = tar([(f"f{number}", bytes(1 << 20)) for number in range(20)])
     await one.load(parts(docker_save([(MadeImage([huge]), ["huge:1"])])))
@@ -138,7 +138,9 @@ async def test_an_aborted_layer_read_releases_its_thread(cluster: Cluster) -> No
         await one.shared.stop()
 
 
-async def test_a_corrupt_layer_from_another_node_is_refused(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_corrupt_layer_from_another_node_is_refused(
+    cluster: ImageNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
     record = one.shared.held()
@@ -155,7 +157,7 @@ async def test_a_corrupt_layer_from_another_node_is_refused(cluster: Cluster, mo
         await two.find(APP.id)
 
 
-async def test_a_node_refuses_transfers_when_busy_and_refuses_unauthorized_peers(cluster: Cluster) -> None:
+async def test_a_node_refuses_transfers_when_busy_and_refuses_unauthorized_peers(cluster: ImageNodes) -> None:
     one = await cluster.node("n1", "127.0.0.11")
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
     full = serving.NodeImages(one.shared, cluster.access, at_once=0)
@@ -170,7 +172,7 @@ async def test_a_node_refuses_transfers_when_busy_and_refuses_unauthorized_peers
         await full.GetHeldImage(serving.GetHeldImageRequest(id=APP.id), None)
 
     port = cluster.leader.find(APP.id, "").holders[0].address
-    stranger = Cluster(cluster.directory / "elsewhere", AsyncExitStack()).identity("n1")
+    stranger = ImageNodes(cluster.directory / "elsewhere", AsyncExitStack()).identity("n1")
     async with peer_channel(stranger, port, "n1") as channel:
         with pytest.raises(Exception, match=r"UNAVAILABLE|UNAUTHENTICATED"):
             await NodeImagesStub(channel).GetHeldImage(serving.GetHeldImageRequest(id=APP.id))
@@ -179,7 +181,7 @@ async def test_a_node_refuses_transfers_when_busy_and_refuses_unauthorized_peers
             await NodeImagesStub(channel).GetHeldImage(serving.GetHeldImageRequest(id=APP.id))
 
 
-async def test_without_managers_only_the_nodes_own_images_and_registries_are_used(cluster: Cluster) -> None:
+async def test_without_managers_only_the_nodes_own_images_and_registries_are_used(cluster: ImageNodes) -> None:
     two = await cluster.node("n2", "127.0.0.12")
 
     async def nobody(request: object) -> GetImageHoldersResponse:
@@ -204,7 +206,7 @@ async def pulled(store: ImageStore, image: MadeImage, index: bytes = b"") -> str
 
 
 @pytest.mark.parametrize("indexed", [False, True])
-async def test_nodes_serve_a_pulled_image_while_its_registry_is_down(cluster: Cluster, indexed: bool) -> None:
+async def test_nodes_serve_a_pulled_image_while_its_registry_is_down(cluster: ImageNodes, indexed: bool) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
     described = {"mediaType": MANIFEST, "digest": APP.digest, "size": len(APP.manifest)}
     index = json.dumps({"schemaVersion": 2, "mediaType": INDEX, "manifests": [described]}).encode()
@@ -217,7 +219,9 @@ async def test_nodes_serve_a_pulled_image_while_its_registry_is_down(cluster: Cl
     )
 
 
-async def test_a_nodes_false_claim_to_a_digest_is_detected(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_nodes_false_claim_to_a_digest_is_detected(
+    cluster: ImageNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
     await pulled(one, APP)
     lies = serving.report(one.shared, 7946)
@@ -258,7 +262,9 @@ def test_the_leader_tracks_which_nodes_hold_which_images() -> None:
 
 
 @pytest.mark.parametrize("builder", [0, 1])
-async def test_the_last_tagged_image_wins_after_the_clock_was_set_back(cluster: Cluster, monkeypatch, builder) -> None:
+async def test_the_last_tagged_image_wins_after_the_clock_was_set_back(
+    cluster: ImageNodes, monkeypatch, builder
+) -> None:
     nodes = [await cluster.node(f"n{number}", f"127.0.0.1{number}") for number in (1, 2, 3)]
     await nodes[0].load(parts(docker_save([(APP, ["app:latest"])])))
     first, successor = await nodes[2].resolve("app"), MadeImage([BASE], {"Cmd": ["/next"]})

@@ -9,7 +9,7 @@ from flota.worker.images.errors import BadImage, ImageNotFound
 from flota.worker.images.registry.client import Registries
 from tests.unit.worker.images.making import HERE, MadeImage, docker_save, parts, tar
 from tests.unit.worker.images.nodes import (
-    Cluster,
+    ImageNodes,
     cluster,  # noqa: F401
 )
 from tests.unit.worker.images.odd_registry import AUTH, OddRegistry, odd_registry
@@ -26,7 +26,7 @@ def registry() -> Iterator[OddRegistry]:
 
 
 @pytest.fixture
-async def nodes(cluster: Cluster):  # noqa: F811
+async def nodes(cluster: ImageNodes):  # noqa: F811
     return await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
 
 

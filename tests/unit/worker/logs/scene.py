@@ -13,7 +13,7 @@ from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import NodeState, TaskState
 from flota.worker.logs import LogPublisher, TaskLog
 from flota.worker.logs.archive import Archive
-from tests.unit.manager.dispatcher.swarm import MANAGER, RUNNING, TIMEOUT, Swarm, set_state, task
+from tests.unit.manager.dispatcher.swarm import MANAGER, RUNNING, TIMEOUT, DispatcherSwarm, set_state, task
 from tests.unit.worker.logs.conmon import Conmon
 
 
@@ -57,10 +57,10 @@ class Subscriber:
         self.call.cancel()
 
 
-class Scene:
+class PublishingWorker:
     """A swarm with the service `web` and the node w1, whose worker publishes the logs of the test's tasks."""
 
-    def __init__(self, swarm: Swarm, directory: Path) -> None:
+    def __init__(self, swarm: DispatcherSwarm, directory: Path) -> None:
         self.swarm = swarm
         self.directory = directory
         self.logs: dict[str, TaskLog] = {}

@@ -23,9 +23,9 @@ from flota.worker.logs import chain, merging
 from flota.worker.logs.archive import Archive
 from flota.worker.logs.archive_reader import ArchiveReader
 from flota.worker.logs.files import LogFile
-from tests.unit.manager.dispatcher.swarm import Swarm
+from tests.unit.manager.dispatcher.swarm import DispatcherSwarm
 from tests.unit.worker.logs.conmon import Conmon
-from tests.unit.worker.logs.scene import Scene, Subscriber
+from tests.unit.worker.logs.scene import PublishingWorker, Subscriber
 
 STOPPED, FAILED = TaskStatus(state=TaskState.TASK_STATE_SHUTDOWN), TaskStatus(state=TaskState.TASK_STATE_FAILED)
 
@@ -175,21 +175,21 @@ async def test_many_logs_are_merged_with_few_of_them_open(archive: Archive) -> N
 
 
 @pytest.fixture
-async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
-    async with Swarm(tmp_path / "swarm", answer_limit=2.0).serving() as swarm:
-        scene = Scene(swarm, tmp_path)
+async def scene(tmp_path: Path) -> AsyncIterator[PublishingWorker]:
+    async with DispatcherSwarm(tmp_path / "swarm", answer_limit=2.0).serving() as swarm:
+        scene = PublishingWorker(swarm, tmp_path)
         await scene.fill()
         await scene.listen()
         yield scene
         await scene.close()
 
 
-def subscribe(scene: Scene, selector: dict, **options) -> Subscriber:
+def subscribe(scene: PublishingWorker, selector: dict, **options) -> Subscriber:
     request = SubscribeLogsRequest(selector=selector, options=LogOptions(archived=True, **options))
     return Subscriber(scene.person, request, reads=True)
 
 
-async def test_removed_services_are_found_by_name_on_a_node_without_tasks(scene: Scene) -> None:
+async def test_removed_services_are_found_by_name_on_a_node_without_tasks(scene: PublishingWorker) -> None:
     await remove(scene.archive, task_of("t1", "gone"), "a", "c", at=0)
     await remove(scene.archive, task_of("t2", "db"), "d", at=5)
     assert await subscribe(scene, {"stack": "shop"}, follow=True).end() == ["a\n", "c\n", "d\n"]
@@ -199,7 +199,7 @@ async def test_removed_services_are_found_by_name_on_a_node_without_tasks(scene:
         await subscribe(scene, {"service_name": "never"}).end()
 
 
-async def test_a_follower_gets_each_line_once_while_a_task_is_archived(scene: Scene) -> None:
+async def test_a_follower_gets_each_line_once_while_a_task_is_archived(scene: PublishingWorker) -> None:
     await remove(scene.archive, task_of("t0"), "error 0", "fine")
     live = await scene.task("t1")
     scene.logs["t1"] = replace(scene.logs["t1"], archive_path=scene.archive.path_of("t1"))
@@ -218,7 +218,7 @@ async def test_a_follower_gets_each_line_once_while_a_task_is_archived(scene: Sc
     follower.go()
 
 
-async def test_nodes_that_cannot_search_cause_a_warning(scene: Scene) -> None:
+async def test_nodes_that_cannot_search_cause_a_warning(scene: PublishingWorker) -> None:
     (await scene.task("t1")).write("a", "b")
     await scene.swarm.create(Node(id="w2", description={"hostname": "host2"}))
     await scene.swarm.change("w1", lambda node: setattr(node.description.engine, "version", "0.2.0"), "nodes")
@@ -237,7 +237,7 @@ async def test_nodes_that_cannot_search_cause_a_warning(scene: Scene) -> None:
     assert await follower.end() == []
 
 
-async def test_a_long_search_neither_times_out_nor_blocks_the_event_loop(scene: Scene, monkeypatch) -> None:
+async def test_a_long_search_neither_times_out_nor_blocks_the_event_loop(scene: PublishingWorker, monkeypatch) -> None:
     (await scene.task("t1")).write(*["x" * 65_000] * 25, "found")
 
     class SlowDisk(LogFile):
@@ -253,7 +253,7 @@ async def test_a_long_search_neither_times_out_nor_blocks_the_event_loop(scene: 
     assert (await search.end(), search.warnings) == (["found\n"], [])
 
 
-async def test_a_damaged_log_causes_a_warning_and_the_others_are_read(scene: Scene) -> None:
+async def test_a_damaged_log_causes_a_warning_and_the_others_are_read(scene: PublishingWorker) -> None:
     await remove(scene.archive, task_of("t1"), "lost")
     await remove(scene.archive, task_of("t2"), "whole")
     scene.archive.path_of("t1").with_name("log.1.gz").write_bytes(b"no gzip")

@@ -13,22 +13,22 @@ from flota.v1.types_pb2 import TaskState
 from flota.worker.logs import TaskLog, changes, merging
 from flota.worker.logs.entries import LogEntry
 from flota.worker.logs.files import CHUNK, LogFile
-from tests.unit.manager.dispatcher.swarm import TIMEOUT, Swarm, task
+from tests.unit.manager.dispatcher.swarm import TIMEOUT, DispatcherSwarm, task
 from tests.unit.worker.logs.conmon import BEGIN, Conmon
-from tests.unit.worker.logs.scene import Scene, Subscriber
+from tests.unit.worker.logs.scene import PublishingWorker, Subscriber
 
 
 @pytest.fixture
-async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
-    async with Swarm(tmp_path / "swarm").serving() as swarm:
-        scene = Scene(swarm, tmp_path)
+async def scene(tmp_path: Path) -> AsyncIterator[PublishingWorker]:
+    async with DispatcherSwarm(tmp_path / "swarm").serving() as swarm:
+        scene = PublishingWorker(swarm, tmp_path)
         await scene.fill()
         await scene.listen()
         yield scene
         await scene.close()
 
 
-async def test_a_subscription_without_follow_gets_all_lines_and_ends(scene: Scene) -> None:
+async def test_a_subscription_without_follow_gets_all_lines_and_ends(scene: PublishingWorker) -> None:
     one, two = await scene.task("t1"), await scene.task("t2")
     one.write("a", "b")
     two.write("c", stream="stderr")
@@ -42,7 +42,7 @@ async def test_a_subscription_without_follow_gets_all_lines_and_ends(scene: Scen
     assert messages[b"c\n"].stream == LogStream.LOG_STREAM_STDERR
 
 
-async def test_tail_since_and_streams(scene: Scene) -> None:
+async def test_tail_since_and_streams(scene: PublishingWorker) -> None:
     one = await scene.task("t1")
     one.write("a", "b")
     one.write("c", stream="stderr")
@@ -51,7 +51,7 @@ async def test_tail_since_and_streams(scene: Scene) -> None:
     assert await scene.subscribe("t1", streams=[LogStream.LOG_STREAM_STDOUT], tail=1).end() == ["b\n"]
 
 
-async def test_lines_of_several_tasks_are_merged_by_timestamp(scene: Scene) -> None:
+async def test_lines_of_several_tasks_are_merged_by_timestamp(scene: PublishingWorker) -> None:
     logs = [await scene.task(f"t{number}") for number in range(3)]
     # Lines are a millisecond apart, so the logs overlap in time. Each log is longer than one read chunk.
     for number, log in enumerate(logs):
@@ -64,26 +64,26 @@ async def test_lines_of_several_tasks_are_merged_by_timestamp(scene: Scene) -> N
     assert times == sorted(times)
 
 
-async def test_until_excludes_later_lines(scene: Scene) -> None:
+async def test_until_excludes_later_lines(scene: PublishingWorker) -> None:
     one = await scene.task("t1")
     one.write("a", "b", "c")
     assert await scene.subscribe(until=BEGIN + 1_000_000).end() == ["a\n", "b\n"]
     assert await scene.subscribe(until=BEGIN + 1_000_000, follow=True).end() == ["a\n", "b\n"]
 
 
-async def test_the_tail_applies_before_until_as_in_docker_unless_it_is_in_range(scene: Scene) -> None:
+async def test_the_tail_applies_before_until_as_in_docker_unless_it_is_in_range(scene: PublishingWorker) -> None:
     (await scene.task("t1")).write("a", "b", "c")
     assert await scene.subscribe(until=BEGIN + 1_000_000, tail=2).end() == ["b\n"]
     assert await scene.subscribe(until=BEGIN + 1_000_000, tail=2, tail_in_range=True).end() == ["a\n", "b\n"]
 
 
-async def test_tasks_without_a_container_have_no_log_lines(scene: Scene) -> None:
+async def test_tasks_without_a_container_have_no_log_lines(scene: PublishingWorker) -> None:
     scene.logs["t1"] = TaskLog("t1", "web", scene.directory / "t1/log", ended=False)
     await scene.swarm.create(task("t1", "w1", state=TaskState.TASK_STATE_PREPARING))
     assert await scene.subscribe().end() == []
 
 
-async def test_follow_streams_new_lines_including_those_of_later_tasks(scene: Scene) -> None:
+async def test_follow_streams_new_lines_including_those_of_later_tasks(scene: PublishingWorker) -> None:
     one = await scene.task("t1")
     one.write("old", "a")
     follower = scene.subscribe(follow=True, tail=1)
@@ -102,7 +102,7 @@ async def test_follow_streams_new_lines_including_those_of_later_tasks(scene: Sc
     follower.go()
 
 
-async def test_follow_picks_up_a_log_file_that_is_created_after_its_task(scene: Scene) -> None:
+async def test_follow_picks_up_a_log_file_that_is_created_after_its_task(scene: PublishingWorker) -> None:
     await scene.task("t1")
     follower = scene.subscribe(follow=True)
     scene.logs["t2"] = TaskLog("t2", "web", scene.directory / "t2/log", ended=False)
@@ -114,7 +114,7 @@ async def test_follow_picks_up_a_log_file_that_is_created_after_its_task(scene: 
     follower.go()
 
 
-async def test_following_a_task_delivers_all_its_lines_and_ends_with_the_task(scene: Scene) -> None:
+async def test_following_a_task_delivers_all_its_lines_and_ends_with_the_task(scene: PublishingWorker) -> None:
     one = await scene.task("t1")
     one.write("a")
     follower = scene.subscribe("t1", follow=True)
@@ -127,7 +127,7 @@ async def test_following_a_task_delivers_all_its_lines_and_ends_with_the_task(sc
     assert follower.warnings == []
 
 
-async def test_the_last_lines_of_a_deleted_task_are_delivered(scene: Scene) -> None:
+async def test_the_last_lines_of_a_deleted_task_are_delivered(scene: PublishingWorker) -> None:
     one = await scene.task("t1")
     one.write("a")
     follower = scene.subscribe("t1", follow=True)
@@ -142,7 +142,7 @@ async def test_the_last_lines_of_a_deleted_task_are_delivered(scene: Scene) -> N
 
 @pytest.mark.slow
 async def test_a_subscriber_that_does_not_read_blocks_only_itself(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
+    scene: PublishingWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = await scene.task("t1")
     one.write(*("x" * 1000 for _ in range(20_000)))
@@ -170,7 +170,7 @@ async def test_a_subscriber_that_does_not_read_blocks_only_itself(
     assert lines == 20_000
 
 
-async def test_reading_stops_when_a_follower_disconnects(scene: Scene) -> None:
+async def test_reading_stops_when_a_follower_disconnects(scene: PublishingWorker) -> None:
     one = await scene.task("t1")
     one.write("a")
     follower = scene.subscribe(follow=True)
@@ -182,7 +182,7 @@ async def test_reading_stops_when_a_follower_disconnects(scene: Scene) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_follow_resumes_after_a_broken_connection(scene: Scene) -> None:
+async def test_follow_resumes_after_a_broken_connection(scene: PublishingWorker) -> None:
     one = await scene.task("t1")
     one.write("a")
     follower = scene.subscribe(follow=True)
@@ -194,7 +194,7 @@ async def test_follow_resumes_after_a_broken_connection(scene: Scene) -> None:
     follower.go()
 
 
-async def test_the_publisher_reconnects_after_a_leader_change(scene: Scene) -> None:
+async def test_the_publisher_reconnects_after_a_leader_change(scene: PublishingWorker) -> None:
     one = await scene.task("t1")
     one.write("a")
     assert await scene.subscribe().end() == ["a\n"]
@@ -203,7 +203,9 @@ async def test_the_publisher_reconnects_after_a_leader_change(scene: Scene) -> N
     assert await scene.subscribe().end() == ["a\n"]
 
 
-async def test_follow_falls_back_to_polling_without_inotify(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follow_falls_back_to_polling_without_inotify(
+    scene: PublishingWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def none_left(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
@@ -218,7 +220,7 @@ async def test_follow_falls_back_to_polling_without_inotify(scene: Scene, monkey
 
 
 @pytest.mark.parametrize("options", [{}, {"tail": 5}])
-async def test_a_worker_continues_after_its_clock_was_set_back(scene: Scene, options) -> None:
+async def test_a_worker_continues_after_its_clock_was_set_back(scene: PublishingWorker, options) -> None:
     one = await scene.task("t1")
     one.lines = 600_000
     one.write("ahead")
@@ -237,7 +239,7 @@ async def test_a_worker_continues_after_its_clock_was_set_back(scene: Scene, opt
 
 
 @pytest.mark.parametrize("position_is_gone", [False, True])
-async def test_a_subscriber_resumes_at_each_tasks_position(scene: Scene, position_is_gone: bool) -> None:
+async def test_a_subscriber_resumes_at_each_tasks_position(scene: PublishingWorker, position_is_gone: bool) -> None:
     ahead, behind = await scene.task("t1"), await scene.task("t2")
     cursor = LogCursor(LogOptions(), 0)
 
@@ -260,7 +262,7 @@ async def test_a_subscriber_resumes_at_each_tasks_position(scene: Scene, positio
 
 
 @pytest.mark.parametrize("options", [{}, {"tail": 4}, {"text": "x"}, {"text": "x", "tail": 4}])
-async def test_a_subscriber_resumes_among_lines_with_the_same_timestamp(scene: Scene, options) -> None:
+async def test_a_subscriber_resumes_among_lines_with_the_same_timestamp(scene: PublishingWorker, options) -> None:
     one = await scene.task("t1")
     one.write("x", mark="P")
     for number in range(6):
@@ -280,7 +282,7 @@ async def test_a_subscriber_resumes_among_lines_with_the_same_timestamp(scene: S
     assert received == expected
 
 
-async def test_a_tail_of_zero_gets_the_lines_written_during_a_reconnect(scene: Scene, monkeypatch) -> None:
+async def test_a_tail_of_zero_gets_the_lines_written_during_a_reconnect(scene: PublishingWorker, monkeypatch) -> None:
     monkeypatch.setattr("flota.manager.logbroker.subscription.wall_time_ns", lambda: BEGIN + 1)
     one = await scene.task("t1")
     one.write("old")
@@ -295,7 +297,9 @@ async def test_a_tail_of_zero_gets_the_lines_written_during_a_reconnect(scene: S
 
 @pytest.mark.parametrize("options", [{"tail": 0}, {"tail": 3, "text": "away"}, {"since": {"seconds": 2**32}}])
 @pytest.mark.parametrize("began", [0, BEGIN + 10**15])
-async def test_quiet_tasks_resume_at_their_position_regardless_of_clocks(scene: Scene, options, began) -> None:
+async def test_quiet_tasks_resume_at_their_position_regardless_of_clocks(
+    scene: PublishingWorker, options, began
+) -> None:
     quiet, empty = await scene.task("t1"), await scene.task("t2")
     quiet.lines = 600_000
     quiet.write("old")
@@ -314,7 +318,7 @@ async def test_quiet_tasks_resume_at_their_position_regardless_of_clocks(scene: 
     await Subscriber(scene.person, request(), True).until(*["away\n"] * 5, "away, too\n")
 
 
-async def test_context_lines_follow_as_they_are_written(scene: Scene) -> None:
+async def test_context_lines_follow_as_they_are_written(scene: PublishingWorker) -> None:
     log = await scene.task("t1")
     log.write("error 1", "a", "b", "error 2")
     follower = scene.subscribe(follow=True, tail=1, search={"texts": ["error"], "after": 1})
@@ -324,7 +328,7 @@ async def test_context_lines_follow_as_they_are_written(scene: Scene) -> None:
     follower.go()
 
 
-async def test_a_node_that_would_ignore_a_search_is_left_out_with_a_warning(scene: Scene) -> None:
+async def test_a_node_that_would_ignore_a_search_is_left_out_with_a_warning(scene: PublishingWorker) -> None:
     (await scene.task("t1")).write("a", "b")
     await scene.swarm.change("w1", lambda node: setattr(node.description.engine, "version", "0.3.0"), "nodes")
     assert await scene.subscribe(text="a").end() == ["a\n"]

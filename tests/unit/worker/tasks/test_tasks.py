@@ -133,7 +133,7 @@ async def test_a_leaving_node_ends_its_session_once_its_volume_writers_have_stop
     async def leave() -> None:
         at_goodbye.update(worker.reports)
 
-    leaving = SimpleNamespace(_tasks=worker.tasks, _enrolment=SimpleNamespace(session=SimpleNamespace(leave=leave)))
+    leaving = SimpleNamespace(_tasks=worker.tasks, _components=SimpleNamespace(session=SimpleNamespace(leave=leave)))
     assert await process.Worker.remove_all(leaving, kill=False) == 2
     assert at_goodbye == {"db": "SHUTDOWN", "web": "RUNNING"}
     assert worker.known() == set()
@@ -166,10 +166,10 @@ async def test_a_node_with_a_writer_that_survives_sigkill_leaves_only_by_force(t
     async with asyncio.timeout(60):
         with pytest.raises(FailedPrecondition, match=r"stays in the swarm: task web\.3\.db survives SIGKILL"):
             await process.Worker.remove_all(leaving, kill=False)
-        leaving._enrolment.session.leave.assert_not_awaited()
+        leaving._components.session.leave.assert_not_awaited()
         assert worker.reports["web"] == "RUNNING"
         assert await process.Worker.remove_all(leaving, kill=False, force=True) == 2
-    leaving._enrolment.session.leave.assert_awaited_once()
+    leaving._components.session.leave.assert_awaited_once()
     await worker.crash()
 
 

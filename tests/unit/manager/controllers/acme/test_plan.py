@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from flota.manager.controllers.acme.certificate_info import Facts, read
-from flota.manager.controllers.acme.plan import Failure, Plan, hosts_of, next_check, plan, time_in_window
+from flota.manager.controllers.acme.plan import CertificatePlan, Failure, hosts_of, next_check, plan, time_in_window
 from flota.rpc.errors import InvalidArgument
 from flota.v1.objects_pb2 import Service
 from flota.v1.routes_pb2 import HttpRoute
@@ -25,19 +25,19 @@ def test_hosts_of_lists_route_hosts_and_omits_wildcards_by_default() -> None:
 def test_a_certificate_is_renewed_after_two_thirds_of_its_life() -> None:
     ours = Facts(("a.example.com", "*.b.example.com"), 0.0, 90 * DAY)
     hosts = ["a.example.com", "x.b.example.com"]
-    assert plan(hosts, [ours], {}, 59 * DAY) == Plan(wake_at=60 * DAY)
-    assert plan(hosts, [ours], {}, 60 * DAY) == Plan("a.example.com")
+    assert plan(hosts, [ours], {}, 59 * DAY) == CertificatePlan(wake_at=60 * DAY)
+    assert plan(hosts, [ours], {}, 60 * DAY) == CertificatePlan("a.example.com")
     newer = Facts(("a.example.com",), 60 * DAY, 150 * DAY)
-    assert plan(hosts, [newer, ours], {}, 60 * DAY) == Plan("x.b.example.com")
-    assert plan(["c.example.com"], [ours], {}, 0) == Plan("c.example.com")
-    assert plan([], [ours], {}, 0) == Plan()
+    assert plan(hosts, [newer, ours], {}, 60 * DAY) == CertificatePlan("x.b.example.com")
+    assert plan(["c.example.com"], [ours], {}, 0) == CertificatePlan("c.example.com")
+    assert plan([], [ours], {}, 0) == CertificatePlan()
 
 
 def test_a_failed_host_backs_off_without_delaying_others() -> None:
     failures = {"a.example.com": Failure(1, 1000.0, "no")}
-    assert plan(["a.example.com", "b.example.com"], [], failures, 1000) == Plan("b.example.com")
-    assert plan(["a.example.com"], [], failures, 1000) == Plan(wake_at=1300)
-    assert plan(["a.example.com"], [], failures, 1300) == Plan("a.example.com")
+    assert plan(["a.example.com", "b.example.com"], [], failures, 1000) == CertificatePlan("b.example.com")
+    assert plan(["a.example.com"], [], failures, 1000) == CertificatePlan(wake_at=1300)
+    assert plan(["a.example.com"], [], failures, 1300) == CertificatePlan("a.example.com")
     attempts, now = 0, 0.0
     while now < 3600:
         attempts, now = attempts + 1, Failure(attempts + 1, now, "no").again_at

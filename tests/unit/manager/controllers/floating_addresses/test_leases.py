@@ -17,7 +17,7 @@ FIT = {"n1": ["10.0.0.0/24"], "n2": ["10.0.0.0/24"], "n3": ["10.0.0.0/24", "fd00
 TICK = 0.05
 
 
-class World:
+class LeaseSimulation:
     """Simulated nodes and managers that run the real lease logic. Messages can be delayed or lost."""
 
     def __init__(self, seed: int) -> None:
@@ -101,7 +101,7 @@ class World:
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 2**32))
 def test_an_address_never_has_two_holders(seed: int) -> None:
-    world = World(seed)
+    world = LeaseSimulation(seed)
     for _ in range(400):
         world.tick()
         chance, name = world.rng.random(), world.rng.choice(list(FIT))
@@ -117,7 +117,7 @@ def test_an_address_never_has_two_holders(seed: int) -> None:
 
 
 def test_an_address_fails_over_soon_after_its_holder_is_partitioned() -> None:
-    world = World(1)
+    world = LeaseSimulation(1)
     world.delay = lambda: 0.0  # type: ignore[method-assign]
     while len(world.holders()) < 3:
         world.tick()

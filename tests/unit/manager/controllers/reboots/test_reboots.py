@@ -26,7 +26,7 @@ READY, DOWN = NodeState.NODE_STATE_READY, NodeState.NODE_STATE_DOWN
 SINCE, TIMEOUT = 1000, 100
 
 
-class Scene:
+class ManagerReboot:
     """Three managers. m1 is the leader, and m3 is being rebooted."""
 
     def __init__(self, phase, managers=3):
@@ -56,7 +56,7 @@ class Scene:
 
 
 def test_a_reboot_goes_through_its_steps():
-    scene = Scene("checking")
+    scene = ManagerReboot("checking")
     assert scene.step(plan=MaintenancePlan()) == ("moving", "", Action.NOTHING)
     # The reboot command is sent only after the phase is stored.
     assert scene.step() == ("rebooting", "", Action.NOTHING)
@@ -73,14 +73,14 @@ def test_a_reboot_goes_through_its_steps():
 
 @pytest.mark.parametrize("boot_id", ["old", ""])
 def test_a_daemon_that_returns_without_a_new_boot_id_has_not_rebooted(boot_id):
-    scene = Scene("rebooting")
+    scene = ManagerReboot("rebooting")
     scene.node.description.boot_id = boot_id
     assert scene.step(TIMEOUT) == ("failed", "after 1m40s, it has not shut down", Action.NOTHING)
     assert scene.step(10**6) == ("failed", "after 1m40s, it has not shut down", Action.NOTHING)
 
 
 def test_a_node_that_is_lost_again_while_it_settles_is_not_done():
-    scene = Scene("rebooting")
+    scene = ManagerReboot("rebooting")
     scene.node.description.boot_id = "new"
     scene.step(), scene.step(1)
     scene.member("m3", reachable=False)
@@ -92,7 +92,7 @@ def test_a_node_that_is_lost_again_while_it_settles_is_not_done():
 @pytest.mark.parametrize("phase", ["moving", "rebooting"])
 @pytest.mark.parametrize("fault", [{"reachable": False}, {"behind": 101}, "shutting down"])
 def test_the_quorum_is_checked_again_before_the_reboot(phase, fault):
-    scene = Scene(phase)
+    scene = ManagerReboot(phase)
     if isinstance(fault, dict):
         scene.member("m2", **fault)
     else:
@@ -105,7 +105,7 @@ def test_the_quorum_is_checked_again_before_the_reboot(phase, fault):
 @pytest.mark.parametrize("phase", ["moving", "rebooting"])
 @pytest.mark.parametrize("name", ["m3", "m2"])
 def test_a_manager_waits_for_apt_on_itself_and_on_other_managers(phase, name):
-    scene = Scene(phase)
+    scene = ManagerReboot(phase)
     for node in (scene.node, scene.tables.nodes.get(name)):
         node.description.installs_packages = node.id == name
     assert scene.step() == (phase, f"packages are being installed on {name}", Action.NOTHING)
@@ -113,20 +113,20 @@ def test_a_manager_waits_for_apt_on_itself_and_on_other_managers(phase, name):
 
 @pytest.mark.parametrize("phase", ["moving", "rebooting"])
 def test_the_leader_transfers_leadership_first(phase):
-    scene = Scene(phase)
+    scene = ManagerReboot(phase)
     scene.member("m1", leader=False), scene.member("m3", leader=True)
     assert scene.step() == (phase, "it is still the leader", Action.TRANSFER_LEADERSHIP)
 
 
 def test_a_node_is_skipped_if_the_checking_phase_times_out_or_refuses():
-    scene, plan = Scene("checking"), MaintenancePlan(waits=["job x is running there"])
+    scene, plan = ManagerReboot("checking"), MaintenancePlan(waits=["job x is running there"])
     assert scene.step(TIMEOUT - 1, plan)[:2] == ("checking", "job x is running there")
     assert scene.step(TIMEOUT, plan)[0] == "skipped"
-    assert Scene("checking").step(0, MaintenancePlan(refusal="no"))[:2] == ("skipped", "no")
+    assert ManagerReboot("checking").step(0, MaintenancePlan(refusal="no"))[:2] == ("skipped", "no")
 
 
 def test_neither_a_new_leader_nor_a_clock_step_ends_a_wait_early():
-    scene = Scene("rebooting")
+    scene = ManagerReboot("rebooting")
     scene.node.status.state = DOWN
     assert scene.step(500, leads_since=SINCE + 490)[0] == "rebooting"
     scene.tables.waits_restart_at = SINCE + 10**5
@@ -134,7 +134,7 @@ def test_neither_a_new_leader_nor_a_clock_step_ends_a_wait_early():
 
 
 def test_a_reboot_waits_while_a_previously_rebooted_node_is_down_again():
-    scene = Scene("checking")
+    scene = ManagerReboot("checking")
     earlier = Node(id="w1")
     earlier.description.hostname, earlier.status.state, earlier.reboot.phase = "w1", DOWN, NodeReboot.PHASE_DONE
     scene.tables.create(earlier)
@@ -147,13 +147,13 @@ def test_a_reboot_waits_while_a_previously_rebooted_node_is_down_again():
 
 @pytest.mark.parametrize(("managers", "why"), [(1, "it is the only manager"), (2, "it is one of two managers")])
 def test_a_manager_that_the_quorum_needs_is_refused(managers, why):
-    scene = Scene("queued", managers)
+    scene = ManagerReboot("queued", managers)
     assert checks.refusal(scene.node, scene.tables, scene.facts).startswith(why)
 
 
 @pytest.mark.parametrize(("phase", "flaps"), [("rebooting", False), ("moving", True), ("returning", True)])
 def test_a_reboot_soon_after_another_outage_is_not_flapping(phase, flaps):
-    node = Scene(phase).node
+    node = ManagerReboot(phase).node
     for now in (SINCE, SINCE + 100):
         _move(node, StatusChange(DOWN, "", is_loss=True), now)
         _move(node, StatusChange(READY, ""), now + 10)

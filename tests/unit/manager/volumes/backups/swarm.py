@@ -32,13 +32,13 @@ from flota.v1.backups_pb2 import (
 from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.users_pb2 import User, UserRole
-from tests.unit.manager.control.cluster import Cluster
+from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.problems.support import found
 
 HOUR = 3600
 
 
-class Swarm(Cluster):
+class BackupSwarm(ControlPlane):
     """A cluster with the backup target `nas`. It also fakes the nodes' responses."""
 
     def __init__(self) -> None:
@@ -122,9 +122,9 @@ class Swarm(Cluster):
         return status
 
 
-def in_virtual_time(test: Callable[[Swarm], Awaitable[None]]) -> Callable[[], None]:
+def in_virtual_time(test: Callable[[BackupSwarm], Awaitable[None]]) -> Callable[[], None]:
     async def main() -> None:
-        swarm = Swarm()
+        swarm = BackupSwarm()
         await swarm.prepare()
         await test(swarm)
 
@@ -134,7 +134,7 @@ def in_virtual_time(test: Callable[[Swarm], Awaitable[None]]) -> Callable[[], No
 class Restores:
     """Fakes the nodes for restore tests and in-place restores."""
 
-    def __init__(self, swarm: Swarm) -> None:
+    def __init__(self, swarm: BackupSwarm) -> None:
         self.swarm, swarm.jobs.nodes = swarm, self
         self.tests, self.swaps, self.full = [], 0, set()
         self.snapshots = [{"id": id, "labels": {STACK: "shop"}} for id in ("older", "newest")]

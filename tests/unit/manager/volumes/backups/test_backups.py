@@ -31,13 +31,13 @@ from flota.v1.backups_pb2 import (
 from flota.v1.control_pb2 import RemoveSecretRequest
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import NodeState, TaskState, Volume
-from tests.unit.manager.volumes.backups.swarm import HOUR, Restores, Swarm, in_virtual_time
+from tests.unit.manager.volumes.backups.swarm import HOUR, BackupSwarm, Restores, in_virtual_time
 
 pytestmark = pytest.mark.slow
 
 
 @in_virtual_time
-async def test_backups_follow_their_schedule_and_missed_runs_cause_one_catch_up(swarm: Swarm) -> None:
+async def test_backups_follow_their_schedule_and_missed_runs_cause_one_catch_up(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.create()
     async with swarm.leading():
@@ -52,7 +52,7 @@ async def test_backups_follow_their_schedule_and_missed_runs_cause_one_catch_up(
 
 
 @in_virtual_time
-async def test_a_failed_backup_is_retried_with_backoff(swarm: Swarm) -> None:
+async def test_a_failed_backup_is_retried_with_backoff(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.create()
     swarm.answers = False
@@ -68,7 +68,7 @@ async def test_a_failed_backup_is_retried_with_backoff(swarm: Swarm) -> None:
 
 
 @in_virtual_time
-async def test_a_hanging_backup_becomes_overdue_and_is_not_started_twice(swarm: Swarm) -> None:
+async def test_a_hanging_backup_becomes_overdue_and_is_not_started_twice(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.create()
     swarm.takes = 10 * HOUR
@@ -78,7 +78,7 @@ async def test_a_hanging_backup_becomes_overdue_and_is_not_started_twice(swarm: 
 
 
 @in_virtual_time
-async def test_each_slot_and_each_directory_of_several_replicas_is_backed_up(swarm: Swarm) -> None:
+async def test_each_slot_and_each_directory_of_several_replicas_is_backed_up(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "part-1", "logs")
     await swarm.holder("w2", "part-2", "logs")
     await swarm.create("part-{{.Task.Slot}}", replicas=3)
@@ -93,7 +93,7 @@ async def test_each_slot_and_each_directory_of_several_replicas_is_backed_up(swa
 
 
 @in_virtual_time
-async def test_slots_of_a_global_service_and_slots_that_have_failed_are_backed_up(swarm: Swarm) -> None:
+async def test_slots_of_a_global_service_and_slots_that_have_failed_are_backed_up(swarm: BackupSwarm) -> None:
     await swarm.add_node("w0")
     node = copy.deepcopy(swarm.node("w0"))
     names = [f"part-{slot}" for slot in (1, 2, node.id)]
@@ -111,7 +111,7 @@ async def test_slots_of_a_global_service_and_slots_that_have_failed_are_backed_u
 
 
 @in_virtual_time
-async def test_a_plan_needs_its_target(swarm: Swarm) -> None:
+async def test_a_plan_needs_its_target(swarm: BackupSwarm) -> None:
     with pytest.raises(NotFound, match="backup target elsewhere"):
         await swarm.create(plan="to=elsewhere")
     await swarm.create()
@@ -125,7 +125,7 @@ async def test_a_plan_needs_its_target(swarm: Swarm) -> None:
 
 
 @in_virtual_time
-async def test_an_operator_backs_up_only_planned_volumes_of_their_stack(swarm: Swarm) -> None:
+async def test_an_operator_backs_up_only_planned_volumes_of_their_stack(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "shop_data", "web_data", "loose")
     await swarm.create("web_data", stack="web")
     await swarm.become_operator("shop")
@@ -140,7 +140,7 @@ async def test_an_operator_backs_up_only_planned_volumes_of_their_stack(swarm: S
 
 
 @in_virtual_time
-async def test_a_restore_does_not_replace_the_copy_of_a_lost_volume(swarm: Swarm) -> None:
+async def test_a_restore_does_not_replace_the_copy_of_a_lost_volume(swarm: BackupSwarm) -> None:
     await swarm.holder("w2", "data.copy")
     await swarm.store.update(lambda tx: tx.create(VolumeHome(id="h", name="data", node_id="removed", epoch=1)))
     with pytest.raises(AlreadyExists, match="flota volume promote data"):
@@ -149,7 +149,7 @@ async def test_a_restore_does_not_replace_the_copy_of_a_lost_volume(swarm: Swarm
 
 
 @in_virtual_time
-async def test_a_backup_waits_for_a_move_that_has_stopped_the_tasks(swarm: Swarm) -> None:
+async def test_a_backup_waits_for_a_move_that_has_stopped_the_tasks(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.holder("w2")
     home = VolumeHome(id="h", name="data", node_id=swarm.node("w1").id, move={"phase": VolumeMove.PHASE_STOPPING})
@@ -164,7 +164,7 @@ async def test_a_backup_waits_for_a_move_that_has_stopped_the_tasks(swarm: Swarm
 
 
 @in_virtual_time
-async def test_a_restore_does_not_replace_a_volume_on_any_node(swarm: Swarm) -> None:
+async def test_a_restore_does_not_replace_a_volume_on_any_node(swarm: BackupSwarm) -> None:
     await swarm.holder("w2", "data")
     with pytest.raises(AlreadyExists, match="volume data exists on w2"):
         await swarm.calls.RestoreVolume(RestoreVolumeRequest(location={"volume": "data"}, name="data"), None)
@@ -172,19 +172,19 @@ async def test_a_restore_does_not_replace_a_volume_on_any_node(swarm: Swarm) -> 
 
 
 @in_virtual_time
-async def test_an_empty_id_does_not_remove_the_newest_backup(swarm: Swarm) -> None:
+async def test_an_empty_id_does_not_remove_the_newest_backup(swarm: BackupSwarm) -> None:
     with pytest.raises(InvalidArgument, match="no backup is named"):
         await swarm.calls.RemoveBackups(RemoveBackupsRequest(location={"volume": "data"}, ids=[""]), None)
 
 
 @in_virtual_time
-async def test_the_password_of_a_target_cannot_be_removed(swarm: Swarm) -> None:
+async def test_the_password_of_a_target_cannot_be_removed(swarm: BackupSwarm) -> None:
     with pytest.raises(FailedPrecondition, match="in use by backup target nas"):
         await swarm.control.RemoveSecret(RemoveSecretRequest(secret_id="password"), None)
 
 
 @in_virtual_time
-async def test_a_backup_request_lists_the_repositories_expected_at_the_target(swarm: Swarm) -> None:
+async def test_a_backup_request_lists_the_repositories_expected_at_the_target(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "data", "logs")
     await swarm.holder("w2", "elsewhere")
     for volume in ("data", "data", "logs", "elsewhere"):
@@ -199,7 +199,7 @@ async def test_a_backup_request_lists_the_repositories_expected_at_the_target(sw
 
 
 @in_virtual_time
-async def test_a_damaged_repository_is_a_problem_until_a_full_check_passes(swarm: Swarm) -> None:
+async def test_a_damaged_repository_is_a_problem_until_a_full_check_passes(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.create(plan="to=nas,schedule=@hourly,keep-last=2")
     swarm.is_damaged = True
@@ -214,7 +214,7 @@ async def test_a_damaged_repository_is_a_problem_until_a_full_check_passes(swarm
 
 
 @in_virtual_time
-async def test_backups_that_have_shrunk_are_a_problem_until_a_user_accepts_the_size(swarm: Swarm) -> None:
+async def test_backups_that_have_shrunk_are_a_problem_until_a_user_accepts_the_size(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.create()
     async with swarm.leading():
@@ -228,7 +228,7 @@ async def test_backups_that_have_shrunk_are_a_problem_until_a_user_accepts_the_s
 
 
 @in_virtual_time
-async def test_the_volumes_of_each_slot_are_one_set_if_their_schedules_agree(swarm: Swarm) -> None:
+async def test_the_volumes_of_each_slot_are_one_set_if_their_schedules_agree(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "data-1", "data-2", "log-1", "log-2")
     await swarm.create("data-{{.Task.Slot}}", "to=nas,path=/data,schedule=@hourly", replicas=2)
     [service] = map(copy.deepcopy, swarm.store.services)
@@ -256,7 +256,7 @@ async def test_the_volumes_of_each_slot_are_one_set_if_their_schedules_agree(swa
 
 
 @in_virtual_time
-async def test_a_backup_request_lists_down_nodes_whose_locks_may_be_stale(swarm: Swarm) -> None:
+async def test_a_backup_request_lists_down_nodes_whose_locks_may_be_stale(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.add_node("w2", state=NodeState.NODE_STATE_DOWN)
     await swarm.back_up()
@@ -264,7 +264,7 @@ async def test_a_backup_request_lists_down_nodes_whose_locks_may_be_stale(swarm:
 
 
 @in_virtual_time
-async def test_a_failed_restore_test_is_a_problem_until_one_passes(swarm: Swarm) -> None:
+async def test_a_failed_restore_test_is_a_problem_until_one_passes(swarm: BackupSwarm) -> None:
     nodes = Restores(swarm)
     await swarm.holder("w1", "data")
     await swarm.create(plan="to=nas,schedule=@hourly,verify=30 */2 * * *,verify-command=check")
@@ -282,7 +282,7 @@ async def test_a_failed_restore_test_is_a_problem_until_one_passes(swarm: Swarm)
 
 
 @in_virtual_time
-async def test_a_new_leader_repeats_an_interrupted_restore_test_on_a_node_with_free_space(swarm: Swarm) -> None:
+async def test_a_new_leader_repeats_an_interrupted_restore_test_on_a_node_with_free_space(swarm: BackupSwarm) -> None:
     nodes = Restores(swarm)
     await swarm.holder("w1", "data")
     await swarm.holder("w2")
@@ -299,7 +299,7 @@ async def test_a_new_leader_repeats_an_interrupted_restore_test_on_a_node_with_f
 
 
 @in_virtual_time
-async def test_a_restore_test_scheduled_under_a_fast_clock_is_rescheduled(swarm: Swarm) -> None:
+async def test_a_restore_test_scheduled_under_a_fast_clock_is_rescheduled(swarm: BackupSwarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.create(plan="to=nas,verify=@hourly")
     [series], now = planned(swarm.store).values(), swarm.clock.now()
@@ -308,7 +308,7 @@ async def test_a_restore_test_scheduled_under_a_fast_clock_is_rescheduled(swarm:
 
 
 @in_virtual_time
-async def test_a_passed_restore_test_does_not_clear_the_damage_that_an_earlier_one_found(swarm: Swarm) -> None:
+async def test_a_passed_restore_test_does_not_clear_the_damage_that_an_earlier_one_found(swarm: BackupSwarm) -> None:
     nodes, request = Restores(swarm), VerifyRequest(location={"volume": "data"})
     await swarm.holder("w1", "data")
     await swarm.create(plan="to=nas")
@@ -324,7 +324,7 @@ async def test_a_passed_restore_test_does_not_clear_the_damage_that_an_earlier_o
 
 
 @in_virtual_time
-async def test_no_retention_runs_between_the_choice_of_a_backup_and_its_restore(swarm: Swarm) -> None:
+async def test_no_retention_runs_between_the_choice_of_a_backup_and_its_restore(swarm: BackupSwarm) -> None:
     Restores(swarm)
     await swarm.holder("w1", "data")
     async with Finder(swarm.jobs).holding(swarm.node("w1"), find_target(swarm.store, "nas"), "data", "", True):
@@ -335,7 +335,7 @@ async def test_no_retention_runs_between_the_choice_of_a_backup_and_its_restore(
 
 
 @in_virtual_time
-async def test_an_operator_runs_only_the_planned_test_of_its_own_stack(swarm: Swarm) -> None:
+async def test_an_operator_runs_only_the_planned_test_of_its_own_stack(swarm: BackupSwarm) -> None:
     Restores(swarm)
     await swarm.holder("w1", "data", "books")
     await swarm.create(plan="to=nas")
@@ -354,7 +354,9 @@ async def test_an_operator_runs_only_the_planned_test_of_its_own_stack(swarm: Sw
 
 
 @in_virtual_time
-async def test_an_interrupted_in_place_restore_blocks_the_task_until_a_new_leader_swaps_the_data(swarm: Swarm) -> None:
+async def test_an_interrupted_in_place_restore_blocks_the_task_until_a_new_leader_swaps_the_data(
+    swarm: BackupSwarm,
+) -> None:
     nodes, request = Restores(swarm), RestoreVolumeRequest(location={"volume": "data"}, name="data", in_place=True)
     await swarm.holder("w1", "data")
     await swarm.create(plan="to=nas")
@@ -378,7 +380,7 @@ async def test_an_interrupted_in_place_restore_blocks_the_task_until_a_new_leade
 
 
 @in_virtual_time
-async def test_a_refused_swap_fails_the_restore_and_releases_the_task(swarm: Swarm) -> None:
+async def test_a_refused_swap_fails_the_restore_and_releases_the_task(swarm: BackupSwarm) -> None:
     nodes, request = Restores(swarm), RestoreVolumeRequest(location={"volume": "data"}, name="data", in_place=True)
     await swarm.holder("w1", "data")
     nodes.swap_error = FailedPrecondition("volume data is used by abc")
@@ -390,7 +392,7 @@ async def test_a_refused_swap_fails_the_restore_and_releases_the_task(swarm: Swa
 
 
 @in_virtual_time
-async def test_a_stack_with_operators_cannot_restore_a_previous_owners_backup(swarm: Swarm) -> None:
+async def test_a_stack_with_operators_cannot_restore_a_previous_owners_backup(swarm: BackupSwarm) -> None:
     nodes, location, created = Restores(swarm), {"volume": "data"}, "2026-01-02T00:00:00+00:00"
     await swarm.holder("w1", "data")
     node = copy.deepcopy(swarm.node("w1"))
@@ -413,7 +415,7 @@ async def test_a_stack_with_operators_cannot_restore_a_previous_owners_backup(sw
 
 
 @in_virtual_time
-async def test_a_waiting_service_of_another_stack_gets_no_backup_by_default(swarm: Swarm) -> None:
+async def test_a_waiting_service_of_another_stack_gets_no_backup_by_default(swarm: BackupSwarm) -> None:
     Restores(swarm).snapshots = [{"id": "a", "labels": {STACK: "blog"}}]
     await swarm.holder("w1")
     await swarm.create()

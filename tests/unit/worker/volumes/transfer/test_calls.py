@@ -20,7 +20,7 @@ from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import sessions
 from flota.worker.volumes.transfer.calls import TransferCalls
-from tests.unit.worker.images.nodes import Cluster
+from tests.unit.worker.images.nodes import ImageNodes
 from tests.unit.worker.volumes.transfer.trees import account
 
 
@@ -54,7 +54,7 @@ class Node:
 
 @pytest.fixture
 def nodes(tmp_path):
-    authority = Cluster(tmp_path, None)
+    authority = ImageNodes(tmp_path, None)
     return [Node(name, authority, tmp_path) for name in ("n1", "n2", "n3")]
 
 
