@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from flota.specs.constraints import service_fits
+from flota.specs.constraints import placement_selects
 from flota.specs.dockerfile.stages import context_name
 from flota.specs.services.task_images import images_on
 from flota.stacks.build_order import prerequisites, providers
@@ -38,7 +38,7 @@ def architectures_for(spec: ServiceSpec, swarm: Swarm, *, only_active: bool = Fa
     """
     platforms = [(one.os, one.architecture) for one in spec.task.placement.platforms]
     nodes = [node for node in swarm.nodes if architecture_of(node) and platform_fits(platforms, node)]
-    nodes = [node for node in nodes if service_fits(spec, node)] or nodes
+    nodes = [node for node in nodes if placement_selects(spec, node)] or nodes
     return {architecture_of(node) for node in nodes if not only_active or _is_active(node)}
 
 

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING
 
 from flota.specs.errors import SpecError
 from flota.v1.platforms import normal_architecture, platform_fits
+from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import NodeRole
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Node, Task
-    from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 
 _KEY = re.compile(r"[a-z_][a-z0-9\-_.]+", re.IGNORECASE)
 _VALUE = re.compile(r"[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.IGNORECASE)
@@ -190,23 +190,25 @@ def is_admitted(expressions: Iterable[str], node: Node, *, is_global: bool = Fal
     return not name or is_global or name.casefold() in reservations_named(expressions)
 
 
-def task_fits(task: Task, node: Node) -> bool:
+def constraints_hold(task: Task, node: Node) -> bool:
     """Whether the task's constraints and the node's reservation let the task stay on the node."""
-    expressions = task.spec.placement.constraints
-    return node_fits(expressions, node) and is_admitted(expressions, node, is_global=not task.slot)
+    return _admits(task.spec, node, despite_reservation=not task.slot)
 
 
-def placement_allows(spec: TaskSpec, node: Node, *, is_global: bool) -> bool:
-    """Whether the spec's platforms and constraints, and the node's reservation, allow the node.
+def placement_selects(owner: ServiceSpec | Task, node: Node, *, despite_reservation: bool = False) -> bool:
+    """Whether the user has chosen the node, by platforms, constraints and the node's reservation.
 
-    To learn whether a task could start there, ask manager/scheduler/eligibility.py, which applies all filters.
+    A selected node gets a task of a global service, and may keep the service's data and images. Whether a task could
+    start there is a question for manager/scheduler/eligibility.py.
     """
-    if not platform_fits([(platform.os, platform.architecture) for platform in spec.placement.platforms], node):
-        return False
+    if isinstance(owner, ServiceSpec):
+        spec, is_global = owner.task, owner.HasField("global") or owner.HasField("global_job")
+    else:
+        spec, is_global = owner.spec, not owner.slot
+    platforms = [(platform.os, platform.architecture) for platform in spec.placement.platforms]
+    return platform_fits(platforms, node) and _admits(spec, node, despite_reservation=is_global or despite_reservation)
+
+
+def _admits(spec: TaskSpec, node: Node, *, despite_reservation: bool) -> bool:
     expressions = spec.placement.constraints
-    return node_fits(expressions, node) and is_admitted(expressions, node, is_global=is_global)
-
-
-def service_fits(spec: ServiceSpec, node: Node) -> bool:
-    """`placement_allows` for a service."""
-    return placement_allows(spec.task, node, is_global=spec.HasField("global") or spec.HasField("global_job"))
+    return node_fits(expressions, node) and is_admitted(expressions, node, is_global=despite_reservation)

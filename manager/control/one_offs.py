@@ -25,7 +25,7 @@ from flota.manager.orchestrator.tasks import is_node_ready, make_command, new_ta
 from flota.manager.store import Transaction, tasks_of
 from flota.manager.volumes.homes import follows_volumes, has_run, local_volumes, mounting
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unsupported
-from flota.specs.constraints import task_fits
+from flota.specs.constraints import constraints_hold
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import is_idle
 from flota.specs.services.task_templates import expand
@@ -79,7 +79,7 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
     if request.volumes:
         task.one_off.sole_volumes.extend(_sole_volumes(tx, service, task))
         _place_with_data(tx, service, task)
-    nodes = [node for node in tx.nodes if is_node_ready(node) and task_fits(task, node)]
+    nodes = [node for node in tx.nodes if is_node_ready(node) and constraints_hold(task, node)]
     if nodes and not any(features.supports(node, features.ONE_OFF_TASKS) for node in nodes):
         raise Unsupported(features.node_refusal(nodes[0], features.ONE_OFF_TASKS))
     tx.require(service)
@@ -203,7 +203,7 @@ def _place_with_data(tx: Transaction, service: Service, task: Task) -> None:
     replicas = resolver_of(tx).by_preference(filter(has_run, tasks_of(tx, service.id, REPLICAS)))
     nodes = [tx.nodes.get(one.node_id) for name in names for one in mounting(name, replicas)]
     nodes += [node for name in names for node in tx.nodes.by("volume", name)]
-    if holders := [node for node in nodes if node is not None and task_fits(task, node)]:
+    if holders := [node for node in nodes if node is not None and constraints_hold(task, node)]:
         active = NodeAvailability.NODE_AVAILABILITY_ACTIVE
         chosen = max(holders, key=lambda node: is_node_ready(node) and availability(node) == active)
         task.spec.placement.constraints.append(f"node.id=={chosen.id}")

@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from posixpath import normpath
 
 from flota.manager.findings.change import Change
+from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.store import ReadTables
 from flota.manager.volumes import forecast, lineages
-from flota.specs.constraints import service_fits
+from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity
 from flota.specs.node_names import node_name
 from flota.specs.services.task_templates import expand
@@ -92,13 +93,13 @@ async def of_tasks(tables: ReadTables, change: Change) -> list[Finding]:
     before, after = change
     if before is None or after is None or after.spec.task.placement == before.spec.task.placement:
         return []
-    if not written_storage(after.spec) or not any(service_fits(after.spec, node) for node in tables.nodes):
+    if not written_storage(after.spec) or not any(eligible_nodes(after.spec, tables.nodes, tables)):
         return []
     findings = []
     for task in tables.tasks.by("service", before.id):
         node = tables.nodes.get(task.node_id)
         is_running = is_replica(task) and task.status.state == TaskState.TASK_STATE_RUNNING
-        if is_running and task.slot and node is not None and not service_fits(after.spec, node):
+        if is_running and task.slot and node is not None and not placement_selects(after.spec, node):
             findings += [finding.but(key="deploy.placement") for finding in left_behind(tables, after.spec, task, node)]
             await asyncio.sleep(0)
     return findings

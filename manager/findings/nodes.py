@@ -12,7 +12,7 @@ from flota.manager.findings.failures import checking
 from flota.manager.scheduler.eligibility import next_task, why_excluded
 from flota.manager.store import Store
 from flota.manager.volumes.bind_sources import CheckTask
-from flota.specs.constraints import service_fits
+from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity, by_severity
 from flota.specs.node_names import node_name
 from flota.specs.volumes.swaps import summarized, swapped_volumes
@@ -50,7 +50,7 @@ async def _of_update(
         return by_severity([*findings, *await of_drain(store, node, plan, check)])
     evicted = []
     for service, task in tasks:
-        if service_fits(service.spec, node) and not service_fits(service.spec, changed):
+        if placement_selects(service.spec, node) and not placement_selects(service.spec, changed):
             findings += _of_eviction(store, service, task, node)
             evicted.append((service, task, node))
             await asyncio.sleep(0)

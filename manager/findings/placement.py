@@ -8,12 +8,13 @@ from random import Random
 from flota.manager.findings.change import Change
 from flota.manager.orchestrator.tasks import new_task
 from flota.manager.scheduler.demand import Demand
+from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.scheduler.filters import explain
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.placement import Group
 from flota.manager.store import Transaction
 from flota.manager.time_slicing import go_through
-from flota.specs.constraints import affinities_of, service_fits
+from flota.specs.constraints import affinities_of
 from flota.specs.findings import Finding
 from flota.specs.limits import DEFAULT_REPLICAS_PER_NODE
 from flota.specs.node_names import node_name
@@ -98,7 +99,7 @@ def _fits_one_node(service: Service, tx: Transaction) -> bool:
         return False
     active = (node for node in tx.nodes if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE)
     ready = (node for node in active if node.status.state == NodeState.NODE_STATE_READY)
-    return any(service_fits(service.spec, node) and not _is_full_for(service, node, tx) for node in ready)
+    return any(not _is_full_for(service, node, tx) for node in eligible_nodes(service.spec, ready, tx))
 
 
 def _is_full_for(service: Service, node: Node, tx: Transaction) -> bool:
@@ -130,9 +131,9 @@ async def _place_service(
         if is_job(service):
             _release(snapshot, placed)
         return None
-    for node in tx.nodes:
-        if node.status.state == NodeState.NODE_STATE_UNKNOWN and service_fits(service.spec, node):
-            return Finding(f"could not check whether its tasks find nodes: the state of {node_name(node)} is unknown")
+    unknown = (node for node in tx.nodes if node.status.state == NodeState.NODE_STATE_UNKNOWN)
+    if node := next(eligible_nodes(service.spec, unknown, tx), None):
+        return Finding(f"could not check whether its tasks find nodes: the state of {node_name(node)} is unknown")
     reason = explain(demand, snapshot.nodes.nodes.values(), snapshot.nodes)
     subject = f"{count - len(placed)} of its {count} tasks" if placed else "its tasks"
     text = f"{subject} cannot be placed: {reason}"

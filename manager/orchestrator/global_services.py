@@ -9,8 +9,8 @@ from flota.manager.orchestrator.slots import Decision, Slot, World, by_slot, dro
 from flota.manager.orchestrator.task_version import awaits_update, version_for_new_slots
 from flota.manager.orchestrator.tasks import is_active, must_leave
 from flota.manager.orchestrator.update import updater
+from flota.specs.constraints import placement_selects
 from flota.specs.node_names import node_name
-from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import TaskState
 
@@ -24,7 +24,7 @@ def decide(service: Service, world: World) -> Decision:
     version = version_for_new_slots(service, world.tables)
     for node in world.tables.nodes:
         slot = slots.pop(node.id, None)
-        fits = may_run_on(service.spec.task, node) or (slot is not None and awaits_update(service, slot.live, node))
+        fits = placement_selects(service.spec, node) or (slot is not None and awaits_update(service, slot.live, node))
         if must_leave(node) or not fits:
             if slot is not None:
                 why = "its node does not take the service's tasks any longer"
@@ -39,7 +39,7 @@ def decide(service: Service, world: World) -> Decision:
                 reconcile(service, Slot(slot.key, slot.tasks, waiting), world, decision, budget.acquire)
             continue
         if slot is None or not slot.live:
-            if version is not None and may_run_on(version.spec.task, node):
+            if version is not None and placement_selects(version.spec, node):
                 why = f"{node_name(node)} takes tasks and fulfils the constraints"
                 decision.groups.append(fill(version, node.id, world, why))
             continue

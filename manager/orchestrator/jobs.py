@@ -10,10 +10,10 @@ from flota.manager.orchestrator.replicated import lowest_free
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot, drop, fill, give_up, reconcile
 from flota.manager.orchestrator.tasks import is_active, must_leave
 from flota.manager.store import tasks_of
+from flota.specs.constraints import placement_selects
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import may_run, should_run
 from flota.specs.services.service_tasks import is_scheduled
-from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import ORCHESTRATED, is_terminal
 from flota.v1.types_pb2 import TaskState
@@ -54,7 +54,7 @@ def decide_global(service: Service, world: World) -> Decision:
         slot = slots.pop(node.id, None)
         if (slot is not None and _is_complete(slot)) or node.id in world.undecided:
             continue
-        if must_leave(node) or not may_run_on(service.spec.task, node):
+        if must_leave(node) or not placement_selects(service.spec, node):
             if slot is not None:
                 give_up(service, slot, world, decision, budget.acquire, "")
         elif slot is not None and slot.live:

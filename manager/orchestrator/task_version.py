@@ -9,7 +9,7 @@ import copy
 from collections.abc import Iterable
 
 from flota.manager.store import ReadTables, tasks_of
-from flota.specs.constraints import affinities_of, service_fits, task_fits
+from flota.specs.constraints import affinities_of, constraints_hold, placement_selects
 from flota.specs.rollout.lifecycle import is_up
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_job, is_outdated, takes_configs
@@ -22,14 +22,14 @@ from flota.v1.types_pb2 import EndpointSpec, PortConfig, TaskState
 
 def fits_its_node(service: Service | None, task: Task, node: Node) -> bool:
     """Whether the node meets the task's constraints, or the new constraints that will be applied to it in place."""
-    if task_fits(task, node):
+    if constraints_hold(task, node):
         return True
-    return service is not None and service_fits(service.spec, node) and not is_outdated(service, task, node)
+    return service is not None and placement_selects(service.spec, node) and not is_outdated(service, task, node)
 
 
 def awaits_update(service: Service, tasks: Iterable[Task], node: Node) -> bool:
     """Whether the node meets the constraints of a wanted, outdated task. Such a task may stay until it is updated."""
-    return any(is_wanted(task) and is_outdated(service, task, node) and task_fits(task, node) for task in tasks)
+    return any(is_wanted(task) and is_outdated(service, task, node) and constraints_hold(task, node) for task in tasks)
 
 
 def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
@@ -132,11 +132,11 @@ def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task |
         changed.spec.container.on_config_change = wanted.container.on_config_change
         del changed.spec.container.configs[:]
         changed.spec.container.configs.extend(wanted.container.configs)
-    if has_new_constraints and (node := tables.nodes.get(task.node_id)) and service_fits(service.spec, node):
+    if has_new_constraints and (node := tables.nodes.get(task.node_id)) and placement_selects(service.spec, node):
         changed.spec.placement.constraints[:] = wanted.placement.constraints
         changed.keeps_affinities = bool(affinities_of(wanted.placement.constraints))
         if not wanted.HasField("placement"):
             changed.spec.ClearField("placement")
-        if task.evicted and not task_fits(task, node):
+        if task.evicted and not constraints_hold(task, node):
             changed.evicted = changed.status.error = ""
     return changed if changed != task else None

@@ -4,6 +4,7 @@ Copies, failovers, drains and their warnings plan ahead, so they skip the filter
 state, its load, and the place of the data. The cost does not depend on the size of the swarm.
 """
 
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 
 from flota.manager.scheduler.affinity import Affinities
@@ -17,6 +18,7 @@ from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import creation_order
 from flota.specs.volumes.writers import is_global
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.specs_pb2 import ServiceSpec
 
 
 def next_task(service: Service, slot: int = 1, node_id: str = "") -> Task:
@@ -32,27 +34,41 @@ def why_excluded(task: Task, node: Node, tables: ReadTables, *, any_size: bool =
 
     Reservations are compared with the empty node, or not at all with `any_size`.
     """
+    demand = _demand(task, tables)
+    if any_size:
+        demand = replace(demand, cpu=0, memory=0, generic=())
+    return _refusal(demand, node, tables, lambda other: (other.service_id, other.slot) == (task.service_id, task.slot))
+
+
+def eligible_nodes(spec: ServiceSpec, nodes: Iterable[Node], tables: ReadTables) -> Iterator[Node]:
+    """Yield the nodes that `why_excluded` would accept if the service had no tasks. The spec need not be stored."""
+    stored = tables.services.by_name(spec.annotations.name)
+    task = next_task(Service(id=stored.id if stored is not None else "", spec=spec))
+    demand = _demand(task, tables)
+    for node in nodes:
+        if not _refusal(demand, node, tables, lambda other: other.service_id == task.service_id):
+            yield node
+
+
+def _refusal(demand: Demand, node: Node, tables: ReadTables, is_replaced: Callable[[Task], bool]) -> str:
     nodes = NodeSet()
     nodes.put_cluster(next(iter(tables.clusters), None))
     nodes.put_node(node)
     info = nodes.nodes[node.id]
-    demand = _demand(task, nodes, tables)
-    if any_size:
-        demand = replace(demand, cpu=0, memory=0, generic=())
     if demand.plain_networks and nodes.lacks_tunnels(info):
         # The filter exempts the oldest node.
         nodes.put_node(min(tables.nodes, key=lambda other: (creation_order(other.meta), other.id)))
     if demand.ports or demand.max_replicas or demand.near or demand.apart:
         for other in filter(is_in_service, tables.tasks.by("node", node.id)):
-            if (other.service_id, other.slot) != (task.service_id, task.slot):
+            if not is_replaced(other):
                 nodes.put_task(other)
         info.describe(node, held=())
     refusal = next((filter for filter in FILTERS if filter.is_lasting and not filter.passes(demand, info, nodes)), None)
     return refusal.sentence(demand, info, nodes) if refusal is not None else ""
 
 
-def _demand(task: Task, nodes: NodeSet, tables: ReadTables) -> Demand:
-    affinities = Affinities(nodes)
+def _demand(task: Task, tables: ReadTables) -> Demand:
+    affinities = Affinities(NodeSet())
     named = (tables.services.by_name(affinity.service) for affinity in affinities_of(task.spec.placement.constraints))
     for service in (*filter(None, named), *tables.services.by("affinity", task.service_annotations.name)):
         affinities.note(service)

@@ -13,7 +13,7 @@ from flota.manager.scheduler.demand import host_ports, reserves_resources
 from flota.manager.scheduler.nodes import Held, NodeSet
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
-from flota.specs.constraints import task_fits
+from flota.specs.constraints import constraints_hold
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_replica, is_terminal
@@ -93,7 +93,7 @@ class SlotReservations:
 
     def _may_return(self, replacement: Task) -> bool:
         node = self._tables.nodes.get(replacement.former_node_id)
-        if node is None or replacement.moves or not task_fits(replacement, node):
+        if node is None or replacement.moves or not constraints_hold(replacement, node):
             return False
         return all(node.id in home.node_ids for home in homes.bindings(replacement, self._tables) if home.node_ids)
 

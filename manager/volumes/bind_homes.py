@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from flota.manager.availability import availability, awaits_reboot
 from flota.manager.scheduler.demand import Binding
 from flota.manager.store import ReadTables
-from flota.specs.constraints import placement_allows
+from flota.specs.constraints import placement_selects
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.services.replicas import has_one_replica
@@ -49,11 +49,7 @@ def _home_in_stack(path: str, task: Task, service: Service, tables: ReadTables) 
     if not (stack := service.spec.annotations.labels.get(STACK)):
         return None
     homes = (one for one in tables.bind_homes if one.path == path and one.service.startswith(f"{stack}_"))
-    allowed = (
-        one
-        for one in homes
-        if (node := tables.nodes.get(one.node_id)) is None or placement_allows(task.spec, node, is_global=not task.slot)
-    )
+    allowed = (one for one in homes if (node := tables.nodes.get(one.node_id)) is None or placement_selects(task, node))
     return max(allowed, key=lambda one: one.meta.version.index, default=None)
 
 
@@ -124,7 +120,7 @@ def _keeps(task: Task, node: Node | None) -> bool:
     if (
         node is None
         or node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
-        or not placement_allows(task.spec, node, is_global=not task.slot)
+        or not placement_selects(task, node)
     ):
         return False
     return awaits_reboot(node) or not (node.status.state == NodeState.NODE_STATE_DOWN or node.description.shutting_down)
@@ -138,7 +134,7 @@ def candidates(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> li
         if node.status.state == NodeState.NODE_STATE_READY
         and (volumes or availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE)
         and all(node.id in one.node_ids for one in volumes if one.node_ids)
-        and placement_allows(task.spec, node, is_global=not task.slot)
+        and placement_selects(task, node)
     ]
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from flota.manager.scheduler.demand import Binding
 from flota.manager.store import ReadTables
 from flota.manager.volumes import common_homes
-from flota.specs.constraints import task_fits
+from flota.specs.constraints import constraints_hold
 from flota.specs.node_names import node_name
 from flota.specs.volumes.missing_source import DOCKER_SOCKETS, FLOTA_SOCKET
 from flota.specs.volumes.writers import required_sources
@@ -40,7 +40,11 @@ def is_restricted(task: Task, tables: ReadTables) -> bool:
 
 def candidates(task: Task, tables: ReadTables) -> list[Node]:
     """The nodes to ask. Drained ones count, so that a drain waits instead of starting a task that must fail."""
-    return [node for node in tables.nodes if node.status.state == NodeState.NODE_STATE_READY and task_fits(task, node)]
+    return [
+        node
+        for node in tables.nodes
+        if node.status.state == NodeState.NODE_STATE_READY and constraints_hold(task, node)
+    ]
 
 
 def bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:

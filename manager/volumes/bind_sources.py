@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass, field
 from itertools import chain, islice, starmap
 
+from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.store import ReadTables
 from flota.manager.volumes.forecast import Changes, listed
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.specs.constraints import service_fits
 from flota.specs.findings import Finding, Severity
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.volumes.missing_source import is_docker_state, remedy
@@ -85,7 +85,7 @@ async def missing(
         async with limiter:
             answers = await ask(nodes[name], [source], check, deadline)
         if not answers.having:
-            answers.silent += islice((node for node in unreachable if service_fits(spec, node)), MAX_NODES)
+            answers.silent += islice(eligible_nodes(spec, unreachable, tables), MAX_NODES)
         usable[name].difference_update(node.id for node in answers.lacking)
         is_placed = _is_placed_by_sources(spec, before.get(name), tables)
         return [finding.but(service=name, key="volumes") for finding in _of_source(source, answers, is_placed)]
@@ -108,7 +108,7 @@ def _binds(spec: ServiceSpec) -> set[str]:
 
 def _nodes_of(spec: ServiceSpec, tables: ReadTables) -> list[Node]:
     ready = (node for node in tables.nodes if node.status.state == NodeState.NODE_STATE_READY)
-    return list(islice((node for node in ready if service_fits(spec, node)), MAX_NODES))
+    return list(islice(eligible_nodes(spec, ready, tables), MAX_NODES))
 
 
 def _is_placed_by_sources(spec: ServiceSpec, before: ServiceSpec | None, tables: ReadTables) -> bool:

@@ -11,7 +11,7 @@ from flota.manager.scheduler.demand import Binding
 from flota.manager.store import ReadTables
 from flota.manager.volumes import bind_homes, lineages
 from flota.manager.volumes.planned_targets import pending_specs
-from flota.specs.constraints import service_fits, task_fits
+from flota.specs.constraints import constraints_hold, placement_selects
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.services.replicas import has_one_replica, max_replicas
@@ -37,8 +37,8 @@ def bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
     names, specs = _group(task, tables)
     if len(specs) < 2:
         return
-    usable = [node for node in tables.nodes if task_fits(task, node) and not _is_drained(node)]
-    nodes = [node for node in usable if all(service_fits(spec, node) for spec in specs)]
+    usable = [node for node in tables.nodes if constraints_hold(task, node) and not _is_drained(node)]
+    nodes = [node for node in usable if all(placement_selects(spec, node) for spec in specs)]
     for name in names:
         places = _places(name, specs, tables)
         if there := [node for node in nodes if node.id in places]:

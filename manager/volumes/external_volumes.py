@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from flota.manager.availability import is_given_up
 from flota.manager.scheduler.demand import Binding
 from flota.manager.store import ReadTables
-from flota.specs.constraints import task_fits
+from flota.specs.constraints import constraints_hold
 from flota.specs.node_names import node_name
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import is_leased
@@ -48,7 +48,7 @@ def _keeps(task: Task, node: Node, waits: bool) -> bool:
         return False
     is_active = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
     is_up = node.status.state != NodeState.NODE_STATE_DOWN and not node.description.shutting_down
-    return (waits or (is_up and is_active)) and task_fits(task, node)
+    return (waits or (is_up and is_active)) and constraints_hold(task, node)
 
 
 def _may_be_running(node: Node, waits: bool) -> bool:

@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 
+from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.store import ReadTables
 from flota.manager.volumes import lineages
 from flota.rpc.errors import FlotaError
-from flota.specs.constraints import service_fits
 from flota.specs.findings import Finding, Severity
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
@@ -89,13 +89,14 @@ async def empty_copies(
 ) -> AsyncIterator[Finding]:
     """Yield a warning for each non-empty volume that would be empty for some replicas once `spec` replaces `before`."""
     for name in sorted(_unbound(spec, changes, tables)) if max_replicas(spec) else ():
-        nodes = [node for node in tables.nodes if service_fits(spec, node)]
+        nodes = list(eligible_nodes(spec, tables.nodes, tables))
         if (
             before is not None
             and max_replicas(spec) <= max_replicas(before)
             and name in _unbound(before, {before.annotations.name: before}, tables)
         ):
-            nodes = [node for node in nodes if not service_fits(before, node)]
+            earlier = {node.id for node in eligible_nodes(before, nodes, tables)}
+            nodes = [node for node in nodes if node.id not in earlier]
         holders = nodes_with_files(name, tables)
         if nodes and not holders and measure is not None:
             holders = await _just_filled(name, tables, measure)
@@ -156,7 +157,7 @@ def separate_folders(spec: ServiceSpec, changes: Changes, tables: ReadTables) ->
         for one in mounts
         if not one.read_only and not nodes_with_files(one.source, tables)
     }
-    if new and sum(service_fits(spec, node) for node in tables.nodes) > 1:
+    if new and len(list(eligible_nodes(spec, tables.nodes, tables))) > 1:
         yield Finding(
             f"replicas on different nodes do not share {', '.join(sorted(new))}",
             remedy="constrain the service to one node, or use shared storage",

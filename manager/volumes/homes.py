@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from flota.manager.availability import availability
 from flota.manager.scheduler.demand import Binding, Demand
+from flota.manager.scheduler.eligibility import why_excluded
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes import (
     bind_homes,
@@ -26,7 +27,7 @@ from flota.manager.volumes import (
     recovered_volumes,
 )
 from flota.manager.volumes.planned_targets import backup_targets
-from flota.specs.constraints import task_fits
+from flota.specs.constraints import constraints_hold
 from flota.specs.node_names import node_name
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.sort_keys import slot_order
@@ -211,7 +212,9 @@ def read_elsewhere(task: Task, tables: ReadTables) -> VolumeHome | None:
         if (
             _rule(name, mount, service, writers, tables) in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY)
             and all(one.read_only for one in local_volumes(task, tables).values())
-            and _may_take(task, tables.nodes.get(home.node_id))
+            and (node := tables.nodes.get(home.node_id))
+            and _may_take(task, node)
+            and not why_excluded(task, node, tables)
             and all(home.node_id in binding.node_ids for binding in bindings(task, tables))
         ):
             return home
@@ -273,7 +276,7 @@ def _may_take(task: Task, node: Node | None) -> bool:
         node is not None
         and node.status.state != NodeState.NODE_STATE_DOWN
         and availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-        and task_fits(task, node)
+        and constraints_hold(task, node)
     )
 
 

@@ -56,7 +56,9 @@ LAYERS = {
         clock timers time_slicing store raft routing autolock availability task_status watch_loop loop_health
         keyed_controller confirmations
         ca access bootstrap
-        scheduler.demand volumes.users volumes.external_volumes volumes.lineages volumes.lost_volumes
+        scheduler.demand scheduler.failures scheduler.network_partitions scheduler.nodes scheduler.affinity
+        scheduler.filters scheduler.eligibility
+        volumes.users volumes.external_volumes volumes.lineages volumes.lost_volumes
         volumes.forgotten_copies volumes.planned_targets volumes.recovered_volumes volumes.bind_homes
         volumes.common_homes volumes.bind_placement volumes.forecast volumes.bind_sources volumes.homes scheduler
         orchestrator.decision_log orchestrator.update.update_status orchestrator.rollout.gate_status
@@ -296,3 +298,24 @@ def test_one_module_defines_each_rule_of_the_life_cycle() -> None:
     sources = [(file.name, file.read_text()) for file in modules().values()]
     for pattern, owners in rules.items():
         assert {name for name, source in sources if re.search(pattern, source)} <= owners
+
+
+# The questions that a part of the scheduler's filters answers, and the modules that ask them.
+PLACEMENT_QUESTIONS = {
+    "which nodes get a task of a global service": "rollout/slots rollout/status services/task_images reboots/checks "
+    "orchestrator/global_services orchestrator/jobs update/stalls",
+    "whether a task must leave its node": "services/service_tasks orchestrator/task_version lost_nodes/returned "
+    "scheduler/slot_reservations findings/data findings/nodes moves/decide moves/loop",
+    "which nodes may keep a service's images": "images/replicator images/rights images/service_copies update/prefetch "
+    "stacks/build_architectures",
+    "which nodes may keep a service's data": "copies/plan volumes/homes volumes/common_homes volumes/bind_homes "
+    "volumes/bind_placement volumes/external_volumes control/one_offs",
+    "what managers of earlier releases do not report": "provisioning/uninstall_impact",
+}
+
+
+def test_only_the_scheduler_says_whether_a_service_may_run_on_a_node() -> None:
+    """All other code asks scheduler/eligibility.py."""
+    parts = {f"flota.specs.constraints.{name}" for name in ("placement_selects", "constraints_hold", "is_admitted")}
+    users = {f"{file.parent.name}/{file.stem}" for file in modules().values() if parts & imports_of(file)}
+    assert users == {"scheduler/filters", *" ".join(PLACEMENT_QUESTIONS.values()).split()}

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from flota.cli.upgrade.plan import in_order
 from flota.client.compat.calls import unless_unimplemented
 from flota.client.session import Session
-from flota.specs.constraints import service_fits
+from flota.specs.constraints import placement_selects
 from flota.specs.services.task_images import images_of
 from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListServicesRequest, ListTasksRequest
 from flota.v1.disks_pb2 import NodeDiskRequest
@@ -47,21 +47,17 @@ async def _pinned_services(
     filters = ListFilters(node_ids=[node.id], desired_states=[TaskState.TASK_STATE_RUNNING])
     here = {task.service_id for task in (await session.control.ListTasks(ListTasksRequest(filters=filters))).tasks}
     active = [one for one in others if one.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE]
-    stranded = await _without_other_node(session, node)
-    # A drain does not move the tasks of global services and jobs, so its plan does not say where they may run.
+    call = session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=True))
+    plan = await unless_unimplemented(call, MaintenancePlan())
+    stranded = {task.service_id for task in plan.tasks if task.outcome == PlannedTask.OUTCOME_NO_ROOM}
+    stranded |= here & {task.service_id for task in plan.tasks if task.has_no_other_node}
     return sorted(
         service.spec.annotations.name
         for service in services
         if service.id in stranded
-        or (service.id in here and not any(service_fits(service.spec, other) for other in active))
+        # Managers before 0.6.0 do not set `has_no_other_node`.
+        or (service.id in here and not any(placement_selects(service.spec, other) for other in active))
     )
-
-
-async def _without_other_node(session: Session, node: Node) -> set[str]:
-    """Return the ids of the services whose tasks the scheduler could not place in a drain."""
-    call = session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=True))
-    plan = await unless_unimplemented(call, MaintenancePlan())
-    return {task.service_id for task in plan.tasks if task.outcome == PlannedTask.OUTCOME_NO_ROOM}
 
 
 async def _only_images(session: Session, node: Node, services: Sequence[Service], others: Sequence[Node]) -> list[str]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
 
+from flota.specs.constraints import placement_selects
 from flota.specs.incremental import Steps, at_once
 from flota.specs.node_availability import availability
 from flota.specs.node_names import node_name
@@ -39,7 +40,6 @@ from flota.specs.services.service_tasks import (
     task_order,
     was_stopped_with_its_service,
 )
-from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, short_name, slot_name
@@ -154,7 +154,7 @@ def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> S
         if slot is not None and slot.phase == Rollout.PHASE_SUCCEEDED and is_job(service):
             continue
         is_to_run = slot is not None and should_run(slot.task)
-        fits = may_run_on(service.spec.task, node)
+        fits = placement_selects(service.spec, node)
         if is_down(node) or state == NodeAvailability.NODE_AVAILABILITY_DRAIN or not (fits or is_to_run):
             slots.pop(node.id, None)
             lacks_task = slot is None or not slot.is_updated or is_terminal(slot.task)

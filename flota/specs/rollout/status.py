@@ -11,6 +11,7 @@ import copy
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
+from flota.specs.constraints import placement_selects
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.incremental import Steps, at_once, first, select
 from flota.specs.node_names import node_name
@@ -20,7 +21,6 @@ from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.monitoring import seconds_of as seconds_of
 from flota.specs.rollout.slots import Nodes, Slot, Survey, describe, host_of, is_global, is_recycled, survey_in_steps
 from flota.specs.services.service_tasks import is_idle, is_job, is_outdated, is_scheduled
-from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.rollouts_pb2 import Rollout
@@ -239,7 +239,7 @@ def _note_wait(
         _note_gate(rollout, service)
     elif has_no_node:
         _block(rollout, RolloutCause.ROLLOUT_CAUSE_NO_NODE, "no available node satisfies its constraints and platforms")
-        if is_job(service) and not any(may_run_on(service.spec.task, node) for node in nodes.values()):
+        if is_job(service) and not any(placement_selects(service.spec, node) for node in nodes.values()):
             rollout.phase, rollout.message = Rollout.PHASE_FAILED, f"the job has not run: {rollout.message}"
     elif (updating or has_surplus) and (blocked := (yield from first(tasks, lambda task: bool(task.blocked_by)))):
         _block(rollout, RolloutCause.ROLLOUT_CAUSE_AVAILABILITY, f"waits for {blocked.blocked_by}")
@@ -283,7 +283,7 @@ def _note_gate(rollout: Rollout, service: Service) -> None:
 def _fits_a_slot(service: Service, survey: Survey) -> bool:
     """Whether at least one node can run the current spec of a global service."""
     is_empty = survey.desired > len(survey.slots)
-    return is_empty or any(slot.node is None or may_run_on(service.spec.task, slot.node) for slot in survey.slots)
+    return is_empty or any(slot.node is None or placement_selects(service.spec, slot.node) for slot in survey.slots)
 
 
 def _is_skipped(service: Service, slot: Slot) -> bool:

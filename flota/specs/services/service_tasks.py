@@ -5,7 +5,7 @@ Decides whether a task is outdated, and which slots have a terminated task that 
 
 from collections.abc import Collection
 
-from flota.specs.constraints import service_fits
+from flota.specs.constraints import placement_selects
 from flota.specs.rollout.lifecycle import should_run
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -44,7 +44,7 @@ def is_outdated(service: Service, task: Task, node: Node | None) -> bool:
     if not task.node_id and task.spec.placement != placement:
         # The scheduler would place the task according to its old placement spec.
         return True
-    return is_another(task.spec, wanted) or not (node is None or service_fits(service.spec, node))
+    return is_another(task.spec, wanted) or not (node is None or placement_selects(service.spec, node))
 
 
 def takes_configs(service: Service, task: Task) -> bool:

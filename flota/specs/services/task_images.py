@@ -3,7 +3,7 @@
 import copy
 from collections.abc import Iterable
 
-from flota.specs.constraints import node_fits, placement_allows
+from flota.specs.constraints import node_fits, placement_selects
 from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.platforms import architecture_of
@@ -71,17 +71,12 @@ def is_pinned(image: str) -> bool:
         return False
 
 
-def may_run_on(spec: TaskSpec, node: Node) -> bool:
-    """`placement_allows`, even if the node is reserved for other services."""
-    return placement_allows(spec, node, is_global=True)
-
-
 def platform_warnings(spec: ServiceSpec, nodes: Iterable[Node]) -> list[str]:
     """Return a warning if a global service or job skips some nodes only because of its platforms."""
     placement = spec.task.placement
     if spec.WhichOneof("mode") not in ("global", "global_job"):
         return []
-    skipped = (node for node in nodes if node_fits(placement.constraints, node) and not may_run_on(spec.task, node))
+    skipped = (node for node in nodes if node_fits(placement.constraints, node) and not placement_selects(spec, node))
     if not (others := sorted(set(map(architecture_of, skipped)) - {""})):
         return []
     platforms = ", ".join(

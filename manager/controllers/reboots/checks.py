@@ -9,7 +9,7 @@ from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import ReadTables, tasks_of
-from flota.specs.constraints import service_fits
+from flota.specs.constraints import placement_selects
 from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify
@@ -227,7 +227,7 @@ def missing_tasks(node: Node, tables: ReadTables) -> str:
             wanted = replicas_of(service)
         else:
             is_active = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-            wanted = int(is_active and service_fits(service.spec, node))
+            wanted = int(is_active and placement_selects(service.spec, node))
         ready, expected = len(_counted(service, node, tables)), min(before, wanted)
         if ready < expected:
             return f"service {service.spec.annotations.name} has {ready} of {expected} ready tasks"

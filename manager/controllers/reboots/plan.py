@@ -15,6 +15,7 @@ from flota.manager.controllers.reboots.checks import Facts
 from flota.manager.orchestrator import disruption, relocation
 from flota.manager.orchestrator.relocation_policy import moves_before_reboot, starts_first
 from flota.manager.orchestrator.slots import World
+from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables, Store
@@ -27,7 +28,7 @@ from flota.specs.services.service_tasks import is_job
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot, PlannedTask
 from flota.v1.task_states import is_one_off, is_replica, is_wanted
-from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, TaskState
+from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, TaskState
 
 _MOVES, _NO_ROOM = PlannedTask.OUTCOME_MOVES, PlannedTask.OUTCOME_NO_ROOM
 _AWAY, _STOPS = PlannedTask.OUTCOME_AWAY, PlannedTask.OUTCOME_STOPS
@@ -101,6 +102,8 @@ class _Forecast:
             one = planned[task.id] = PlannedTask(task_id=task.id, service_id=service.id, name=checks.short_name(task))
             if (stay := self._why_not_moved(service, task)) is not None:
                 one.MergeFrom(stay)
+                one.has_no_other_node = self._is_drain and not self._has_other_node(service)
+                await asyncio.sleep(0)
             elif task.id not in with_volumes:
                 moving[task.id] = service, task
         await self._place(moving, planned)
@@ -111,6 +114,15 @@ class _Forecast:
                     planned[task.id].MergeFrom(outcome)
             await asyncio.sleep(0)
         return list(planned.values())
+
+    def _has_other_node(self, service: Service) -> bool:
+        available = (
+            node
+            for node in self._tables.nodes
+            if node.status.state == NodeState.NODE_STATE_READY
+            and node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+        )
+        return any(eligible_nodes(service.spec, available, self._tables))
 
     def _why_not_moved(self, service: Service, task: Task) -> PlannedTask | None:
         if is_one_off(task) or is_job(service):

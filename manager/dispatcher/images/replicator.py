@@ -23,10 +23,9 @@ from flota.manager.dispatcher.images.service_copies import MissingCopy, missing_
 from flota.manager.operations.image_pins import Registry
 from flota.manager.store import Store
 from flota.rpc.errors import FlotaError
-from flota.specs.constraints import node_fits
+from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.image_ownership import image_key
 from flota.specs.rules.images import same_registry
-from flota.specs.services.task_images import may_run_on
 from flota.v1 import features
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import KeepImageRequest
@@ -138,7 +137,9 @@ class ImageReplicator:
             for node in missing.candidates
             if (node.id, key) not in self._failed and (missing.is_for_standby or not node.description.pressures)
         )
-        best = min(able, key=lambda node: (not may_run_on(spec, node), self._asked[node.id]), default=None)
+        best = min(
+            able, key=lambda node: (not placement_selects(service.spec, node), self._asked[node.id]), default=None
+        )
         if best is None or best.id in holders.keeping:
             return
         request = KeepImageRequest(reference=missing.image, service_id=service.id)

@@ -9,7 +9,8 @@ from dataclasses import replace
 
 from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import mounting
-from flota.specs.services.task_images import images_of, may_run_on
+from flota.specs.constraints import placement_selects
+from flota.specs.services.task_images import images_of
 from flota.v1.image_references import ImageReference
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.types_pb2 import TaskState
@@ -30,7 +31,7 @@ def _specs(node_id: str, tables: ReadTables) -> Iterator[TaskSpec]:
     yield from (task.spec for task in tasks)
     for service_id in {task.service_id for task in tasks if task.desired_state <= TaskState.TASK_STATE_RUNNING}:
         service = tables.services.get(service_id)
-        if service is not None and node is not None and may_run_on(service.spec.task, node):
+        if service is not None and node is not None and placement_selects(service.spec, node, despite_reservation=True):
             yield service.spec.task
     for home in tables.volume_homes.by("target", node_id):
         # These tasks move with their volume. Tasks created by an update have no node yet.

@@ -12,8 +12,9 @@ from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.store import Store
 from flota.manager.store.schema import ANY_COPIED
+from flota.specs.constraints import placement_selects
 from flota.specs.image_ownership import image_key
-from flota.specs.services.task_images import images_on, is_pinned, may_run_on
+from flota.specs.services.task_images import images_on, is_pinned
 from flota.specs.volumes.copies import is_copied
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service
@@ -46,7 +47,7 @@ def missing_copies(
     spec = service.spec.task
     if any(map(is_copied, spec.container.mounts)):
         for node in filter(None, map(store.nodes.get, sorted(standby_ids))):
-            if _can_keep(holders, node) and may_run_on(spec, node):
+            if _can_keep(holders, node) and placement_selects(service.spec, node, despite_reservation=True):
                 lacking = (
                     image for image in images_on(spec, node) if node.id not in holders.nodes_with(image_key(image))
                 )
@@ -76,7 +77,7 @@ def _second_copy(store: Store, holders: ImageHolders, service: Service, image: s
         if node.id != holder.id
         and _can_keep(holders, node)
         and architecture_of(node) == architecture_of(holder)
-        and (node.role == NodeRole.NODE_ROLE_MANAGER or may_run_on(service.spec.task, node))
+        and (node.role == NodeRole.NODE_ROLE_MANAGER or placement_selects(service.spec, node, despite_reservation=True))
     )
     yield MissingCopy(image, candidates)
 

@@ -15,7 +15,7 @@ from flota.manager.orchestrator.lost_nodes.replacing import has_several_replicas
 from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.orchestrator.tasks import is_gone, is_node_ready, must_leave, with_desired_state
-from flota.specs.constraints import task_fits
+from flota.specs.constraints import constraints_hold
 from flota.specs.rollout.lifecycle import Phase, classify, should_run, was_assigned
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.specs.sort_keys import creation_order
@@ -75,7 +75,7 @@ def _settle(service: Service, task: Task, world: World, decision: Decision) -> l
             for other in others
             if not was_assigned(other) and other.desired_state >= _RUNNING
         ]
-    if must_leave(node) or not task_fits(task, node):
+    if must_leave(node) or not constraints_hold(task, node):
         if _waits_to_be_moved(service, task, others, world):
             return _resume(task, others, world, "runs on until it can be moved: its node is back")
         return [_release(task, world, "its node is back, but does not take the task any longer")]

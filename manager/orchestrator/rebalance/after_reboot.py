@@ -8,9 +8,9 @@ from flota.manager.orchestrator.rebalance.plan import Goal, Request, plan
 from flota.manager.orchestrator.tasks import is_active
 from flota.manager.scheduler.candidates import zone_labels
 from flota.manager.scheduler.demand import spread_preferences
+from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import ReadTables
-from flota.specs.constraints import service_fits
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.reboots_pb2 import NodeReboot
 
@@ -29,7 +29,7 @@ def requests_after_reboot(node: Node, tables: ReadTables) -> list[Request]:
         # The reboot of another eligible node in the zone fills the node anyway, with tasks that have to move.
         preferences = spread_preferences(service.spec.task)
         zone = zone_labels(node, preferences)
-        eligible = (other for other in queued if service_fits(service.spec, other))
+        eligible = eligible_nodes(service.spec, queued, tables)
         return Goal.SPREAD if any(zone_labels(other, preferences) == zone for other in eligible) else Goal.LOAD
 
     return [Request(service, goal(service), target_id=node.id) for service in services]

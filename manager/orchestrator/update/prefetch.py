@@ -16,9 +16,10 @@ from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
 from flota.manager.store import ReadTables
+from flota.specs.constraints import placement_selects
 from flota.specs.rollout.lifecycle import is_in_service
 from flota.specs.services.service_tasks import is_outdated
-from flota.specs.services.task_images import images_of, is_pinned, may_run_on
+from flota.specs.services.task_images import images_of, is_pinned
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import ImagePrefetch, UpdateConfig
 
@@ -44,7 +45,7 @@ def missing(service: Service, tables: ReadTables) -> set[str]:
         if node is None or not node.description.prefetches_images or must_leave(node) or is_restarting(node):
             continue
         has_them = pinned and wanted.issubset(images_of(task.spec))
-        if not has_them and is_outdated(service, task, node) and may_run_on(service.spec.task, node):
+        if not has_them and is_outdated(service, task, node) and placement_selects(service.spec, node):
             node_ids.add(node.id)
     return node_ids
 

@@ -10,11 +10,11 @@ from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.update_status import Cause, is_under_way
 from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable, duration
 from flota.manager.store import tasks_of
+from flota.specs.constraints import placement_selects
 from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify, is_up
 from flota.specs.rollout.monitoring import stopped_at
-from flota.specs.services.task_images import may_run_on
 from flota.specs.volumes.writers import has_storage_per_slot
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.task_states import ORCHESTRATED
@@ -34,7 +34,7 @@ class Stall:
 def is_excluded(service: Service, slot: Slot, world: World) -> bool:
     """Whether the slot belongs to a global service whose current constraints or platforms exclude the slot's node."""
     node = world.node(slot.key) if isinstance(slot.key, str) else None
-    return node is not None and not may_run_on(service.spec.task, node)
+    return node is not None and not placement_selects(service.spec, node)
 
 
 def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: UpdatePlan, world: World) -> Stall | None:

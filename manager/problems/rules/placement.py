@@ -16,8 +16,8 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.scheduler.affinity import broken_affinities
+from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.scheduler.node_snapshot import snapshot_of
-from flota.specs.constraints import service_fits
 from flota.specs.node_names import node_name
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service
@@ -83,7 +83,7 @@ async def concentrated(view: View) -> AsyncFindings:
 
 
 def _exposed(view: View, service: Service) -> Counter[str] | None:
-    """Return the service's replicas by node, if it depends on one node and its constraints allow another."""
+    """Return the service's replicas by node, if it depends on one node and may run on another."""
     if not service.spec.HasField("replicated") or replicas_of(service) < 2:
         return None
     counts = Counter[str]()
@@ -99,7 +99,7 @@ def _exposed(view: View, service: Service) -> Counter[str] | None:
         return None
     most = max(counts.values())
     emptier = (node for node in view.store.nodes if counts[node.id] < most - 1)
-    return counts if any(service_fits(service.spec, node) for node in emptier) else None
+    return counts if any(eligible_nodes(service.spec, emptier, view.store)) else None
 
 
 def _risk(counts: Counter[str], has_volumes: bool) -> int:

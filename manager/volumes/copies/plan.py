@@ -10,7 +10,7 @@ from flota.manager.scheduler.eligibility import next_task, why_excluded
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes import lineages
 from flota.manager.volumes.homes import own_home
-from flota.specs.constraints import service_fits
+from flota.specs.constraints import placement_selects
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.copies import every, is_copied
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
@@ -121,7 +121,7 @@ def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collecti
         if not is_ready(node):
             is_gone = node.status.state == NodeState.NODE_STATE_DOWN and now > seconds(node.status.since) + _DOWN_GRACE
             return node.id in has_copy and not is_gone
-        return (is_active(node) and service_fits(group.service.spec, node)) or has_files(node)
+        return (is_active(node) and placement_selects(group.service.spec, node)) or has_files(node)
 
     def rank(node: Node) -> tuple[bool, bool, bool, int, str]:
         return node.id in failing, node.id not in has_copy, not has_files(node), load[node.id], node.id

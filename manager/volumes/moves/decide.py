@@ -1,5 +1,6 @@
 """Decides whether volumes must move, and the next step of a move, from the store and the time alone. Pure."""
 
+import copy
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -9,12 +10,13 @@ from flota.manager.clock import seconds
 from flota.manager.confirmations import is_asked
 from flota.manager.orchestrator import disruption
 from flota.manager.orchestrator.restart import STOP_TIMEOUT
+from flota.manager.scheduler.eligibility import why_excluded
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
 from flota.manager.volumes.moves import readiness
 from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.targets import name_of, slot_name
-from flota.specs.constraints import task_fits
+from flota.specs.constraints import constraints_hold
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.rollout.lifecycle import is_live
 from flota.v1 import features
@@ -164,8 +166,11 @@ def why_no_return(move: VolumeMove, group: Group, tables: ReadTables) -> str:
     if source.spec.availability == NodeAvailability.NODE_AVAILABILITY_PAUSE:
         return f"{name} is paused"
     for task in group.future:
-        if not task_fits(task, source):
-            return f"the constraints of {slot_name(task)} exclude {name}"
+        # A pending task has no node yet, but it leaves the target together with the services that it follows.
+        leaving = copy.deepcopy(task)
+        leaving.node_id = move.target_id
+        if why := why_excluded(leaving, source, tables):
+            return f"{slot_name(task)} may not run on {name}: {why}"
     return ""
 
 
@@ -178,7 +183,7 @@ def cause_of(group: Group, tables: ReadTables) -> "VolumeMove.Cause.ValueType | 
     if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         return VolumeMove.CAUSE_DRAIN if bound else None
     writers = (task for task, home in bound if task.id and _writes(task, home, tables))
-    is_excluded = any(task.evicted or not task_fits(task, node) for task in writers)
+    is_excluded = any(task.evicted or not constraints_hold(task, node) for task in writers)
     return VolumeMove.CAUSE_CONSTRAINTS if is_excluded else None
 
 

@@ -19,7 +19,7 @@ from flota.manager.volumes.moves.nodes import TransferNodes
 from flota.manager.volumes.moves.runner import Runner
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.specs.constraints import task_fits
+from flota.specs.constraints import constraints_hold
 from flota.specs.rollout.lifecycle import is_live
 from flota.v1 import features
 from flota.v1.ids import new_id
@@ -160,7 +160,7 @@ class Moves(KeyedController[_Key]):
         if task.evicted or (is_live(task) and not task.node_id):
             for home in homes.homes_of(task, self._store):
                 node = self._store.nodes.get(home.node_id)
-                fits = node is None or (task_fits(task, node) and not _is_drained(node))
+                fits = node is None or (constraints_hold(task, node) and not _is_drained(node))
                 if task.evicted or not fits:
                     yield home.node_id
 

@@ -431,6 +431,7 @@ class PlannedTask(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    HAS_NO_OTHER_NODE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     service_id: _builtins.str
     name: _builtins.str
@@ -440,6 +441,8 @@ class PlannedTask(_message.Message):
     """The hostname of the node to which the task moves."""
     reason: _builtins.str
     """A human-readable explanation of the outcome."""
+    has_no_other_node: _builtins.bool
+    """For a task that a drain stops: no other available node may run its service."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes that move with the task, or that tie it to the node."""
@@ -454,10 +457,11 @@ class PlannedTask(_message.Message):
         target: _builtins.str = ...,
         volumes: _abc.Iterable[_builtins.str] | None = ...,
         reason: _builtins.str = ...,
+        has_no_other_node: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "outcome", b"outcome", "reason", b"reason", "service_id", b"service_id", "target", b"target", "task_id", b"task_id", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_no_other_node", b"has_no_other_node", "name", b"name", "outcome", b"outcome", "reason", b"reason", "service_id", b"service_id", "target", b"target", "task_id", b"task_id", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,20 +2,24 @@
 
 import pytest
 
-from flota.manager.scheduler.eligibility import why_excluded
+from flota.manager.scheduler.eligibility import eligible_nodes, why_excluded
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import PortConfig, TaskState
 from tests.unit.manager.scheduler.objects import node, store_of, task
 
 
-def reason(moving, *others):
+def store_with(moving, *others):
     services = {
         other.service_id: Service(
             id=other.service_id, spec={"annotations": other.service_annotations, "task": other.spec}
         )
         for other in (*others, moving)
     }
-    store = store_of(*map(node, ("n1", "n2", "n3")), *services.values(), moving, *others)
+    return store_of(*map(node, ("n1", "n2", "n3")), *services.values(), moving, *others)
+
+
+def reason(moving, *others):
+    store = store_with(moving, *others)
     return why_excluded(moving, store.nodes.get("n2"), store)
 
 
@@ -45,3 +49,10 @@ def test_the_host_port_of_another_service_excludes_a_node():
 def test_the_size_of_a_node_counts_and_its_load_does_not():
     assert "CPUs" in reason(task("t", "n1", cpus=1000))
     assert not reason(task("t", "n1", cpus=1, spec__placement__max_replicas=1), task("o", "n2", of="other", cpus=1000))
+
+
+def test_a_service_may_run_beside_its_own_tasks_but_not_beside_those_that_it_avoids():
+    own = task("t", "n1", slot=2, constraints=["service.batch==other-node"], spec__placement__max_replicas=1)
+    store = store_with(own, task("b", "n2", of="batch"))
+    eligible = eligible_nodes(store.services.get(own.service_id).spec, store.nodes, store)
+    assert {found.id for found in eligible} == {"n1", "n3"}
