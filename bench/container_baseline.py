@@ -83,21 +83,21 @@ def make(pattern: Pattern, home: int, number: int) -> Made:
     (bundle / "config.json").write_text(own(pattern.config))
     connect(id, number, home)
 
-    reports, told = os.pipe()
+    reports, report_writer = os.pipe()
     awaited, start = os.pipe()
     monitor = subprocess.Popen(
         [own(word) for word in pattern.monitor],
         cwd=bundle,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
-        stderr=told,
-        pass_fds=(told, awaited),
+        stderr=report_writer,
+        pass_fds=(report_writer, awaited),
         start_new_session=True,
-        env={"PATH": os.defpath, "TMPDIR": ".", "_OCI_SYNCPIPE": str(told), "_OCI_STARTPIPE": str(awaited)},
+        env={"PATH": os.defpath, "TMPDIR": ".", "_OCI_SYNCPIPE": str(report_writer), "_OCI_STARTPIPE": str(awaited)},
     )
     # Keep Popen from waiting for the monitor; `remove` waits on a pidfd instead.
     monitor.returncode = 0
-    os.close(told)
+    os.close(report_writer)
     os.write(start, b"\n")
     answer = b""
     while not (found := re.search(rb'"data": *(-?\d+).*\n', answer)):

@@ -56,8 +56,8 @@ async def _serve(config: ManagerConfig) -> int:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     watch = child.watch(stopping)
     async with AsyncExitStack() as stack:
-        told = essential(_input_ends(stopping), "the connection to the daemon")
-        stack.callback(told.cancel)
+        input_watcher = essential(_input_ends(stopping), "the connection to the daemon")
+        stack.callback(input_watcher.cancel)
         try:
             manager = Manager(config)
             if not await _done_before(stopping, manager.serve(stack, stopping.set)):

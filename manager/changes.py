@@ -47,7 +47,7 @@ class Group:
 
     def size(self) -> int:
         """Return the approximate size in bytes."""
-        return sum(thing.ByteSize() for thing in (*self.create, *self.update)) + 64 * len(self)
+        return sum(obj.ByteSize() for obj in (*self.create, *self.update)) + 64 * len(self)
 
 
 def packed(groups: Iterable[Group]) -> Iterator[list[Group]]:
@@ -79,8 +79,8 @@ def write(tx: Transaction, groups: Iterable[Group]) -> None:
             if there_is is None or there_is.meta.version.index != node.meta.version.index:
                 raise Stale
             tx.require(node)
-        for thing in group.create:
-            tx.create(thing)
+        for obj in group.create:
+            tx.create(obj)
         for changed in group.update:
             stored = views[word_of(changed)].get(changed.id)
             if stored is None or stored.meta.version.index != changed.meta.version.index:
@@ -89,10 +89,10 @@ def write(tx: Transaction, groups: Iterable[Group]) -> None:
                 record_rollback(tx, stored, changed)
             tx.update(changed)
         for gone in group.remove:
-            there = tx.tasks.get(gone.id)
-            if there is None or there.meta.version.index != gone.meta.version.index:
+            existing = tx.tasks.get(gone.id)
+            if existing is None or existing.meta.version.index != gone.meta.version.index:
                 raise Stale
-            tx.remove(there)
+            tx.remove(existing)
 
 
 async def commit(store: Store, groups: list[Group]) -> tuple[set[str], set[str]]:

@@ -33,14 +33,14 @@ async def result_of(steps: Generator[None, None, T]) -> T:
     return results[0]
 
 
-def sorted_in_steps(things: Iterable[T], key: Callable[[T], int | tuple[int, ...]]) -> Generator[None, None, list[T]]:
-    """Sort `things`, yielding after each key, since computing 100,000 keys is slow. `yield from` returns the list."""
+def sorted_in_steps(items: Iterable[T], key: Callable[[T], int | tuple[int, ...]]) -> Generator[None, None, list[T]]:
+    """Sort `items`, yielding after each key, since computing 100,000 keys is slow. `yield from` returns the list."""
     keyed = []
-    for thing in things:
-        keyed.append((key(thing), thing))
+    for item in items:
+        keyed.append((key(item), item))
         yield
     keyed.sort(key=itemgetter(0))
-    return [thing for _, thing in keyed]
+    return [item for _, item in keyed]
 
 
 def do_at_once(steps: Iterable[None]) -> None:

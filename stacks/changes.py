@@ -66,17 +66,17 @@ def deploy_changes(
     return changes
 
 
-def removal_changes(there: StackState, detach: bool) -> list[StackChange]:
+def removal_changes(existing: StackState, detach: bool) -> list[StackChange]:
     """Return the changes that remove a stack. With `detach`, wait for tasks only if a later removal needs it."""
-    generated = sorted(name for name, secret in there.secrets.items() if is_generated(secret))
+    generated = sorted(name for name, secret in existing.secrets.items() if is_generated(secret))
     steps = [
-        Step(kind, name, "remove", object_id=thing.id)
+        Step(kind, name, "remove", object_id=obj.id)
         for kind in ("secret", "config", "network")
-        for name, thing in sorted(getattr(there, f"{kind}s").items())
+        for name, obj in sorted(getattr(existing, f"{kind}s").items())
         if kind != "secret" or name not in generated
     ]
-    changes = list(_service_removals(there.services))
-    changes += _object_removals(steps, [service.id for service in there.services.values()], detach, "")
+    changes = list(_service_removals(existing.services))
+    changes += _object_removals(steps, [service.id for service in existing.services.values()], detach, "")
     changes += [
         _warning(f"the generated secret {name} is kept, as volumes are (`flota secret rm` removes it)")
         for name in generated

@@ -41,7 +41,7 @@ class Deployed:
 
     source: StackSource = field(default_factory=StackSource)
     revision: StackRevision = field(default_factory=StackRevision)
-    there: StackState = field(default_factory=StackState)
+    existing: StackState = field(default_factory=StackState)
 
 
 def read_edited(name: str, text: str, deployed: Deployed) -> Stack:
@@ -55,7 +55,7 @@ def read_edited(name: str, text: str, deployed: Deployed) -> Stack:
             raise ComposeError(why, FILE, project.unset[variable].line)
         stack = translate(project, name)
     for spec in stack.services:
-        if (running := deployed.there.services.get(spec.annotations.name)) is not None:
+        if (running := deployed.existing.services.get(spec.annotations.name)) is not None:
             _keep_digest(spec, running.spec)
     stack.source = source_of(files, former.folder, former.profiles, project, stack)
     if stack.source is not None:
@@ -251,11 +251,11 @@ class _Completer:
         if not is_unknown or entry.get("external") or not self._is_unchanged(section, key):
             return
         name = str(entry.get("name") or scoped(self._name, key)).replace(f"${{{PROJECT_NAME}}}", self._name)
-        there, word = self._deployed.there, section.removesuffix("s")
-        versions = [each.spec.annotations.name for each in family(name, getattr(there, section).values())]
+        existing, word = self._deployed.existing, section.removesuffix("s")
+        versions = [each.spec.annotations.name for each in family(name, getattr(existing, section).values())]
         if not versions:
             location.fail(f"its content is not stored, and no {word} is called {name}: use flota stack deploy")
-        references = (one for each in there.services.values() for one in getattr(each.spec.task.container, section))
+        references = (one for each in existing.services.values() for one in getattr(each.spec.task.container, section))
         used = {getattr(one, f"{word}_name") for one in references}
         entry.clear()
         entry.put("external", True)

@@ -29,27 +29,27 @@ def set_extension(spec: ServiceSpec, service: Map, location: SourceLocation) -> 
     deploy: Map = service.get("deploy", Map(location.place))
     if EXTENSION in deploy:
         location.of(service, "deploy").of(deploy, EXTENSION).fail("it belongs in the service, next to deploy:")
-    said: Map = service.get(EXTENSION, Map(location.place))
+    declared: Map = service.get(EXTENSION, Map(location.place))
     here = location.of(service, EXTENSION)
-    for index, text in enumerate(said.get("routes", ())):
+    for index, text in enumerate(declared.get("routes", ())):
         try:
             spec.routes.extend([] if text == LABELS else [parse_route(text)])
         except BadValue as error:
-            raise here.of(said, "routes").of(said["routes"], index).bad(error) from None
-    for index, entry in enumerate(said.get("backups", ())):
+            raise here.of(declared, "routes").of(declared["routes"], index).bad(error) from None
+    for index, entry in enumerate(declared.get("backups", ())):
         try:
             spec.backups.append(plan_of(((key, str(value)) for key, value in entry.items()), entry["to"]))
         except BadValue as error:
-            raise here.of(said, "backups").of(said["backups"], index).bad(error) from None
+            raise here.of(declared, "backups").of(declared["backups"], index).bad(error) from None
     for key in ("update_deadline", "rollback_deadline"):
-        if key in said and spec.WhichOneof("mode") in ("replicated_job", "global_job"):
-            here.of(said, key).fail("a job has no updates: a change begins a new run of it")
-    if said.get("health_action") == "unready" and list(spec.task.container.healthcheck.test) == ["NONE"]:
-        here.of(said, "health_action").fail("the service has no health check")
-    if "max_concurrent" in said:
+        if key in declared and spec.WhichOneof("mode") in ("replicated_job", "global_job"):
+            here.of(declared, key).fail("a job has no updates: a change begins a new run of it")
+    if declared.get("health_action") == "unready" and list(spec.task.container.healthcheck.test) == ["NONE"]:
+        here.of(declared, "health_action").fail("the service has no health check")
+    if "max_concurrent" in declared:
         if spec.WhichOneof("mode") != "replicated_job":
-            here.of(said, "max_concurrent").fail("it applies only to deploy.mode: replicated-job")
-        spec.replicated_job.max_concurrent = said["max_concurrent"]
+            here.of(declared, "max_concurrent").fail("it applies only to deploy.mode: replicated-job")
+        spec.replicated_job.max_concurrent = declared["max_concurrent"]
 
 
 def extension_tree(spec: ServiceSpec) -> dict[str, Any]:

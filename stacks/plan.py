@@ -167,7 +167,7 @@ Plan = DeployPlan
 
 def plan(
     stack: Stack,
-    there: StackState,
+    stack_state: StackState,
     *,
     prune: bool = False,
     keep_secrets: Collection[str] = (),
@@ -190,24 +190,26 @@ def plan(
     secrets: dict[str, str] = {}
     configs: dict[str, str] = {}
     external = {name for _, name in stack.external}
-    network_names = {id: network.spec.annotations.name for id, network in there.all_networks.items()}
+    network_names = {id: network.spec.annotations.name for id, network in stack_state.all_networks.items()}
     for network in stack.networks:
-        steps.append(_network(network.annotations.name, there, stack, network))
+        steps.append(_network(network.annotations.name, stack_state, stack, network))
     for secret in stack.secrets:
         if secret.generate_length:
-            chosen = choose_generated(secret.annotations.name, there.secrets, there.used_secrets)
+            chosen = choose_generated(secret.annotations.name, stack_state.secrets, stack_state.used_secrets)
         else:
-            chosen = choose_secret(secret, there.secrets, same_secret)
+            chosen = choose_secret(secret, stack_state.secrets, same_secret)
         secrets[secret.annotations.name] = chosen.name
-        steps.append(_file("secret", secret, there.secrets, chosen))
+        steps.append(_file("secret", secret, stack_state.secrets, chosen))
     for config in stack.configs:
-        chosen = choose_config(config, there.configs)
+        chosen = choose_config(config, stack_state.configs)
         configs[config.annotations.name] = chosen.name
-        steps.append(_file("config", config, there.configs, chosen, _content(config, there.configs, chosen)))
+        steps.append(
+            _file("config", config, stack_state.configs, chosen, _content(config, stack_state.configs, chosen))
+        )
     jobs = run_once(stack.services)
     for service in sorted(stack.services, key=lambda spec: spec.annotations.name):
         spec = with_versions(service, secrets, configs)
-        name, existing = spec.annotations.name, there.services.get(spec.annotations.name)
+        name, existing = spec.annotations.name, stack_state.services.get(spec.annotations.name)
         is_job = name in jobs if existing is None else has_job_mode(existing.spec)
         if is_job and (name in jobs or (existing is not None and may_be_converted(existing.spec))):
             spec = as_job(spec)
@@ -219,23 +221,28 @@ def plan(
             declared.annotations.labels.update(spec.annotations.labels)
             live = None if existing is None else by_names(existing.spec, network_names)
             update = since.update_of(declared, live)
-            if update is None and live is not None and name in there.failed_jobs and not since.restores:
+            if update is None and live is not None and name in stack_state.failed_jobs and not since.restores:
                 # Writing a failed job runs it again.
                 update = Update(live, frozenset())
             if update is None:
                 steps.append(Step("service", name, "same", declared=declared))
                 continue
             spec, fields = update
-        step = _service(spec, there, stack.name, network_names)
+        step = _service(spec, stack_state, stack.name, network_names)
         if leaves_jobs and (name in jobs or (is_job and not asks_for_runs(spec))):
             kept = step if step.action == "same" else Step("service", name, "keep", note=RUNS_AGAIN)
             steps.append(replace(kept, declared=declared))
             continue
-        if name in jobs and not is_job and there.converts_to_jobs and (step.restarts or name in there.failed_jobs):
+        if (
+            name in jobs
+            and not is_job
+            and stack_state.converts_to_jobs
+            and (step.restarts or name in stack_state.failed_jobs)
+        ):
             # The conversion starts a run, so an existing service is converted only when it has to run anyway.
             fields = None if fields is None else fields | differing_fields(spec, as_job(spec))
             spec, declared = as_job(spec), as_job(declared)
-            step = _service(spec, there, stack.name, network_names)
+            step = _service(spec, stack_state, stack.name, network_names)
         object_id = "" if existing is None else existing.id
         steps.append(replace(step, spec=spec, object_id=object_id, declared=declared, fields=fields))
 
@@ -243,13 +250,13 @@ def plan(
         return external | {spec.annotations.name for spec in specs}
 
     left = {
-        "service": set(there.services) - wanted(stack.services),
-        "network": set(there.networks) - wanted(stack.networks),
-        "secret": set(unwanted(there.secrets, wanted(stack.secrets))),
-        "config": set(unwanted(there.configs, wanted(stack.configs))),
+        "service": set(stack_state.services) - wanted(stack.services),
+        "network": set(stack_state.networks) - wanted(stack.networks),
+        "secret": set(unwanted(stack_state.secrets, wanted(stack.secrets))),
+        "config": set(unwanted(stack_state.configs, wanted(stack.configs))),
     }
     pairs = [(kind, name) for kind, names in left.items() for name in sorted(names)]
-    own = deployed(there, pairs, revisions)
+    own = deployed(stack_state, pairs, revisions)
     for kind, name in pairs:
         if kind == "service":
             is_removable = (undoes_additions or entry(kind, name) in own) and (since is None or since.may_remove(name))
@@ -258,7 +265,7 @@ def plan(
                 entry(kind, name) in own and not keep_objects and (kind != "secret" or name not in keep_secrets)
             )
         if is_removable:
-            steps.append(_left(kind, name, prune, there))
+            steps.append(_left(kind, name, prune, stack_state))
     own |= {entry("secret", name) for name in secrets.values()} | {entry("config", name) for name in configs.values()}
     return DeployPlan(stack.name, tuple(steps), tuple(sorted(own)))
 
@@ -279,20 +286,20 @@ def differences(old: ServiceSpec, new: ServiceSpec, networks: Mapping[str, str])
     return _compared(keys(with_defaults(old)), keys(with_defaults(new)))
 
 
-def _left(kind: str, name: str, prune: bool, there: StackState) -> Step:
-    if kind == "secret" and is_generated(there.secrets[name]):
+def _left(kind: str, name: str, prune: bool, deployed: StackState) -> Step:
+    if kind == "secret" and is_generated(deployed.secrets[name]):
         return Step(kind, name, "keep", note="it was generated, so only `flota secret rm` removes it")
     if prune:
-        tasks = there.tasks.get(name, 0) if kind == "service" else 0
-        return Step(kind, name, "remove", tasks=tasks, object_id=getattr(there, f"{kind}s")[name].id)
+        tasks = deployed.tasks.get(name, 0) if kind == "service" else 0
+        return Step(kind, name, "remove", tasks=tasks, object_id=getattr(deployed, f"{kind}s")[name].id)
     return Step(kind, name, "keep", note="the files do not have it any longer; --prune removes it")
 
 
-def _network(name: str, there: StackState, stack: Stack, spec: Any) -> Step:
-    if name not in there.networks:
+def _network(name: str, deployed: StackState, stack: Stack, spec: Any) -> Step:
+    if name not in deployed.networks:
         tree = network_tree(spec, short_name(stack.name, name), stack.name)
         return Step("network", name, "create", _compared({}, tree), spec=spec)
-    differing = network_differences(there.networks[name].spec, spec)
+    differing = network_differences(deployed.networks[name].spec, spec)
     if differing:
         note = f"it stays as it is, although the file says something else about {', '.join(differing)}"
         return Step("network", name, "keep", note=note, spec=spec)
@@ -302,13 +309,13 @@ def _network(name: str, there: StackState, stack: Stack, spec: Any) -> Step:
 def _file(
     kind: str,
     spec: SecretSpec | ConfigSpec,
-    there: Mapping[str, Secret] | Mapping[str, Config],
+    deployed: Mapping[str, Secret] | Mapping[str, Config],
     chosen: Chosen,
     content: tuple[Change, ...] = (),
 ) -> Step:
     name = spec.annotations.name
-    if chosen.there:
-        existing = there[chosen.name]
+    if chosen.exists:
+        existing = deployed[chosen.name]
         labels = labels_wanted(spec, existing)
         changes = _compared({"labels": dict(existing.spec.annotations.labels)}, {"labels": labels})
         relabelled = type(spec)(annotations=Annotations(name=chosen.name, labels=labels))
@@ -324,9 +331,9 @@ def _file(
     return Step(kind, name, "change", content, note=f"its content differs: {chosen.name} is made of it", spec=version)
 
 
-def _content(spec: ConfigSpec, there: Mapping[str, Config], chosen: Chosen) -> tuple[Change, ...]:
+def _content(spec: ConfigSpec, deployed: Mapping[str, Config], chosen: Chosen) -> tuple[Change, ...]:
     """A config's newest and requested content, if both are text."""
-    versions = family(spec.annotations.name, there.values())
+    versions = family(spec.annotations.name, deployed.values())
     if not chosen.rotates or not versions:
         return ()
     try:
@@ -336,15 +343,15 @@ def _content(spec: ConfigSpec, there: Mapping[str, Config], chosen: Chosen) -> t
     return (change,) if change.old != change.new else ()
 
 
-def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[str, str]) -> Step:
+def _service(asked: ServiceSpec, deployed: StackState, stack: str, names: Mapping[str, str]) -> Step:
     name = asked.annotations.name
-    existing = there.services.get(name)
+    existing = deployed.services.get(name)
     if existing is None:
         return Step("service", name, "create", _compared({}, _compose_keys(asked, stack)))
     old, new = with_defaults(by_names(existing.spec, names)), with_defaults(asked)
     # Credentials are never shown.
     old.task.container.registry_auth = new.task.container.registry_auth = ""
-    if _mode(old) != _mode(new) and not (there.converts_to_jobs and becomes_job(old, new)):
+    if _mode(old) != _mode(new) and not (deployed.converts_to_jobs and becomes_job(old, new)):
         change = Change("deploy.mode", _mode(old), _mode(new))
         return Step("service", name, "refuse", (change,), note="the mode of a service cannot change: remove it first")
     if old == new:
@@ -355,7 +362,7 @@ def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[s
     before, after = _cause_of_restarts(old, new), _cause_of_restarts(new, new)
     if _compose_keys(before, stack) == _compose_keys(after, stack):
         changes += _fields_compared(before, after)
-    tasks = there.tasks.get(name, 0)
+    tasks = deployed.tasks.get(name, 0)
     # Tasks removed by scaling down are not replaced.
     tasks = min(tasks, max_replicas(new)) if new.HasField("replicated") else tasks
     return Step(

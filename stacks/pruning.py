@@ -20,15 +20,15 @@ def entry(kind: str, name: str) -> str:
     return f"{kind} {name}"
 
 
-def deployed(there: StackState, left: Iterable[tuple[str, str]], revisions: Iterable[StoredRevision]) -> set[str]:
+def deployed(existing: StackState, left: Iterable[tuple[str, str]], revisions: Iterable[StoredRevision]) -> set[str]:
     """Return the entries of the (kind, name) objects in `left` that a deploy has created. Slow."""
     found, unknown = set(), {}
     for kind, name in left:
-        things: Mapping[str, Service | Network | Secret | Config] = getattr(there, f"{kind}s")
-        if any(mark in things[name].spec.annotations.labels for mark in _MARKS[kind]):
+        objects: Mapping[str, Service | Network | Secret | Config] = getattr(existing, f"{kind}s")
+        if any(mark in objects[name].spec.annotations.labels for mark in _MARKS[kind]):
             found.add(entry(kind, name))
         else:
-            unknown[entry(kind, name)] = things[name].meta.created_index
+            unknown[entry(kind, name)] = objects[name].meta.created_index
     for stored in revisions if unknown else ():
         for listed in _entries(unpack(stored.content) or StackRevision()):
             # An object that is newer than the revision merely reuses the name of a removed object.

@@ -170,22 +170,22 @@ class Trimmed(NamedTuple):
     notice: str
 
 
-def trim(past: Sequence[StoredRevision], there: StackState) -> Trimmed:
+def trim(past: Sequence[StoredRevision], existing: StackState) -> Trimmed:
     """Find the superseded versions that can be removed. `past` lists the newest revision first. Slow."""
     secrets, configs = referenced(filter(None, (unpack(each.content) for each in past[:KEPT])))
-    old_secrets = _superseded(there.secrets)
+    old_secrets = _superseded(existing.secrets)
     unneeded = [("secret", id) for name, id in old_secrets.items() if name not in secrets]
-    unneeded += [("config", id) for name, id in _superseded(there.configs).items() if name not in configs]
-    used = there.used_secrets
+    unneeded += [("config", id) for name, id in _superseded(existing.configs).items() if name not in configs]
+    used = existing.used_secrets
     kept = ", ".join(sorted(name for name in old_secrets if name in secrets and name not in used))
     notice = f"Kept for `flota stack rollback`: secret {kept} (`flota secret rm` removes it for good)" if kept else ""
     return Trimmed(unneeded, notice)
 
 
-def _superseded(things: Mapping[str, T]) -> dict[str, str]:
+def _superseded(objects: Mapping[str, T]) -> dict[str, str]:
     """The ids, by name, of versions that are superseded by a newer version. Generated ones are excluded."""
-    names = sorted({name_of(thing) for thing in things.values()})
-    older = (each for name in names for each in family(name, things.values())[1:])
+    names = sorted({name_of(obj) for obj in objects.values()})
+    older = (each for name in names for each in family(name, objects.values())[1:])
     return {each.spec.annotations.name: each.id for each in older if not is_generated(each)}
 
 

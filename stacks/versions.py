@@ -32,84 +32,86 @@ class Chosen(NamedTuple):
 
     name: str
     # Whether the object already exists with the file's content.
-    there: bool
+    exists: bool
     # Whether this is a new version, because an object with different content exists.
     rotates: bool
 
 
-def name_of(thing: Secret | Config) -> str:
+def name_of(obj: Secret | Config) -> str:
     """Return the object's unversioned name, which Compose files use."""
-    annotations = thing.spec.annotations
+    annotations = obj.spec.annotations
     return annotations.labels.get(OBJECT) or annotations.name
 
 
-def is_generated(thing: Secret | Config) -> bool:
+def is_generated(obj: Secret | Config) -> bool:
     """Whether the object is a generated secret, which outlives its stack as volumes do."""
-    return isinstance(thing, Secret) and GENERATED in thing.spec.annotations.labels
+    return isinstance(obj, Secret) and GENERATED in obj.spec.annotations.labels
 
 
-def family(name: str, things: Iterable[T]) -> list[T]:
+def family(name: str, objects: Iterable[T]) -> list[T]:
     """All versions of `name`, the newest first."""
-    return sorted((each for each in things if name_of(each) == name), key=lambda each: -number_of(each))
+    return sorted((each for each in objects if name_of(each) == name), key=lambda each: -number_of(each))
 
 
-def number_of(thing: Secret | Config) -> int:
+def number_of(obj: Secret | Config) -> int:
     """Return an object's version number. The first version has the plain name and the number 1."""
-    match = _NUMBERED.fullmatch(thing.spec.annotations.name)
-    return int(match[2]) if match and OBJECT in thing.spec.annotations.labels else 1
+    match = _NUMBERED.fullmatch(obj.spec.annotations.name)
+    return int(match[2]) if match and OBJECT in obj.spec.annotations.labels else 1
 
 
-def unwanted(things: Mapping[str, T], wanted: Collection[str]) -> dict[str, T]:
+def unwanted(objects: Mapping[str, T], wanted: Collection[str]) -> dict[str, T]:
     """Objects that the files do not refer to, neither directly nor as a version of a name."""
-    plain = {name_of(thing) for name, thing in things.items() if name in wanted} | set(wanted)
-    return {name: thing for name, thing in things.items() if name_of(thing) not in plain and name not in plain}
+    plain = {name_of(obj) for name, obj in objects.items() if name in wanted} | set(wanted)
+    return {name: obj for name, obj in objects.items() if name_of(obj) not in plain and name not in plain}
 
 
-def choose(name: str, things: Mapping[str, T], same: Callable[[T], bool]) -> Chosen:
+def choose(name: str, objects: Mapping[str, T], same: Callable[[T], bool]) -> Chosen:
     """The version of `name` with the requested content (compared by `same`), or the name of a new one."""
-    versions = family(name, things.values())
+    versions = family(name, objects.values())
     for each in versions:
         if same(each):
             return Chosen(each.spec.annotations.name, True, False)
-    if name in things and same(things[name]):
+    if name in objects and same(objects[name]):
         # The file refers to a version directly.
         return Chosen(name, True, False)
-    if not versions and name not in things:
+    if not versions and name not in objects:
         return Chosen(name, False, False)
-    return Chosen(_next_name(name, versions, things), False, True)
+    return Chosen(_next_name(name, versions, objects), False, True)
 
 
-def choose_secret(spec: SecretSpec, things: Mapping[str, Secret], same: Callable[[Secret, SecretSpec], bool]) -> Chosen:
+def choose_secret(
+    spec: SecretSpec, objects: Mapping[str, Secret], same: Callable[[Secret, SecretSpec], bool]
+) -> Chosen:
     """Choose a secret's version. `same` compares its content with a spec's, because secrets cannot be read back."""
 
     def fits(secret: Secret) -> bool:
         return secret.spec.template_driver == spec.template_driver and same(secret, spec)
 
-    return choose(spec.annotations.name, things, fits)
+    return choose(spec.annotations.name, objects, fits)
 
 
-def choose_generated(name: str, things: Mapping[str, Secret], used: Collection[str]) -> Chosen:
+def choose_generated(name: str, objects: Mapping[str, Secret], used: Collection[str]) -> Chosen:
     """Choose the version of a secret with `x-generate`. `used` are the names that services refer to.
 
     A value is generated only if no version exists, because a database may have stored an earlier value from a file.
     """
-    versions = family(name, things.values())
+    versions = family(name, objects.values())
     best = max(versions, key=lambda each: (is_generated(each), each.spec.annotations.name in used), default=None)
-    return Chosen(name, name in things, False) if best is None else Chosen(best.spec.annotations.name, True, False)
+    return Chosen(name, name in objects, False) if best is None else Chosen(best.spec.annotations.name, True, False)
 
 
-def choose_config(spec: ConfigSpec, things: Mapping[str, Config]) -> Chosen:
+def choose_config(spec: ConfigSpec, objects: Mapping[str, Config]) -> Chosen:
     """Choose a config's version."""
 
     def fits(config: Config) -> bool:
         return config.spec.template_driver == spec.template_driver and config.spec.data == spec.data
 
-    return choose(spec.annotations.name, things, fits)
+    return choose(spec.annotations.name, objects, fits)
 
 
-def labels_wanted(spec: SecretSpec | ConfigSpec, thing: Secret | Config) -> dict[str, str]:
-    """Return the labels that `thing` should have: those in `spec`, plus its existing `flota.stack.*` labels."""
-    marks = {key: value for key, value in thing.spec.annotations.labels.items() if key.startswith(_MARK)}
+def labels_wanted(spec: SecretSpec | ConfigSpec, obj: Secret | Config) -> dict[str, str]:
+    """Return the labels that `obj` should have: those in `spec`, plus its existing `flota.stack.*` labels."""
+    marks = {key: value for key, value in obj.spec.annotations.labels.items() if key.startswith(_MARK)}
     return marks | dict(spec.annotations.labels)
 
 

@@ -53,8 +53,8 @@ class Observer:
 
     def running(self) -> list[Running]:
         """Return the running containers with their resource usage."""
-        there = [(task, self._find_containers.status(task.id)) for task in self._find_containers.all()]
-        known = {task.id: (task, status) for task, status in there if status is not None and status.state == RUNNING}
+        statuses = [(task, self._find_containers.status(task.id)) for task in self._find_containers.all()]
+        known = {task.id: (task, status) for task, status in statuses if status is not None and status.state == RUNNING}
         written = self._disk.poll(known)
         used = self._runtime.usage_now(list(known))
         return [Running(*known[task_id], stats, written.get(task_id)) for task_id, stats in used.items()]

@@ -89,7 +89,7 @@ class AddressHolder:
         self._managers: list[str] = []
         self._channel: grpc.aio.Channel | None = None
         self._timeout = _TIMEOUT
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._places: dict[str, str] = {}
         self._announcements: dict[str, int] = {}
 
@@ -98,7 +98,7 @@ class AddressHolder:
         self._assigned = list(message.floating_addresses)
         self._is_failover_candidate = message.succeeds_to_floating_addresses
         self._managers = [manager.address for manager in message.managers]
-        self._news.set()
+        self._wakeup.set()
 
     async def poll(self) -> bool:
         """Read this node's subnets and routed ranges, and return whether they have changed."""
@@ -135,10 +135,10 @@ class AddressHolder:
 
     async def _keep(self) -> None:
         while True:
-            self._news.clear()
+            self._wakeup.clear()
             if not (self._assigned or self._places or self._is_failover_candidate):
                 await self._disconnect()
-                await self._news.wait()
+                await self._wakeup.wait()
                 continue
             pause = PERIOD if await self._renew() else _RETRY
             await self._follow()
@@ -150,7 +150,7 @@ class AddressHolder:
                 pause = min(pause, ends - now)
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause):
-                    await self._news.wait()
+                    await self._wakeup.wait()
 
     def _released(self) -> list[FloatingAddress]:
         """Return the withdrawn addresses that have been removed from the kernel."""

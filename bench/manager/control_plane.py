@@ -93,7 +93,7 @@ class Agent(Worker):
         super().__init__(node_id, stub, None)  # type: ignore[arg-type]
         self.description = description_of(name or node_id)
         self._due: list[str] = []
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._known: set[str] = set()
 
     def _take(self, message: AssignmentsMessage) -> None:
@@ -107,20 +107,20 @@ class Agent(Worker):
             ):
                 self._known.add(task.id)
                 self._due.append(task.id)
-                self._news.set()
+                self._changed.set()
 
     async def tell(self) -> None:
         """Report running tasks in batches, until cancelled."""
         while True:
-            await self._news.wait()
-            self._news.clear()
+            await self._changed.wait()
+            self._changed.clear()
             due, self._due = self._due, []
             try:
                 await self.report(due, TaskState.TASK_STATE_RUNNING)
             except (grpc.aio.AioRpcError, FlotaError):
                 # Retry until a manager acknowledges the report, in the next session if necessary.
                 self._due += due
-                self._news.set()
+                self._changed.set()
                 await asyncio.sleep(_PAUSE)
             await asyncio.sleep(GAP)
 
@@ -179,13 +179,13 @@ async def agents_main(address: str, directory: Path, count: int, period: float, 
             task.cancel()
 
 
-async def put(store: Store, things: list[StoreObject]) -> None:
+async def put(store: Store, objects: list[StoreObject]) -> None:
     """Create objects."""
 
-    def write(thing: StoreObject, tx: Transaction) -> None:
-        tx.create(thing)
+    def write(obj: StoreObject, tx: Transaction) -> None:
+        tx.create(obj)
 
-    await store.batch([lambda tx, thing=thing: write(thing, tx) for thing in things])  # type: ignore[misc]
+    await store.batch([lambda tx, obj=obj: write(obj, tx) for obj in objects])  # type: ignore[misc]
 
 
 def description_of(node_id: str) -> NodeDescription:

@@ -232,7 +232,7 @@ class Workers:
         self._process = process
         self.seen: dict[tuple[str, str], float] = {}
         self._done = 0
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self.reader = asyncio.create_task(self._read())
 
     async def _read(self) -> None:
@@ -243,7 +243,7 @@ class Workers:
                 self._done += 1
             else:
                 self.seen[words[0], words[1]] = float(words[2])
-            self._news.set()
+            self._changed.set()
 
     async def order(self, *words: str) -> None:
         assert self._process.stdin is not None
@@ -254,8 +254,8 @@ class Workers:
     async def until(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(LIMIT):
             while not condition():
-                self._news.clear()
-                await self._news.wait()
+                self._changed.clear()
+                await self._changed.wait()
 
     async def saw(self, what: str, task_id: str) -> float:
         """Wait for an event from the workers, and return its time on the machine's monotonic clock."""
@@ -294,11 +294,11 @@ def sent() -> float:
     return REGISTRY.get_sample_value("flota_dispatcher_assignment_messages_total") or 0.0
 
 
-async def create(store: Store, things: list[StoreObject]) -> None:
-    def put(thing: StoreObject, tx: Transaction) -> None:
-        tx.create(thing)
+async def create(store: Store, objects: list[StoreObject]) -> None:
+    def put(obj: StoreObject, tx: Transaction) -> None:
+        tx.create(obj)
 
-    await store.batch([lambda tx, thing=thing: put(thing, tx) for thing in things])  # type: ignore[misc]
+    await store.batch([lambda tx, obj=obj: put(obj, tx) for obj in objects])  # type: ignore[misc]
 
 
 async def measure(store: Store, workers: Workers, count: int) -> dict[str, float]:

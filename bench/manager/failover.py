@@ -110,8 +110,8 @@ class Roaming(Agent):
                 del self._due[: len(due)]
                 await asyncio.sleep(GAP)
             else:
-                self._news.clear()
-                await self._news.wait()
+                self._changed.clear()
+                await self._changed.wait()
 
     async def _beat(self) -> None:
         while True:

@@ -102,14 +102,14 @@ async def command(host: str, words: list[str], expected: str) -> str:
     )
 
 
-def create(thing: StoreObject, tx: Transaction) -> None:
-    tx.create(thing)
+def create(obj: StoreObject, tx: Transaction) -> None:
+    tx.create(obj)
 
 
 async def measure(flags: argparse.Namespace, socket: Path) -> None:
     store, clock = Store(), ShiftedClock()
     LocalProposer(store)
-    await store.batch(partial(create, thing) for thing in objects(flags.services, flags.nodes, flags.failing))
+    await store.batch(partial(create, obj) for obj in objects(flags.services, flags.nodes, flags.failing))
     members = [MemberStatus(1, "node0", "10.0.0.1:2377", voter=True, leader=True, reachable=True)]
     control = Control(store, clock, Random(1), lambda: members)
     problems, longest = control.problems, [0.0]

@@ -136,8 +136,12 @@ def rounds(swarm: LabSwarm, polling: list[Watcher], count: int) -> Iterator[dict
         running = [task for task in swarm.tasks("web") if task.status.state == TASK_STATE_RUNNING]
         assert len(running) == REPLICAS
         for task in running:
-            there = addresses_of(task)
-            wait_until(lambda there=there: all(one.leads_to(there) for one in polling), "all lead to all tasks", 60)  # type: ignore[misc]
+            task_addresses = addresses_of(task)
+            wait_until(
+                lambda task_addresses=task_addresses: all(one.leads_to(task_addresses) for one in polling),
+                "all lead to all tasks",
+                60,
+            )  # type: ignore[misc]
         victim = running[number % REPLICAS]
         gone = addresses_of(victim)
         m1.flota("task", "kill", "-s", "KILL", victim.id)

@@ -92,8 +92,8 @@ class Three:
         first, *rest = self.all
         assert await first.init() == "ready"
         for other in rest:
-            said = await other.join(first)
-            assert said == "ready", said
+            reply = await other.join(first)
+            assert reply == "ready", reply
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -144,8 +144,8 @@ async def failover(directory: Path, rounds: int) -> dict[str, float]:
             begun = time.perf_counter()
             await create(other, f"f{number}")
             taken.append(time.perf_counter() - begun)
-            said = await leader.start(leader.config())
-            assert said == "ready", said
+            reply = await leader.start(leader.config())
+            assert reply == "ready", reply
     return spread("failover", taken, "s", 1)
 
 
@@ -191,8 +191,8 @@ async def restart(directory: Path, rounds: int) -> dict[str, float]:
     try:
         for _ in range(max(1, rounds // 10)):
             begun = time.perf_counter()
-            said = await manager.start(manager.config())
-            assert said == "ready", said
+            reply = await manager.start(manager.config())
+            assert reply == "ready", reply
             await create(manager, f"after{len(taken)}", timeout_seconds=60)
             taken.append(time.perf_counter() - begun)
             status = await manager.ask("status")
@@ -240,8 +240,8 @@ async def _joined(first: BenchProcess, other: BenchProcess, row: str) -> dict[st
     before = (await first.ask("status"))["rss_mib"]
     watching = asyncio.create_task(first.ask("lag", seconds=8))
     begun = time.perf_counter()
-    said = await other.join(first)
-    assert said == "ready", said
+    reply = await other.join(first)
+    assert reply == "ready", reply
     taken = time.perf_counter() - begun
     joined = await other.ask("status")
     assert joined["tasks"] == _JOIN_TASKS

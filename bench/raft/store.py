@@ -40,10 +40,10 @@ def transactions(first: int) -> Iterator[list[bytes]]:
             group = index % groups
             entry = StoreTransaction()
             for number in range(group * size, (group + 1) * size):
-                thing = task(number)
-                thing.meta.version.index = versions[group]
+                stored = task(number)
+                stored.meta.version.index = versions[group]
                 kind = StoreAction.KIND_UPDATE if versions[group] else StoreAction.KIND_CREATE
-                entry.actions.append(StoreAction(kind=kind, object=Object(task=thing)))
+                entry.actions.append(StoreAction(kind=kind, object=Object(task=stored)))
             batch.append(entry.SerializeToString())
             versions[group] = index
             index += 1

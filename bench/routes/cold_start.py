@@ -39,11 +39,11 @@ def until_asleep(lab: Lab) -> None:
     """Wait until no task runs. Raises RuntimeError."""
     deadline = time.monotonic() + _TIMEOUT
     while True:
-        said = lab.nodes["m1"].flota("service", "ps", "web", "--format", "{{.DesiredState}} {{.CurrentState}}")
-        if said and all(line.startswith("Shutdown Shutdown") for line in said.splitlines()):
+        output = lab.nodes["m1"].flota("service", "ps", "web", "--format", "{{.DesiredState}} {{.CurrentState}}")
+        if output and all(line.startswith("Shutdown Shutdown") for line in output.splitlines()):
             return
         if time.monotonic() > deadline:
-            raise RuntimeError(f"the service does not fall asleep: {said}")
+            raise RuntimeError(f"the service does not fall asleep: {output}")
         time.sleep(0.2)
 
 

@@ -150,23 +150,23 @@ def processor_seconds(pid: int) -> float:
     return total / 1e9
 
 
-def figures(said: str) -> tuple[float, float, int]:
+def figures(output: str) -> tuple[float, float, int]:
     """Parse wrk's output into requests per second, p99 latency in milliseconds, and the number of errors."""
-    rate, p99 = re.search(r"Requests/sec:\s+([\d.]+)", said), re.search(r"99%\s+([\d.]+)(us|ms|s)", said)
-    assert rate is not None, said
-    assert p99 is not None, said
-    wrong = re.findall(r"(?:Non-2xx or 3xx responses|connect|read|write|timeout):? (\d+)", said)
+    rate, p99 = re.search(r"Requests/sec:\s+([\d.]+)", output), re.search(r"99%\s+([\d.]+)(us|ms|s)", output)
+    assert rate is not None, output
+    assert p99 is not None, output
+    wrong = re.findall(r"(?:Non-2xx or 3xx responses|connect|read|write|timeout):? (\d+)", output)
     return float(rate[1]), float(p99[1]) * {"us": 0.001, "ms": 1.0, "s": 1000.0}[p99[2]], sum(map(int, wrong))
 
 
 def measure(pid: int, port: int, seconds: int) -> tuple[float, float, float]:
     """Run one round. Returns requests per second, p99 latency in milliseconds, and CPU microseconds per request."""
     before = processor_seconds(pid)
-    said = subprocess.run(load(port, seconds), capture_output=True, text=True, check=True).stdout
+    output = subprocess.run(load(port, seconds), capture_output=True, text=True, check=True).stdout
     used = processor_seconds(pid) - before
-    rate, p99, _ = figures(said)
-    count = re.search(r"(\d+) requests in", said)
-    assert count is not None, said
+    rate, p99, _ = figures(output)
+    count = re.search(r"(\d+) requests in", output)
+    assert count is not None, output
     return rate, p99, used / int(count[1]) * 1e6
 
 
@@ -187,8 +187,8 @@ async def exchange(proxy: Proxy, seconds: int) -> tuple[float, int]:
         begun = time.perf_counter()
         await proxy.apply(wanted)
         times.append((time.perf_counter() - begun) * 1000)
-    said, _ = await client.communicate()
-    return statistics.median(times), figures(said.decode())[2]
+    output, _ = await client.communicate()
+    return statistics.median(times), figures(output.decode())[2]
 
 
 async def run(seconds: int, costs: bool) -> dict[str, float]:

@@ -67,16 +67,16 @@ def _small_files(count: int) -> Callable[[Path], None]:
 
 def _timed(node: LabNode, *command: str) -> tuple[float, str]:
     began = time.monotonic()
-    said = node.exec(command, timeout=_LIMIT).stdout
-    return round(time.monotonic() - began, 2), said
+    output = node.exec(command, timeout=_LIMIT).stdout
+    return round(time.monotonic() - began, 2), output
 
 
 def _move(lab: Lab, name: str, node: str) -> tuple[float, float]:
     """Move a volume. Returns the total duration and the task's downtime, in seconds."""
-    took, said = _timed(lab.node("m1"), "flota", "volume", "move", "--quiet", name, node)
-    away = re.search(r"away for ([\d.]+) s", said)
+    took, output = _timed(lab.node("m1"), "flota", "volume", "move", "--quiet", name, node)
+    away = re.search(r"away for ([\d.]+) s", output)
     if away is None:
-        raise SystemExit(f"the task does not run after the move: {said}")
+        raise SystemExit(f"the task does not run after the move: {output}")
     return took, float(away[1])
 
 

@@ -129,8 +129,8 @@ class Remote:
             raise GitError("the SSH server's key is not the known one; if it was replaced: stack follow --known-hosts")
         if status:
             lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
-            said = [line for line in lines if not line.startswith(("@", "Warning: Permanently", "hint:"))][:2]
+            reasons = [line for line in lines if not line.startswith(("@", "Warning: Permanently", "hint:"))][:2]
             # Part of the text comes from the server, so control characters are removed.
-            text = "".join(filter(str.isprintable, " ".join(line.removeprefix("fatal: ") for line in said)))
+            text = "".join(filter(str.isprintable, " ".join(line.removeprefix("fatal: ") for line in reasons)))
             raise GitError(text[:400] or f"git ended with {status}")
         return output

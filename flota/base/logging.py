@@ -88,8 +88,8 @@ class Lines(io.TextIOBase):
     def _put(self, data: bytes, writes: int) -> None:
         lost, note = self._lost, b""
         if lost:
-            told = {"event": "log lines were dropped", "level": "warning", "writes": lost, "reason": self._reason}
-            note = b"\n" * self._partial_line + json.dumps(told).encode() + b"\n"
+            notice = {"event": "log lines were dropped", "level": "warning", "writes": lost, "reason": self._reason}
+            note = b"\n" * self._partial_line + json.dumps(notice).encode() + b"\n"
         rest = memoryview(note + data)
         try:
             while rest:

@@ -32,12 +32,12 @@ async def inspect_each(
     if pretty is not None and form:
         raise BadFlag("--pretty and --format cannot be combined: choose one")
     found, failures = await lookup.each(session, find, wanted)
-    extras = [() if uses is None else (await uses(thing),) for thing in found]
+    extras = [() if uses is None else (await uses(obj),) for obj in found]
     if pretty is not None:
-        for number, (thing, more) in enumerate(zip(found, extras, strict=True)):
+        for number, (obj, more) in enumerate(zip(found, extras, strict=True)):
             if number:
                 echo("")
-            echo(pretty(thing, *more), exact=True)
+            echo(pretty(obj, *more), exact=True)
     elif found or not form:
         from flota.cli.output.objects import print_objects
 

@@ -249,8 +249,8 @@ class Tunnel:
                 if link is None and machine in self._sudo_failed and await _unlock_sudo(machine, reasons):
                     link = await self._attempt(machine, reasons, batch=False)
         if link is None:
-            said = "; ".join(f"{machine}: {reasons[machine]}" for machine in self._machines)
-            raise Unavailable(f"Cannot connect over SSH to {said}")
+            summary = "; ".join(f"{machine}: {reasons[machine]}" for machine in self._machines)
+            raise Unavailable(f"Cannot connect over SSH to {summary}")
         self.machine, self.swarm = link.machine, self.swarm or link.swarm
         self._machines.sort(key=lambda machine: machine != self.machine)
         return link
@@ -293,9 +293,9 @@ class Tunnel:
         try:
             async with asyncio.timeout(_LOGIN if batch else _ASKING_LOGIN):
                 await link.reader.readuntil(GREETING)
-                said = (await link.reader.readuntil(b"\n")).rstrip(b"\r\n")
-            link.swarm = said.removesuffix(WITHOUT_LEADER).decode(errors="replace").strip()
-            link.is_led = not said.endswith(WITHOUT_LEADER)
+                line = (await link.reader.readuntil(b"\n")).rstrip(b"\r\n")
+            link.swarm = line.removesuffix(WITHOUT_LEADER).decode(errors="replace").strip()
+            link.is_led = not line.endswith(WITHOUT_LEADER)
             greeted = not self.swarm or link.swarm in ("", self.swarm)
             if not greeted:
                 reasons[machine] = f"it is in another swarm now, {link.swarm}: add a context for that one"

@@ -120,9 +120,9 @@ class Waiter:
             if view.is_first:
                 convergence.tasks.clear()
         for message in view.changes:
-            thing = message.object
-            if thing.task.service_id in self._services:
-                self._services[thing.task.service_id].observe_task(thing.task, message.kind == StoreAction.KIND_REMOVE)
+            obj = message.object
+            if obj.task.service_id in self._services:
+                self._services[obj.task.service_id].observe_task(obj.task, message.kind == StoreAction.KIND_REMOVE)
         now = time.monotonic()
         for service_id, convergence in self._services.items():
             convergence.stored = stored_or_evaluated(view.rollouts.get(service_id), convergence, now)

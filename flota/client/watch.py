@@ -38,11 +38,11 @@ class View:
         kind = message.object.WhichOneof("kind")
         if kind is None:
             return
-        table, thing = getattr(self, f"{kind}s"), getattr(message.object, kind)
+        table, obj = getattr(self, f"{kind}s"), getattr(message.object, kind)
         if message.kind == StoreAction.KIND_REMOVE:
-            table.pop(thing.id, None)
+            table.pop(obj.id, None)
         else:
-            table[thing.id] = thing
+            table[obj.id] = obj
         self.changes.append(message)
 
 

@@ -63,7 +63,7 @@ class BrowserSession:
         for request in self.requests:
             request.cancel()
 
-    def told(self) -> list[tuple[str, str]]:
+    def take_notes(self) -> list[tuple[str, str]]:
         """Return and clear the pending messages."""
         notes, self.notes = self.notes, []
         return notes

@@ -105,8 +105,8 @@ def _chart(
         Curve(name, *draw(line, now, span, step, top), form(line[-1][1]) if _is_current(line, now, step) else "–")
         for name, line in lines.items()
     )
-    told = ", ".join(f"{curve.name} {curve.now}".strip() for curve in curves)
-    return Chart(title, _DESCRIPTIONS[title], form(top), curves, ago(span), f"{title} over time; now {told}")
+    summary = ", ".join(f"{curve.name} {curve.now}".strip() for curve in curves)
+    return Chart(title, _DESCRIPTIONS[title], form(top), curves, ago(span), f"{title} over time; now {summary}")
 
 
 def _is_current(line: Series, now: float, step: float) -> bool:

@@ -70,28 +70,28 @@ class Tables:
         # invalidate cached views.
         self.moved: defaultdict[str, int] = defaultdict(int)
 
-    def put(self, kind: str, thing: Any) -> None:
+    def put(self, kind: str, obj: Any) -> None:
         """Add or replace an object."""
         if kind == "config":
             # Contents are read only when a page shows them.
-            thing.spec.ClearField("data")
+            obj.spec.ClearField("data")
         if kind == "task":
-            self._forget(self.tasks.get(thing.id))
-            self.of_service[thing.service_id][thing.id] = thing
-            self.on_node[thing.node_id][thing.id] = thing
-            self._moved(thing)
+            self._forget(self.tasks.get(obj.id))
+            self.of_service[obj.service_id][obj.id] = obj
+            self.on_node[obj.node_id][obj.id] = obj
+            self._moved(obj)
         else:
-            self.moved[thing.id] += 1
-        getattr(self, f"{kind}s")[thing.id] = thing
+            self.moved[obj.id] += 1
+        getattr(self, f"{kind}s")[obj.id] = obj
 
-    def drop(self, kind: str, thing: Any) -> None:
+    def drop(self, kind: str, obj: Any) -> None:
         """Remove an object."""
         if kind == "task":
-            self._forget(self.tasks.get(thing.id))
-            self._moved(thing)
+            self._forget(self.tasks.get(obj.id))
+            self._moved(obj)
         else:
-            self.moved.pop(thing.id, None)
-        getattr(self, f"{kind}s").pop(thing.id, None)
+            self.moved.pop(obj.id, None)
+        getattr(self, f"{kind}s").pop(obj.id, None)
 
     def task_named(self, name: str) -> Task | None:
         """Resolve a task name as the CLI does. Return None if the name is unknown or ambiguous."""
@@ -118,8 +118,8 @@ class Tables:
         self._moved(task)
 
     def _moved(self, task: Task) -> None:
-        for key, there in ((task.service_id, self.services), (task.node_id, self.nodes)):
-            if key in there:
+        for key, table in ((task.service_id, self.services), (task.node_id, self.nodes)):
+            if key in table:
                 self.moved[key] += 1
 
 
@@ -237,13 +237,13 @@ class Watched:
         if kind not in KINDS:
             # A newer release may send kinds that this one does not show.
             return
-        thing = getattr(message.object, kind)
+        obj = getattr(message.object, kind)
         if message.kind == StoreAction.KIND_REMOVE:
-            tables.drop(kind, thing)
+            tables.drop(kind, obj)
         else:
-            if kind == "node" and thing.id in tables.nodes:
-                _merge_response_data(tables.nodes[thing.id], thing)
-            tables.put(kind, thing)
+            if kind == "node" and obj.id in tables.nodes:
+                _merge_response_data(tables.nodes[obj.id], obj)
+            tables.put(kind, obj)
         if tables is self.tables:
             self.touch()
 
@@ -267,8 +267,8 @@ class Watched:
             control.ListConfigs(ListConfigsRequest(), timeout=_CALL_SECONDS),
         )
         for kind, answer in zip(KINDS, answers, strict=False):
-            for thing in getattr(answer, f"{kind}s"):
-                tables.put(kind, thing)
+            for obj in getattr(answer, f"{kind}s"):
+                tables.put(kind, obj)
         tables.put("cluster", (await control.GetCluster(GetClusterRequest(), timeout=_CALL_SECONDS)).cluster)
         self.tables, self.heard = tables, wall_time()
         self.touch()
@@ -284,10 +284,10 @@ class Watched:
             elif self._streaming:
                 self.heard, self.trouble = wall_time(), ""
             changed = bool(old)
-            for told in answer.nodes:
-                known = self.tables.nodes.get(told.id)
-                if known is not None and _merge_response_data(told, known):
-                    self.tables.moved[told.id] += 1
+            for received in answer.nodes:
+                known = self.tables.nodes.get(received.id)
+                if known is not None and _merge_response_data(received, known):
+                    self.tables.moved[received.id] += 1
                     changed = True
             if changed:
                 self.touch()
@@ -316,20 +316,20 @@ class Watched:
         """Follow the cluster's events and keep the most recent ones."""
         request = EventsRequest(follow=True)
         request.since.FromSeconds(int(wall_time()) - 3600)
-        told = {(event.version.index, event.id, event.action) for event in self.events}
+        known_events = {(event.version.index, event.id, event.action) for event in self.events}
         async for event in self.session.control.Events(request):
-            if (event.version.index, event.id, event.action) not in told:
+            if (event.version.index, event.id, event.action) not in known_events:
                 self.events = [*self.events[-_MAX_EVENTS:], event]
                 self.touch()
 
 
-def _merge_response_data(told: Node, known: Node) -> bool:
+def _merge_response_data(received: Node, known: Node) -> bool:
     """Copy the fields that only API responses carry (the store lacks them) to `known`. Return whether any changed."""
     moved = False
     for name in ("manager_status", "usage"):
-        if told.HasField(name) != known.HasField(name) or getattr(told, name) != getattr(known, name):
+        if received.HasField(name) != known.HasField(name) or getattr(received, name) != getattr(known, name):
             moved = True
             known.ClearField(name)
-            if told.HasField(name):
-                getattr(known, name).CopyFrom(getattr(told, name))
+            if received.HasField(name):
+                getattr(known, name).CopyFrom(getattr(received, name))
     return moved

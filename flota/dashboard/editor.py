@@ -111,16 +111,16 @@ async def _page(request: web.Request, draft: Draft) -> web.StreamResponse:
 async def _deployed(request: web.Request, name: str) -> tuple[Deployed, str]:
     """Return the deployed state of a stack, and the outcome of its newest revision."""
     session = session_of(request)
-    there = await inventory(session, name)
-    if not there.services:
+    existing = await inventory(session, name)
+    if not existing.services:
         return Deployed(), ""
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
-    there.all_networks = {network.id: network for network in networks}
+    existing.all_networks = {network.id: network for network in networks}
     answer = await session.control.GetStack(GetStackRequest(name=name, with_revisions=True, with_source=True))
     if not answer.revisions:
-        return Deployed(there=there), ""
+        return Deployed(existing=existing), ""
     newest = answer.revisions[0]
-    return Deployed(newest.compose, unpack(newest.content) or StackRevision(), there), newest.outcome
+    return Deployed(newest.compose, unpack(newest.content) or StackRevision(), existing), newest.outcome
 
 
 def _version(deployed: Deployed) -> str:
@@ -144,11 +144,11 @@ async def edit(request: web.Request) -> web.StreamResponse:
     if draft.followed is not None:
         return await _page(request, draft)
     deployed, outcome = await _deployed(request, draft.name)
-    if not deployed.there.services:
+    if not deployed.existing.services:
         raise web.HTTPNotFound(text=f"No stack is called {draft.name}.")
     revision, draft.opened = deployed.revision, _version(deployed)
     if not deployed.source.text or "export" in request.query:
-        draft.text, draft.warnings = await asyncio.to_thread(_export, draft.name, deployed.there)
+        draft.text, draft.warnings = await asyncio.to_thread(_export, draft.name, deployed.existing)
         effect = "Deploying it replaces the stored file." if deployed.source.text else "No file is stored for it."
         draft.origin = f"This is an export of the running stack. {effect}"
         return await _page(request, draft)
@@ -162,20 +162,20 @@ async def edit(request: web.Request) -> web.StreamResponse:
     return await _page(request, draft)
 
 
-def _export(name: str, there: StackState) -> tuple[str, list[str]]:
-    specs = [copy.deepcopy(service.spec) for service in there.services.values()]
+def _export(name: str, existing: StackState) -> tuple[str, list[str]]:
+    specs = [copy.deepcopy(service.spec) for service in existing.services.values()]
     for spec in specs:
         if (image := written_image(spec)) != spec.task.container.image:
             spec.task.container.image = image
             del spec.task.placement.platforms[:]
-    made = exporting.export(name, specs, there.all_networks, there.configs)
+    made = exporting.export(name, specs, existing.all_networks, existing.configs)
     return to_yaml(made.tree), made.warnings
 
 
 def _changed_since(deployed: Deployed) -> list[str]:
     """Return the names of the revision's services that were changed or removed after the deploy."""
-    names = {id: network.spec.annotations.name for id, network in deployed.there.all_networks.items()}
-    running = {name: by_names(service.spec, names) for name, service in deployed.there.services.items()}
+    names = {id: network.spec.annotations.name for id, network in deployed.existing.all_networks.items()}
+    running = {name: by_names(service.spec, names) for name, service in deployed.existing.services.items()}
     return [
         name
         for spec in deployed.revision.services
@@ -210,7 +210,7 @@ async def _planned(request: web.Request) -> tuple[Draft, Stack | None]:
         draft.stored, draft.current = deployed.source.text, _version(deployed)
         if (stack := await _read(draft, deployed)) is not None:
             draft.plan, draft.warnings = await actions.plan(session, stack, Options(prune=draft.prune))
-            if draft.new and deployed.there:
+            if draft.new and deployed.existing:
                 draft.warnings.insert(0, f"A stack called {name} exists already: this file replaces its file.")
             elif draft.opened not in ("", draft.current):
                 draft.warnings.insert(0, _OUTDATED)

@@ -48,5 +48,5 @@ def _headline(services: list[ServiceView], problems: Sequence[Problem]) -> tuple
     return "ok", "Everything runs" if services else "Ready for its first service"
 
 
-def _count(number: int, thing: str) -> str:
-    return f"{number:,} {thing}{'' if number == 1 else 'es' if thing.endswith('s') else 's'}"
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 'es' if noun.endswith('s') else 's'}"

@@ -71,8 +71,8 @@ async def newest(request: web.Request) -> web.StreamResponse:
     changed, warnings = await take_newest(session_of(request), name)
     if warnings and not changed:
         raise ClientError(warnings[0])
-    said = f"{name} is updated to the newest image" if changed else f"{name} has the newest image"
-    return await done(request, "; ".join([said, *warnings]))
+    message = f"{name} is updated to the newest image" if changed else f"{name} has the newest image"
+    return await done(request, "; ".join([message, *warnings]))
 
 
 async def _forget_hooks(request: web.Request, service: Service) -> None:

@@ -47,7 +47,7 @@ class Reader(LineSink):
         self._words = words.encode().lower()
         self.lines: list[tuple[float, str, str, str, str]] = []
         self.notes: list[str] = []
-        self.news = asyncio.Event()
+        self.changed = asyncio.Event()
         self._has_space = asyncio.Event()
         self._has_space.set()
 
@@ -63,23 +63,23 @@ class Reader(LineSink):
         self.lines.append((seconds_of(message.timestamp), task, node, stream, plain(data)))
         if len(self.lines) >= _MAX_WAITING:
             self._has_space.clear()
-            self.news.set()
+            self.changed.set()
 
     def warn(self, text: str) -> None:
         """Show a warning on the page."""
         self.notes = [*self.notes, text][:_MAX_NOTES]
-        self.news.set()
+        self.changed.set()
 
     def flush(self) -> None:
         """Send the buffered lines."""
         if self.lines:
-            self.news.set()
+            self.changed.set()
 
     def take(self) -> tuple[list[tuple[float, str, str, str, str]], list[str]]:
         """Return and clear the buffered lines and warnings, which releases the backpressure."""
         lines, notes = self.lines, self.notes
         self.lines, self.notes = [], []
-        self.news.clear()
+        self.changed.clear()
         self._has_space.set()
         return lines, notes
 
@@ -163,11 +163,11 @@ async def lines(request: web.Request) -> web.StreamResponse:
     with open_stream(request) as response:
         await response.prepare(request)
         following = asyncio.create_task(follow(session_of(request), selector, options, reader))
-        following.add_done_callback(lambda _: reader.news.set())
+        following.add_done_callback(lambda _: reader.changed.set())
         try:
             while True:
                 try:
-                    await asyncio.wait_for(reader.news.wait(), 15)
+                    await asyncio.wait_for(reader.changed.wait(), 15)
                 except TimeoutError:
                     await response.write(b": here\n\n")
                     continue

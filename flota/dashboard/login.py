@@ -145,8 +145,8 @@ async def _redeem(request: web.Request, seed: str, then: str) -> web.Response:
     from flota.dashboard import sign_on
 
     if "code" not in request.query:
-        said = request.query.get("error_description") or request.query.get("error", "no reason")
-        return closed(request, f"The provider has refused: {said[:300]}")
+        reason = request.query.get("error_description") or request.query.get("error", "no reason")
+        return closed(request, f"The provider has refused: {reason[:300]}")
     config, callback = await _provider(request)
     # RFC 9207: never send one provider's code to another provider.
     if request.query.get("iss", config.issuer) != config.issuer:

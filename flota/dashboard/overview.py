@@ -206,11 +206,11 @@ def find(words: list[str], tables: Tables, services: list[ServiceView], nodes: l
             for task in tables.tasks.values()
             if is_wanted(task)
         ]
-        for kind, things in (("Secret", tables.secrets), ("Config", tables.configs), ("Network", tables.networks)):
+        for kind, objects in (("Secret", tables.secrets), ("Config", tables.configs), ("Network", tables.networks)):
             all_of_them += [
-                Found(kind, thing.spec.annotations.name, "", f"/resources/{kind.lower()}s")
-                for thing in things.values()
-                if kind != "Config" or not is_record(thing)  # type: ignore[arg-type]
+                Found(kind, obj.spec.annotations.name, "", f"/resources/{kind.lower()}s")
+                for obj in objects.values()
+                if kind != "Config" or not is_record(obj)  # type: ignore[arg-type]
             ]
     matching = [one for one in all_of_them if all(word in f"{one.name} {one.note}".lower() for word in words)]
     first = words[0] if words else ""

@@ -202,7 +202,7 @@ async def show(request: web.Request, template: str, make: Make, *, live: bool = 
         return await _stream(request, template, make)
     visitor = browser_session_of(request)
     page = visitor.new_page() if live and request.method == "GET" else ""
-    shown = {**_frame(request), **await make(), "whole": True, "live": page, "notes": visitor.told()}
+    shown = {**_frame(request), **await make(), "whole": True, "live": page, "notes": visitor.take_notes()}
     text = request.app[TEMPLATES].get_template(template).render(shown)
     if page:
         visitor.pages[page] = _digests(parts_of(text.split(_LIVE)[1]))

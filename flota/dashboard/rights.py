@@ -33,9 +33,9 @@ class Rights:
         """Whether the user may change the objects of `stack`. An empty name means objects outside any stack."""
         return self.operate and (not self.stacks or stack in self.stacks)
 
-    def own_first(self, things: Iterable[T], stack_of: Callable[[T], str]) -> list[T]:
+    def own_first(self, items: Iterable[T], stack_of: Callable[[T], str]) -> list[T]:
         """Sort the objects of the user's stacks first, keeping the order otherwise."""
-        return sorted(things, key=lambda thing: stack_of(thing) not in self.stacks)
+        return sorted(items, key=lambda item: stack_of(item) not in self.stacks)
 
     def __str__(self) -> str:
         return role_word(self.role) + (f" of {', '.join(self.stacks)}" if self.stacks else "")

@@ -55,10 +55,10 @@ async def _create(request: web.Request, spec: SecretSpec | ConfigSpec) -> str:
 
 
 def _find(request: web.Request) -> Any:
-    things = getattr(request.app[CLUSTER].tables, request.match_info["kind"])
-    if request.match_info["id"] not in things:
+    objects = getattr(request.app[CLUSTER].tables, request.match_info["kind"])
+    if request.match_info["id"] not in objects:
         raise ClientError("it was removed meanwhile")
-    return things[request.match_info["id"]]
+    return objects[request.match_info["id"]]
 
 
 @routes.post(_KIND)
@@ -108,8 +108,8 @@ async def rotate(request: web.Request) -> web.StreamResponse:
             left = ", ".join(one.spec.annotations.name for one in users[users.index(service) :])
             raise ClientError(f"{name} is created, but {former} is still used by {left}: {error}") from None
     updated = ", ".join(sorted(one.spec.annotations.name for one in users))
-    said = f"{name} is created, and the update of {updated} has begun"
-    return await done(request, said if users else f"{name} is created; no service uses it", f"/resources/{kind}")
+    message = f"{name} is created, and the update of {updated} has begun"
+    return await done(request, message if users else f"{name} is created; no service uses it", f"/resources/{kind}")
 
 
 def _trial(spec: SecretSpec | ConfigSpec, former: str, users: list[Service]) -> CheckChangesRequest:
@@ -143,9 +143,9 @@ def _replace(kind: str, former: str, name: str, new_id: str, spec: ServiceSpec) 
 @routes.post(_KIND + "/{id}/remove")
 async def remove(request: web.Request) -> web.StreamResponse:
     """Remove a secret or config. The managers refuse while a service uses it."""
-    kind, thing, control = request.match_info["kind"], _find(request), session_of(request).control
+    kind, obj, control = request.match_info["kind"], _find(request), session_of(request).control
     if kind == "secrets":
-        await control.RemoveSecret(RemoveSecretRequest(secret_id=thing.id))
+        await control.RemoveSecret(RemoveSecretRequest(secret_id=obj.id))
     else:
-        await control.RemoveConfig(RemoveConfigRequest(config_id=thing.id))
-    return await done(request, f"{thing.spec.annotations.name} is removed", f"/resources/{kind}")
+        await control.RemoveConfig(RemoveConfigRequest(config_id=obj.id))
+    return await done(request, f"{obj.spec.annotations.name} is removed", f"/resources/{kind}")

@@ -370,7 +370,7 @@ def view_node(node: Node, cells: tuple[Cell, ...]) -> NodeView:
         tone, words = "busy", "Drained" if availability == "drain" and not cells else availability.capitalize()
     else:
         tone, words = "ok", "Ready"
-    there = usage.memory_total > 0 and state == NodeState.NODE_STATE_READY
+    has_usage = usage.memory_total > 0 and state == NodeState.NODE_STATE_READY
     return NodeView(
         id=node.id,
         name=node.description.hostname or node.id[:12],
@@ -379,9 +379,9 @@ def view_node(node: Node, cells: tuple[Cell, ...]) -> NodeView:
         leader=node.manager_status.leader,
         tone=tone,
         words=words,
-        cpu=round(100 * usage.cpu) if there else None,
-        memory=_share(usage.memory_available, usage.memory_total) if there else None,
-        disk=_share(usage.disk_available, usage.disk_total) if there else None,
+        cpu=round(100 * usage.cpu) if has_usage else None,
+        memory=_share(usage.memory_available, usage.memory_total) if has_usage else None,
+        disk=_share(usage.disk_available, usage.disk_total) if has_usage else None,
         labels=tuple(sorted(node.spec.annotations.labels.items())),
         version=node.description.engine.version,
         availability=availability,

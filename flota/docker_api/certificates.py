@@ -48,17 +48,17 @@ class SwarmCertificates:
 
     async def run(self, manager: ManagerHere, names: Sequence[str]) -> None:
         """Renew the certificate regularly, until cancelled."""
-        told = ""
+        last_logged = ""
         while True:
             try:
                 await self.renew(manager, names)
-                told = ""
+                last_logged = ""
             except (FlotaError, grpc.aio.AioRpcError) as error:
                 why = error.details() or "" if isinstance(error, grpc.aio.AioRpcError) else str(error)
-                if why != told:
+                if why != last_logged:
                     _log.warning("Docker's API has no certificate for users", reason=why)
-                told = why
-            await asyncio.sleep(_RETRY if told else _POLL_INTERVAL)
+                last_logged = why
+            await asyncio.sleep(_RETRY if last_logged else _POLL_INTERVAL)
 
     async def renew(self, manager: ManagerHere, names: Sequence[str]) -> None:
         """Get a new certificate from the managers. Raises FlotaError, AioRpcError."""

@@ -44,20 +44,20 @@ async def pass_on(conversation: Any, output: Output, started: Callable[[int], No
     """Forward all output until the program ends; returns the exit status. `started` is called with its process id."""
     runs = started is None
     try:
-        async for told in conversation:
-            match told.WhichOneof("part"):
+        async for message in conversation:
+            match message.WhichOneof("part"):
                 case "started" if started is not None:
-                    started(told.started.pid)
-                    runs = told.started.pid > 0
+                    started(message.started.pid)
+                    runs = message.started.pid > 0
                 case "stdout":
-                    await output.write(STDOUT, told.stdout)
+                    await output.write(STDOUT, message.stdout)
                 case "stderr":
-                    await output.write(STDERR, told.stderr)
+                    await output.write(STDERR, message.stderr)
                 case "exit":
-                    if told.exit.error and not runs:
+                    if message.exit.error and not runs:
                         # The command failed to start. The hijacked connection is the only way to report the error.
-                        await output.write(STDERR, f"{told.exit.error}\r\n".encode())
-                    return int(told.exit.code)
+                        await output.write(STDERR, f"{message.exit.error}\r\n".encode())
+                    return int(message.exit.code)
     except ConnectionError:
         return 0
     except grpc.aio.AioRpcError as error:
@@ -71,8 +71,8 @@ async def pass_on(conversation: Any, output: Output, started: Callable[[int], No
 
 async def first_of(conversation: Any) -> Any:
     """The worker's first message; None when it sends none."""
-    async for told in conversation:
-        return told
+    async for message in conversation:
+        return message
     return None
 
 

@@ -47,11 +47,11 @@ from flota.v1.types_pb2 import ContainerHealth
 
 async def all_of(call: Call) -> list[Local]:
     """Return all local containers: those of tasks (running or exited) and standalone containers."""
-    told = await call.backend.agent.ListTasks(ListLocalTasksRequest())
-    known = told.containers
+    response = await call.backend.agent.ListTasks(ListLocalTasksRequest())
+    known = response.containers
     others = await call.backend.containers.ListContainers(ListContainersRequest())
     removed = set(others.removed_tasks)
-    tasks = (task for task in told.tasks if container.exists(task) and task.id not in removed)
+    tasks = (task for task in response.tasks if container.exists(task) and task.id not in removed)
     return [_local(await _shown(call, task), None, known[task.id]) for task in tasks] + [
         _local(plain.task, plain, plain) for plain in others.containers
     ]
@@ -78,27 +78,27 @@ async def find(call: Call, wanted: str) -> Local:
     return await find_among(call, await all_of(call), wanted)
 
 
-async def find_among(call: Call, there: Sequence[Local], wanted: str) -> Local:
+async def find_among(call: Call, existing: Sequence[Local], wanted: str) -> Local:
     """Like `pick`, but a task's container is also found by names such as SERVICE.SLOT."""
     try:
-        return pick(there, wanted)
+        return pick(existing, wanted)
     except NotFound:
         # `docker inspect` asks for a container first, so a service's name or a task's id must not find one.
         if "." not in wanted:
             raise
         hostname = (await call.backend.local.Info(InfoRequest())).description.hostname
         with suppress(BadTaskName):
-            match = TaskResolver.of_node((one.task for one in there), hostname).resolve(wanted)
+            match = TaskResolver.of_node((one.task for one in existing), hostname).resolve(wanted)
             if match.tasks and match.service != wanted:
-                return next(one for one in there if one.task.id == match.tasks[0].id)
+                return next(one for one in existing if one.task.id == match.tasks[0].id)
         raise
 
 
-def pick(there: Iterable[Local], wanted: str) -> Local:
+def pick(existing: Iterable[Local], wanted: str) -> Local:
     """Select a container from a list by id, name or id prefix. Raises NotFound, InvalidArgument."""
-    wanted, there = wanted.removeprefix("/"), list(there)
-    exact = [one for one in there if wanted in (container.container_id(one.task), task_name(one.task))]
-    found = exact or [one for one in there if wanted and container.container_id(one.task).startswith(wanted)]
+    wanted, existing = wanted.removeprefix("/"), list(existing)
+    exact = [one for one in existing if wanted in (container.container_id(one.task), task_name(one.task))]
+    found = exact or [one for one in existing if wanted and container.container_id(one.task).startswith(wanted)]
     if len(found) > 1:
         raise InvalidArgument(f"Multiple IDs found with provided prefix: {wanted}")
     if not found:
@@ -147,7 +147,7 @@ async def _image(call: Call, name: str) -> InspectImageResponse | None:
         raise
 
 
-async def with_images(call: Call, there: Iterable[Local]) -> list[Local]:
+async def with_images(call: Call, existing: Iterable[Local]) -> list[Local]:
     """Return the containers with their images' exposed ports, default commands and current names filled in."""
     names = {
         name: image.id
@@ -156,7 +156,7 @@ async def with_images(call: Call, there: Iterable[Local]) -> list[Local]:
     }
     images: dict[str, dict[str, Any]] = {}
     found = []
-    for one in there:
+    for one in existing:
         if one.image_id not in images:
             images[one.image_id] = await image_of(call, one)
         found.append(with_image(one, images[one.image_id])._replace(image_name=_image_name(one, names)))
@@ -200,9 +200,9 @@ async def bridges(call: Call) -> list[Network]:
 
 async def bridge(call: Call, wanted: str) -> Network | None:
     """Find a local network by id, name or id prefix. Raises InvalidArgument if several match."""
-    there = await bridges(call)
-    exact = [each for each in there if wanted in (each.id, each.spec.annotations.name)]
-    found = exact or [each for each in there if wanted and each.id.startswith(wanted) and each.id not in PREDEFINED]
+    existing = await bridges(call)
+    exact = [each for each in existing if wanted in (each.id, each.spec.annotations.name)]
+    found = exact or [each for each in existing if wanted and each.id.startswith(wanted) and each.id not in PREDEFINED]
     if len(found) > 1:
         raise InvalidArgument(f"network {wanted} is ambiguous: {len(found)} networks match")
     return found[0] if found else None
@@ -235,13 +235,13 @@ async def ended_by_itself(call: Call, wanted: str, since: float) -> int | None:
     watch = call.backend.containers.WatchContainers(request)
     found = None
     try:
-        async for told in watch:
-            if not told.action:
+        async for message in watch:
+            if not message.action:
                 break
-            task = told.container.task
+            task = message.container.task
             if (
-                told.action == "die"
-                and told.container.auto_remove
+                message.action == "die"
+                and message.container.auto_remove
                 and wanted.removeprefix("/") in (container.container_id(task), task_name(task))
             ):
                 found = task.status.container.exit_code
@@ -255,8 +255,8 @@ async def ended(call: Call, task_id: str, limit: float | None = None) -> bool:
     waiting = call.backend.containers.WaitContainer(WaitContainerRequest(id=task_id))
     try:
         async with asyncio.timeout(limit):
-            async for told in waiting:
-                if told.ended:
+            async for message in waiting:
+                if message.ended:
                     return True
     except TimeoutError:
         return False

@@ -52,7 +52,7 @@ class Step:
     spec: ClusterSpec | NetworkSpec | ConfigSpec | SecretSpec | ServiceSpec | None
     why: str = ""
     # The object already exists in this swarm.
-    there: bool = False
+    exists: bool = False
     # Notes for the user about differences and manual steps.
     notes: tuple[str, ...] = ()
     # The migration can proceed without this step.
@@ -69,7 +69,7 @@ class MigrationPlan:
     @property
     def blocked(self) -> list[Step]:
         """Steps that cannot be done."""
-        return [step for step in self.steps if step.spec is None and not step.there and not step.optional]
+        return [step for step in self.steps if step.spec is None and not step.exists and not step.optional]
 
 
 def plan(source: DockerSwarm, here: Mapping[str, set[str]], secrets: Mapping[str, bytes]) -> MigrationPlan:
@@ -83,7 +83,7 @@ def plan(source: DockerSwarm, here: Mapping[str, set[str]], secrets: Mapping[str
     steps += [_network(each, here, configurations) for each in source.networks if _is_ours(each)]
     steps += [_config(each, here) for each in source.configs]
     steps += [_secret(each, here, secrets) for each in source.secrets]
-    missing = {(step.kind, step.name) for step in steps if step.spec is None and not step.there}
+    missing = {(step.kind, step.name) for step in steps if step.spec is None and not step.exists}
     steps += [_service(each, here, names, missing) for each in source.services]
     specs = [step.spec for step in steps if isinstance(step.spec, ServiceSpec)]
     proxy = next((spec.annotations.name for spec in specs if web_port(spec)), "")
@@ -115,8 +115,8 @@ def _registries(config: Json, here: Mapping[str, set[str]]) -> list[Step]:
                 steps.append(Step(kind, name.rpartition("@")[2], None, str(error), optional=True))
                 continue
             spec = ClusterSpec(registry_mirrors=[name]) if kind == MIRROR else ClusterSpec(insecure_registries=[name])
-            there = name in here.get(kind, ())
-            steps.append(Step(kind, name, None if there else spec, there=there))
+            exists = name in here.get(kind, ())
+            steps.append(Step(kind, name, None if exists else spec, exists=exists))
     return steps
 
 
@@ -134,7 +134,7 @@ def _is_ours(network: Json) -> bool:
 def _network(given: Json, here: Mapping[str, set[str]], configurations: Mapping[str, Json]) -> Step:
     name = given.get("Name", "")
     if name in here["network"]:
-        return Step("network", name, None, there=True)
+        return Step("network", name, None, exists=True)
     if given["Driver"] != "overlay":
         # In a Docker swarm, each node keeps a macvlan or ipvlan network's settings in a config-only network. Use the
         # settings of the queried node.
@@ -157,7 +157,7 @@ def _config(given: Json, here: Mapping[str, set[str]]) -> Step:
     spec = given.get("Spec") or {}
     name = spec.get("Name", "")
     if name in here["config"]:
-        return Step("config", name, None, there=True)
+        return Step("config", name, None, exists=True)
     return _step("config", name, lambda: requests.config_spec(Fields(spec)), [])
 
 
@@ -165,7 +165,7 @@ def _secret(given: Json, here: Mapping[str, set[str]], secrets: Mapping[str, byt
     spec = given.get("Spec") or {}
     name = spec.get("Name", "")
     if name in here["secret"]:
-        return Step("secret", name, None, there=True)
+        return Step("secret", name, None, exists=True)
     if name not in secrets:
         return Step("secret", name, None, f"Docker does not give its data away: --secret {name}=FILE")
 
@@ -183,7 +183,7 @@ def _service(
     spec = given.get("Spec") or {}
     name = spec.get("Name", "")
     if name in here["service"]:
-        return Step("service", name, None, there=True)
+        return Step("service", name, None, exists=True)
     step = _step("service", name, lambda: requests.service_spec(Fields(spec)), [])
     if not isinstance(step.spec, ServiceSpec):
         return step

@@ -32,9 +32,9 @@ Table = Mapping[str, Callable[[Filters, T], bool]]
 _HEALTH = ("none", "starting", "healthy", "unhealthy")
 
 
-def passes(table: Table[T], wanted: Filters, thing: T) -> bool:
+def passes(table: Table[T], wanted: Filters, obj: T) -> bool:
     """Whether an object matches all filters."""
-    return all(test(wanted, thing) for key, test in table.items() if key in wanted)
+    return all(test(wanted, obj) for key, test in table.items() if key in wanted)
 
 
 def check(table: Table[T], wanted: Filters, blank: T) -> None:
@@ -47,10 +47,10 @@ def check(table: Table[T], wanted: Filters, blank: T) -> None:
             test(wanted, blank)
 
 
-def select(table: Table[T], wanted: Filters, things: Iterable[T], blank: T) -> list[T]:
+def select(table: Table[T], wanted: Filters, objects: Iterable[T], blank: T) -> list[T]:
     """The objects that match all filters. `blank` is an empty object. Raises InvalidArgument."""
     check(table, wanted, blank)
-    return [thing for thing in things if passes(table, wanted, thing)]
+    return [obj for obj in objects if passes(table, wanted, obj)]
 
 
 def _older(wanted: Filters, key: str, made: int) -> bool:
@@ -329,10 +329,10 @@ TASKS: Table[ServiceTask] = {
 }
 # Secrets and configs.
 FILES: Table[Any] = {
-    "id": lambda wanted, thing: wanted.starts("id", thing.id),
-    "label": lambda wanted, thing: wanted.labels("label", thing.spec.annotations.labels),
-    "name": lambda wanted, thing: wanted.starts("name", thing.spec.annotations.name),
-    "names": lambda wanted, thing: wanted.equals("names", thing.spec.annotations.name),
+    "id": lambda wanted, obj: wanted.starts("id", obj.id),
+    "label": lambda wanted, obj: wanted.labels("label", obj.spec.annotations.labels),
+    "name": lambda wanted, obj: wanted.starts("name", obj.spec.annotations.name),
+    "names": lambda wanted, obj: wanted.equals("names", obj.spec.annotations.name),
 }
 
 

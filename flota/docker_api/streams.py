@@ -44,13 +44,13 @@ def frame(stream: int, data: bytes) -> bytes:
 class Streaming:
     """A streaming response. On an error it ends early, so the client sees a truncated response.
 
-    With `told`, the error is instead sent as the last JSON line, as `docker pull` and `docker load` expect.
+    With `reports_errors`, the error is sent as the last JSON line, as `docker pull` and `docker load` expect.
     """
 
-    def __init__(self, call: Call, content_type: str, told: bool = False) -> None:
+    def __init__(self, call: Call, content_type: str, reports_errors: bool = False) -> None:
         self.response = web.StreamResponse(headers={"Content-Type": content_type, **call.headers})
         self._call = call
-        self._told = told
+        self._reports_errors = reports_errors
 
     async def __aenter__(self) -> Streaming:
         await self.response.prepare(self._call.request)
@@ -70,7 +70,7 @@ class Streaming:
         if isinstance(error, FlotaError | grpc.aio.AioRpcError):
             text = str(failure_of(error))
             _log.info("a stream broke off", path=self._call.request.path, reason=text)
-            if self._told:
+            if self._reports_errors:
                 await self.line({"errorDetail": {"message": text}, "error": text})
             else:
                 self.response.force_close()

@@ -35,12 +35,12 @@ async def read_swarm(host: str) -> DockerSwarm:
         async def get(kind: str) -> Any:
             try:
                 async with session.get(f"{base}/v{version}/{kind}") as answer:
-                    told = await answer.json(content_type=None)
+                    body = await answer.json(content_type=None)
             except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
                 raise Unavailable(f"Docker at {host} does not answer: {error}") from None
             if answer.status != 200:
-                raise Unavailable(f"Docker at {host} refuses to list its {kind}: {told.get('message', told)}")
-            return told
+                raise Unavailable(f"Docker at {host} refuses to list its {kind}: {body.get('message', body)}")
+            return body
 
         return DockerSwarm(
             networks=await get("networks"),

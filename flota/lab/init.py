@@ -194,11 +194,11 @@ def _supervise(boot: Boot) -> NoReturn:
     while True:
         wait_for = {signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM, signal.SIGINT}
         missing = bool(boot.command) and not daemon
-        news = signal.sigtimedwait(wait_for, _RESTART_SECONDS) if missing else signal.sigwaitinfo(wait_for)
-        if news is None:
+        received = signal.sigtimedwait(wait_for, _RESTART_SECONDS) if missing else signal.sigwaitinfo(wait_for)
+        if received is None:
             daemon = _start(boot)
-        elif news.si_signo != signal.SIGCHLD:
-            restarting = news.si_signo == signal.SIGHUP
+        elif received.si_signo != signal.SIGCHLD:
+            restarting = received.si_signo == signal.SIGHUP
             ending = ending or not restarting
             if daemon:
                 os.kill(daemon, signal.SIGTERM)

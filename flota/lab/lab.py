@@ -230,8 +230,10 @@ class Lab:
     def find(cls, name: str = "lab") -> "Lab":
         """Return the named lab, whatever its state. Raises NoSuchLab."""
         if name not in cls.names():
-            there = ", ".join(cls.names())
-            raise NoSuchLab(f"there is no lab {name!r} ({f'there is {there}' if there else 'flota lab up makes one'})")
+            existing = ", ".join(cls.names())
+            raise NoSuchLab(
+                f"there is no lab {name!r} ({f'there is {existing}' if existing else 'flota lab up makes one'})"
+            )
         return cls(name, layout.Plan.read(name))
 
     @classmethod

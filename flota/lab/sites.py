@@ -87,8 +87,8 @@ def ports_of(side: Collection[str], sites: Sequence[Site]) -> list[str]:
     """Return the switch ports of one side of a partition, including its routers. Raises LabError."""
     ports = list(side)
     for site in sites:
-        if site.router and (there := set(site.nodes) & set(side)):
-            if len(there) < len(site.nodes):
+        if site.router and (shared := set(site.nodes) & set(side)):
+            if len(shared) < len(site.nodes):
                 raise LabError(f"a partition cannot split a site: name all of {','.join(site.nodes)}, or none")
             ports.append(site.router)
     return ports

@@ -39,7 +39,7 @@ class AddressWatch:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._is_missing = False
         # The machine's local address, if it is behind a NAT and no interface has the advertised address.
         self._private = ""
@@ -52,14 +52,14 @@ class AddressWatch:
             loop.add_reader(kernel, self._read, kernel)
             try:
                 # Poll immediately, to detect changes since the daemon started.
-                self._news.set()
+                self._changed.set()
                 while True:
                     pause = _WHILE_MISSING if self._is_missing else _AFTER_MOVE if self._move() else _OTHERWISE
                     with suppress(TimeoutError):
                         async with asyncio.timeout(pause):
-                            await self._news.wait()
+                            await self._changed.wait()
                     await asyncio.sleep(_SETTLE)
-                    self._news.clear()
+                    self._changed.clear()
                     await self._poll()
             finally:
                 loop.remove_reader(kernel)
@@ -72,7 +72,7 @@ class AddressWatch:
             return
         except OSError:
             # Messages were lost.
-            self._news.set()
+            self._changed.set()
             return
         record = self._node.record
         if record is None:
@@ -83,7 +83,7 @@ class AddressWatch:
             watched = {*addresses.hosts(move.former)} if (move := self._move()) else set()
         watched -= {"", "0.0.0.0", "::"}
         if self._is_missing or any(ipaddress.ip_address(one).packed in message for one in watched):
-            self._news.set()
+            self._changed.set()
 
     def _move(self) -> Move | None:
         """Return the last address change, if it is recent enough to be reverted."""
@@ -110,7 +110,7 @@ class AddressWatch:
         if is_back or changed or has_other_private:
             async with node.lock:
                 if node.record != before:
-                    self._news.set()
+                    self._changed.set()
                     return
                 await take_addresses(node, after)
                 if changed and node.record is not None:

@@ -132,12 +132,12 @@ async def _set_advertised(record: NodeRecord, text: str, toward: str, interfaces
     """Set the advertise address from an address, interface or DNS name. Raises InvalidArgument, FailedPrecondition."""
     listen = record.listen_address
     name, port = _split("advertise address", text, int(listen.rpartition(":")[2]))
-    there = await interfaces() if _NAME.fullmatch(name) else None
-    if there is None or any(one.name == name for one in there):
+    existing = await interfaces() if _NAME.fullmatch(name) else None
+    if existing is None or any(one.name == name for one in existing):
         record.advertise_address, record.advertise_name = await advertise_address(text, listen, toward, interfaces), ""
         return
     if not (found := await _look_up(name)):
-        known = ", ".join(one.name for one in there) or "none"
+        known = ", ".join(one.name for one in existing) or "none"
         raise InvalidArgument.of(
             "advertise address",
             text,
@@ -145,7 +145,7 @@ async def _set_advertised(record: NodeRecord, text: str, toward: str, interfaces
             f"up: {known})",
         )
     named = [host for host in found if not _is_loopback(host)]
-    own = [host for host in named if any(host in one.addresses for one in there)]
+    own = [host for host in named if any(host in one.addresses for one in existing)]
     # Debian resolves a machine's own name to a loopback address, which is useless to other nodes.
     host = (own or named or [_host(await advertise_address("", listen, toward, interfaces))])[0]
     record.advertise_address, record.advertise_name = _join(host, port), name
@@ -307,8 +307,8 @@ async def followed(record: NodeRecord, interfaces: Interfaces, managers: Sequenc
     before = hosts(record)
     for old, (_, name) in (await missing(record, interfaces)).items():
         with suppress(FailedPrecondition):
-            there = [host for one in await interfaces() if one.name == name for host in one.addresses]
-            same = [host for host in there if (":" in host) == (":" in old)]
+            existing = [host for one in await interfaces() if one.name == name for host in one.addresses]
+            same = [host for host in existing if (":" in host) == (":" in old)]
             new = same[0] if len(same) == 1 else await own_toward(managers) if same else ""
             if new in same:
                 _replace(record, old, new)

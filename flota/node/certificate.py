@@ -53,8 +53,8 @@ def problem(
         return (
             f"this node's certificate is good from {begin:%F %T} UTC on, and its clock says {now:%F %T}: set it right"
         )
-    told = f"this node's certificate was good until {end:%F %T} UTC, and its clock says {now:%F %T}"
+    message = f"this node's certificate was good until {end:%F %T} UTC, and its clock says {now:%F %T}"
     if signing_error:
-        return f"{told}: this manager cannot sign another one ({signing_error})"
+        return f"{message}: this manager cannot sign another one ({signing_error})"
     doubt = "" if other is not None else "if that is right, "
-    return f"{told}: {doubt}run flota swarm leave, then what flota swarm join-token worker prints on a manager"
+    return f"{message}: {doubt}run flota swarm leave, then what flota swarm join-token worker prints on a manager"

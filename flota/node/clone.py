@@ -67,17 +67,17 @@ async def original_manager(identity: Identity | None, stored: NodeRecord) -> str
         return ""
     if await addresses.interface_with(stored.advertise_address, addresses.machine_interfaces):
         return ""
-    there = await who_answers(node_channel(identity, stored.advertise_address))
-    return _reason(identity, stored) if there is not None and there.node_id == identity.node_id else ""
+    responder = await who_answers(node_channel(identity, stored.advertise_address))
+    return _reason(identity, stored) if responder is not None and responder.node_id == identity.node_id else ""
 
 
 async def returned_original(identity: Identity | None, former: NodeRecord, record: NodeRecord) -> str:
     """Like `original_manager`, but while this machine's manager runs: the original may boot later than its clone."""
     if identity is None or not identity.is_manager or former.advertise_address == record.advertise_address:
         return ""
-    there = await who_answers(node_channel(identity, former.advertise_address))
+    responder = await who_answers(node_channel(identity, former.advertise_address))
     # Compare the address too: the former address may still reach this machine, whose manager reports the new address.
-    if there is None or (there.node_id, there.address) != (identity.node_id, former.advertise_address):
+    if responder is None or (responder.node_id, responder.address) != (identity.node_id, former.advertise_address):
         return ""
     return _reason(identity, former)
 

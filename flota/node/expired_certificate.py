@@ -30,5 +30,5 @@ async def after_refusal(node: Node, managers: Sequence[str]) -> bool:
 
 async def _ask(managers: Sequence[str]) -> OtherClock | None:
     """Read the clock of the first of `managers` that responds."""
-    said = await asyncio.gather(*(asyncio.to_thread(clock_at, address) for address in managers))
-    return next((OtherClock(a, time, monotonic()) for a, time in zip(managers, said, strict=True) if time), None)
+    clocks = await asyncio.gather(*(asyncio.to_thread(clock_at, address) for address in managers))
+    return next((OtherClock(a, time, monotonic()) for a, time in zip(managers, clocks, strict=True) if time), None)

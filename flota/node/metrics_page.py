@@ -111,9 +111,9 @@ def _of_modules(package: Any) -> Iterator[Collector]:
     """Yield the module-level metrics of a package's `*metrics` modules."""
     for found in walk_packages(package.__path__, f"{package.__name__}."):
         if found.name.endswith("metrics"):
-            for thing in vars(import_module(found.name)).values():
-                if isinstance(thing, MetricWrapperBase):
-                    yield thing
+            for obj in vars(import_module(found.name)).values():
+                if isinstance(obj, MetricWrapperBase):
+                    yield obj
 
 
 def _rows(collectors: Iterable[Collector]) -> list[Row]:

@@ -71,7 +71,7 @@ async def _received(parts: AsyncIterator[RestoreRequest]) -> tuple[RestoreReques
 
 
 def _cluster(snapshot: bytes) -> Cluster:
-    found = [thing.cluster for thing in StoreSnapshot.FromString(snapshot).objects if thing.HasField("cluster")]
+    found = [obj.cluster for obj in StoreSnapshot.FromString(snapshot).objects if obj.HasField("cluster")]
     if not found:
         raise InvalidArgument("the backup holds no cluster: use another one")
     return found[0]

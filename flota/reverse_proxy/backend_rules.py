@@ -252,9 +252,11 @@ class Steps:
             yield f"set-var(txn.origin) req.fhdr(origin) if {{ req.fhdr(origin) -m str -f {origins} }}"
         self.added[1] += 512
         self._responses.append([f"set-header {origin} %[var(txn.origin)] if {known}", "add-header Vary Origin"])
-        said = "".join(f" hdr {name} {self._files.text(text)}" for name, text in sorted(step.preflight_headers.items()))
+        header_arguments = "".join(
+            f" hdr {name} {self._files.text(text)}" for name, text in sorted(step.preflight_headers.items())
+        )
         preflight = "METH_OPTIONS { req.fhdr(origin) -m found } { req.fhdr(access-control-request-method) -m found }"
-        yield f"return status 200{said} hdr Vary Origin hdr {origin} %[var(txn.origin)] if {preflight}"
+        yield f"return status 200{header_arguments} hdr Vary Origin hdr {origin} %[var(txn.origin)] if {preflight}"
 
 
 def without_header(name: str) -> str:

@@ -266,8 +266,8 @@ def _backend(name: str, target: Target, covered: bool, steps: Steps, files: File
     if not resolution.http if route.HasField("router") else covered and not route.plain:
         lines.append(f"http-request redirect scheme https code 308 unless {SECURE}")
     if route.maintenance:
-        said = page or 'content-type text/plain string "down for maintenance\\n"'
-        lines.append(f"http-request return status 503 {said} hdr Retry-After 300")
+        content = page or 'content-type text/plain string "down for maintenance\\n"'
+        lines.append(f"http-request return status 503 {content} hdr Retry-After 300")
     if route.HasField("router"):
         lines.append(f"http-request del-header '^({_FORGED}|{_MISSPELLED})$' -m reg")
     if target.sleep_after:

@@ -301,8 +301,8 @@ class ReverseProxy:
         """Keep only the listening tasks of a scale-to-zero service, so that requests wait until a task listens."""
         if not target.sleep_after:
             return target
-        there = {place.task_id for place in target.endpoints & self._probes.listening}
-        return replace(target, tasks={task_id: at for task_id, at in target.tasks.items() if task_id in there})
+        listening = {place.task_id for place in target.endpoints & self._probes.listening}
+        return replace(target, tasks={task_id: at for task_id, at in target.tasks.items() if task_id in listening})
 
     async def _maintain_log(self, state: State) -> None:
         logged: dict[str, set[str]] = {}

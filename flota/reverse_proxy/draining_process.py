@@ -50,8 +50,8 @@ class ReplacedProcess:
         _, *rows = (await self._line.ask("show stat -1 1 -1")).splitlines()
         # A frontend that is already shut down is not listed.
         for name in (name for row in rows if (name := row.partition(",")[0]) != ASKING):
-            if (said := await self._line.ask(f"shutdown frontend {name}")) not in ("", _ALREADY):
-                raise HAProxyError(f"haproxy did not shut its frontend down: {said}")
+            if (reply := await self._line.ask(f"shutdown frontend {name}")) not in ("", _ALREADY):
+                raise HAProxyError(f"haproxy did not shut its frontend down: {reply}")
 
     async def change(self, wanted: Mapping[Server, str], held: Set[str], directory: Path) -> None:
         """Update the servers of the backends that the process was started with. Raises HAProxyError.

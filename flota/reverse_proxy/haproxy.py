@@ -357,17 +357,17 @@ class Proxy:
 
     async def _run(self, program: str, command: list[str]) -> None:
         """Start HAProxy, and make it the newest process once it answers. Raises HAProxyError."""
-        said = self.directory / "said"
+        output_file = self.directory / "said"
         # Each process gets its own admin socket. With the same name, both processes would listen on one socket.
         admin = self.directory / f"admin{self._next}"
         version = file_versions.version(program)
-        process = await self._inside(lambda: _run(command, said, self._access_log, self._next))
+        process = await self._inside(lambda: _run(command, output_file, self._access_log, self._next))
         self._processes.append(process)
         try:
             async with asyncio.timeout(_LIMIT):
                 while await _answering(admin) != process.pid:
                     if (status := process.poll()) is not None:
-                        raise HAProxyError(f"haproxy does not start: {_why_ended(program, status, said)}")
+                        raise HAProxyError(f"haproxy does not start: {_why_ended(program, status, output_file)}")
                     await asyncio.sleep(_CHECK_SECONDS)
         except BaseException as error:
             process.terminate()
@@ -480,23 +480,23 @@ def _start_order(pid: int) -> tuple[int, int]:
     return 0, pid
 
 
-def _run(command: list[str], said: Path, access_log: AccessLog, name: str) -> "subprocess.Popen[bytes]":
-    with open(said, "wb") as output, open(access_log.open(), "wb") as log:
+def _run(command: list[str], output_file: Path, access_log: AccessLog, name: str) -> "subprocess.Popen[bytes]":
+    with open(output_file, "wb") as output, open(access_log.open(), "wb") as log:
         return subprocess.Popen(
             within(PROXY, command), stdin=subprocess.DEVNULL, stdout=log, stderr=output, start_new_session=True,
             env=os.environ | {"FLOTA_PROCESS": name},
         )  # fmt: skip
 
 
-def _why_ended(program: str, status: int, said: Path) -> str:
+def _why_ended(program: str, status: int, output_file: Path) -> str:
     if status == -signal.SIGKILL:
         return PROXY.explain_kill(program)
     if status < 0:
         return f"{program} crashed ({signal.strsignal(-status)}): apt-get install --reinstall haproxy"
-    return _first_alert(said.read_text(errors="replace"))
+    return _first_alert(output_file.read_text(errors="replace"))
 
 
-def _first_alert(said: str) -> str:
-    lines = said.splitlines()
+def _first_alert(output: str) -> str:
+    lines = output.splitlines()
     alerts = [line.partition(" : ")[2] or line for line in lines if "[ALERT]" in line]
     return alerts[0] if alerts else lines[-1] if lines else "it printed no error"

@@ -212,30 +212,30 @@ class Model:
                 one.users.extend([] if one.users else [_LOCKED_USER])
         return whole
 
-    def _set_named(self, thing: Secret | Config, removed: bool) -> bool:
-        former = self._names.pop(thing.id, None)
+    def _set_named(self, obj: Secret | Config, removed: bool) -> bool:
+        former = self._names.pop(obj.id, None)
         if former is not None:
             self._named.pop(former, None)
             self._targets.clear()
-        purpose = thing.spec.annotations.labels.get(PURPOSE, "")
+        purpose = obj.spec.annotations.labels.get(PURPOSE, "")
         if removed or purpose not in (USERS, PAGE):
             return former is not None
-        self._names[thing.id] = name = purpose, thing.spec.annotations.name
-        self._named[name] = thing.spec.data
+        self._names[obj.id] = name = purpose, obj.spec.annotations.name
+        self._named[name] = obj.spec.data
         self._targets.clear()
         return True
 
     def _tasks(self, network_id: str, service_id: str, route: HttpRoute | None = None) -> dict[str, str]:
-        there = self._peers.get((network_id, service_id), {})
-        found = {task_id: _address(peer) for task_id, peer in sorted(there.items()) if _accepts(peer, route)}
+        peers = self._peers.get((network_id, service_id), {})
+        found = {task_id: _address(peer) for task_id, peer in sorted(peers.items()) if _accepts(peer, route)}
         return {task_id: address for task_id, address in found.items() if address}
 
     def _canaries(self, service: NetworkService, route: HttpRoute) -> dict[str, str]:
         """Return the canary tasks' addresses. TCP routes get no canaries, because their requests cannot be counted."""
         if not service.canary_percent or route.protocol in BY_SERVER_NAME:
             return {}
-        there = self._peers.get((service.network_id, service.service_id), {})
-        return {task_id: _address(peer) for task_id, peer in sorted(there.items()) if peer.canary and _address(peer)}
+        peers = self._peers.get((service.network_id, service.service_id), {})
+        return {task_id: _address(peer) for task_id, peer in sorted(peers.items()) if peer.canary and _address(peer)}
 
     def _set_service(self, service: NetworkService, removed: bool) -> bool:
         known = self._services.get(service.service_id)

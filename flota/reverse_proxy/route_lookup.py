@@ -242,8 +242,8 @@ class Lookup:
 
 
 def _rule(action: str, *conditions: str) -> str:
-    said = " ".join(filter(None, conditions))
-    return f"{action} if {said}" if said else action
+    condition_text = " ".join(filter(None, conditions))
+    return f"{action} if {condition_text}" if condition_text else action
 
 
 def _sample(condition: RouteCondition) -> str:

@@ -93,7 +93,7 @@ class SimulatedCluster:
                 node.spec.annotations.labels[key] = values[number % len(values)]
             nodes.append(node)
         for start in range(0, count, _AT_ONCE):
-            await self.store.update(partial(_create, things=nodes[start : start + _AT_ONCE]))
+            await self.store.update(partial(_create, objects=nodes[start : start + _AT_ONCE]))
         return [node.id for node in nodes]
 
     async def create(self, specs: Iterable[ServiceSpec], networks: Iterable[NetworkSpec] = ()) -> None:
@@ -193,6 +193,6 @@ class SimulatedCluster:
                     return last - began, False
 
 
-def _create(tx: Transaction, things: list[Node]) -> None:
-    for thing in things:
-        tx.create(thing)
+def _create(tx: Transaction, objects: list[Node]) -> None:
+    for obj in objects:
+        tx.create(obj)

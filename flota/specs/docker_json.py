@@ -140,9 +140,9 @@ def to_json(message: Message) -> Json:
     if isinstance(message, GenericResource):
         return _amount(message)
     shape: Json = {}
-    said = {field.name for field, _ in message.ListFields()}
+    set_fields = {field.name for field, _ in message.ListFields()}
     for field in _fields(message.DESCRIPTOR):
-        if (field.name not in said and not field.always) or field.is_write_only:
+        if (field.name not in set_fields and not field.always) or field.is_write_only:
             continue
         value = field.show(getattr(message, field.name))
         if value == {} and not field.always and _name(field.descriptor) not in KEPT_EMPTY:
@@ -323,9 +323,9 @@ def keep_ours(given: Given, asked: Message, stored: Message) -> None:
     `given` is the request's JSON, and `asked` is the spec parsed from it. Each `(flota_only)` field that `given` omits
     is copied from `stored` into `asked`.
     """
-    said = {field.name for field, _ in stored.ListFields()}
+    set_fields = {field.name for field, _ in stored.ListFields()}
     for field in _fields(stored.DESCRIPTOR):
-        if field.name not in said:
+        if field.name not in set_fields:
             continue
         here = given
         for key in field.outer:

@@ -20,20 +20,20 @@ def at_once(steps: Steps[T]) -> T:
         return result
 
 
-def select(things: Iterable[T], test: Callable[[T], object]) -> Steps[list[T]]:
+def select(items: Iterable[T], test: Callable[[T], object]) -> Steps[list[T]]:
     """Return the items that pass `test`. Yields after each item."""
     passed = []
-    for thing in things:
-        if test(thing):
-            passed.append(thing)
+    for item in items:
+        if test(item):
+            passed.append(item)
         yield
     return passed
 
 
-def first(things: Iterable[T], test: Callable[[T], object]) -> Steps[T | None]:
+def first(items: Iterable[T], test: Callable[[T], object]) -> Steps[T | None]:
     """Return the first item that passes `test`, or None. Yields after each item that fails."""
-    for thing in things:
-        if test(thing):
-            return thing
+    for item in items:
+        if test(item):
+            return item
         yield
     return None

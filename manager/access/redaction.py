@@ -13,19 +13,19 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.users_pb2 import User
 
 
-def shown(thing: StoreObject) -> StoreObject:
+def shown(obj: StoreObject) -> StoreObject:
     """Return the object without its confidential fields."""
-    if isinstance(thing, Task):
-        return shown_task(thing)
-    if isinstance(thing, Service):
-        return shown_service(thing)
-    if isinstance(thing, Secret):
-        return shown_secret(thing)
-    if isinstance(thing, ServiceHistory):
-        return shown_history(thing)
-    if isinstance(thing, Cluster):
-        return shown_cluster(thing)
-    return thing
+    if isinstance(obj, Task):
+        return shown_task(obj)
+    if isinstance(obj, Service):
+        return shown_service(obj)
+    if isinstance(obj, Secret):
+        return shown_secret(obj)
+    if isinstance(obj, ServiceHistory):
+        return shown_history(obj)
+    if isinstance(obj, Cluster):
+        return shown_cluster(obj)
+    return obj
 
 
 def may_read_commands(task: Task) -> bool:

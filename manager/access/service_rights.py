@@ -65,12 +65,12 @@ def _check_privileged_settings(
 
 
 def _check_references(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    kept = {thing.id for _, thing in _references(tx, before)} if before is not None else set()
-    for word, thing in _references(tx, spec):
-        annotations = thing.spec.annotations
+    kept = {obj.id for _, obj in _references(tx, before)} if before is not None else set()
+    for word, obj in _references(tx, spec):
+        annotations = obj.spec.annotations
         # Any user may use a network that belongs to no stack, such as the default network.
         common = word == "network" and not stack_of(annotations)
-        if thing.id not in kept and not common and not may_use(caller, annotations):
+        if obj.id not in kept and not common and not may_use(caller, annotations):
             raise not_own(caller, f"the {word} {annotations.name}", stack_of(annotations), sharing_advice(caller))
 
 
@@ -83,4 +83,4 @@ def _references(tx: Transaction, spec: ServiceSpec) -> Iterator[tuple[str, Secre
         *(("secret", tx.secrets.by_name(route.users_secret)) for route in spec.routes if route.users_secret),
         *(("config", tx.configs.by_name(route.error_page)) for route in spec.routes if route.error_page),
     ]
-    return ((word, thing) for word, thing in found if thing is not None)
+    return ((word, obj) for word, obj in found if obj is not None)

@@ -19,8 +19,8 @@ KEYS = f"ECDSA on P-256, P-384 or P-521, or RSA of {SMALLEST_RSA} bits or more, 
 def given_root(certificate_pem: bytes, key_pem: bytes, now: datetime.datetime) -> tuple[bytes, bytes]:
     """Validate a root. Return its certificate and its unencrypted key as normalized PEM. Raises InvalidArgument."""
     if not (certificate_pem and key_pem):
-        missing, there = ("key", "certificate") if certificate_pem else ("certificate", "key")
-        raise _wrong(missing, f"it is missing, and the CA {there} is given: both are needed, or neither")
+        missing, given = ("key", "certificate") if certificate_pem else ("certificate", "key")
+        raise _wrong(missing, f"it is missing, and the CA {given} is given: both are needed, or neither")
     certificate, key = _certificate(certificate_pem), _key(key_pem)
     _check_key(certificate.public_key(), "certificate", "its key")
     if certificate.public_key() != key.public_key():

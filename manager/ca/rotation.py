@@ -99,9 +99,9 @@ def _advance(tx: Transaction) -> None:
     for node in behind:
         # Skip a node that was issued a new certificate but has not reported it yet.
         if node.certificate.state != Certificate.STATE_ROTATE and not _was_issued(node, coming):
-            told = copy.deepcopy(node)
-            told.certificate.state = Certificate.STATE_ROTATE
-            tx.update(told)
+            updated = copy.deepcopy(node)
+            updated.certificate.state = Certificate.STATE_ROTATE
+            tx.update(updated)
     if not behind:
         changed = copy.deepcopy(cluster)
         finish(changed.root_ca)

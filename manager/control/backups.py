@@ -26,7 +26,7 @@ class Backups(ControlBase):
         if cluster is None:
             raise FailedPrecondition("this swarm is not set up yet")
         # Do not await until the header is built: these reads must see a single state of the store.
-        things = store.everything()
+        objects = store.everything()
         write = store.snapshot()
         own = store.nodes.get(self._own_node_id)
         header = BackupHeader(
@@ -39,7 +39,7 @@ class Backups(ControlBase):
             stale=why_stale(),
         )
         # Count and serialize in a thread.
-        for word, count in (await asyncio.to_thread(lambda: Counter(map(word_of, things)))).items():
+        for word, count in (await asyncio.to_thread(lambda: Counter(map(word_of, objects)))).items():
             header.objects[word] = count
         pieces = write_backup(header, write(), cluster.unlock_key)
         while (piece := await asyncio.to_thread(next, pieces, None)) is not None:

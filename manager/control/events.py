@@ -23,7 +23,7 @@ _AT_ONCE = 200
 class _Everything(Selection):
     """Selects all kinds, including those that clients cannot watch, since only summaries are sent."""
 
-    def takes(self, word: str, thing: object) -> bool:
+    def takes(self, word: str, obj: object) -> bool:
         return True
 
 
@@ -51,14 +51,14 @@ class Events(ControlBase):
                 for index, change in enumerate(change for batch in past for change in batch()):
                     if index % _AT_ONCE == _AT_ONCE - 1:
                         await asyncio.sleep(0)
-                    if _within(change.at, since, until) and (news := summarize(change, store)) is not None:
-                        yield news
+                    if _within(change.at, since, until) and (summary := summarize(change, store)) is not None:
+                        yield summary
                 while request.follow:
                     change = await buffer.take()
                     if until is not None and _nanoseconds(change.at) > until:
                         return
-                    if (news := summarize(change, store)) is not None:
-                        yield news
+                    if (summary := summarize(change, store)) is not None:
+                        yield summary
             finally:
                 self._streams.discard(buffer)
                 pump.cancel()

@@ -62,13 +62,13 @@ class Explaining(ProblemCalls):
         answer = ExplainServiceResponse(service=shown_service(service), nodes=nodes, nodes_left_out=left_out)
         answer.alerts.extend(alerts_about(service.id, store.notifiers))
         answer.problems.extend(_of_service(service, listed, store))
-        told: set[tuple[int, str]] = set()
+        seen: set[tuple[int, str]] = set()
         for task in sorted(tasks, key=lambda task: (task.slot, task.node_id, creation_order(task.meta))):
             explanation = TaskExplanation(task=shown_with_node(task, store))
             alike = (task.spec_version.index, task.node_id)
-            if _waits_for_a_node(task) and alike not in told:
+            if _waits_for_a_node(task) and alike not in seen:
                 # Other tasks with the same spec version and node are refused for the same reasons.
-                told.add(alike)
+                seen.add(alike)
                 demand = avoiding(snapshot.demand_of(task), avoided_by(task, snapshot.nodes, store, now))
                 nodes, explanation.nodes_left_out = _verdicts(snapshot, demand, now, task.node_id)
                 explanation.nodes.extend(nodes)

@@ -76,9 +76,9 @@ def shown_with_node(task: Task, store: Store) -> Task:
         return shown
     if not (words := waiting_in_words(task, store.services.get(task.service_id), node, store.cluster)):
         return shown
-    told = copy.deepcopy(shown)
-    told.status.error = words
-    return told
+    result = copy.deepcopy(shown)
+    result.status.error = words
+    return result
 
 
 def _candidates(store: Store, filters: ListFilters) -> list[Task]:

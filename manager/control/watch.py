@@ -48,20 +48,20 @@ class Selection:
         """Kinds to watch; none = all."""
         return tuple(self._selectors)
 
-    def takes(self, word: str, thing: StoreObject) -> bool:
+    def takes(self, word: str, obj: StoreObject) -> bool:
         """Whether the client has selected this object."""
         if not self._selectors:
             # Past specs of services and rollouts are sent only on request.
             return word in _WATCHABLE and word not in ("service_history", "rollout")
-        return any(_selects(selector, thing) for selector in self._selectors.get(word, ()))
+        return any(_selects(selector, obj) for selector in self._selectors.get(word, ()))
 
 
-def _selects(selector: WatchRequest.Selector, thing: StoreObject) -> bool:
-    if selector.ids and thing.id not in selector.ids:
+def _selects(selector: WatchRequest.Selector, obj: StoreObject) -> bool:
+    if selector.ids and obj.id not in selector.ids:
         return False
-    if selector.service_ids and not (isinstance(thing, Task) and thing.service_id in selector.service_ids):
+    if selector.service_ids and not (isinstance(obj, Task) and obj.service_id in selector.service_ids):
         return False
-    return not selector.node_ids or (isinstance(thing, Task) and thing.node_id in selector.node_ids)
+    return not selector.node_ids or (isinstance(obj, Task) and obj.node_id in selector.node_ids)
 
 
 class EventBuffer:
@@ -132,7 +132,7 @@ class Watch(ControlBase):
             # The stream owns this task, and cancels and awaits it however the stream ends.
             pump = asyncio.create_task(buffer.fill(watcher, selection))
             try:
-                for message in _sent(request, (_created(thing) for thing in existing)):
+                for message in _sent(request, (_created(obj) for obj in existing)):
                     yield message
                 if request.include_existing:
                     mark = WatchMessage()
@@ -160,16 +160,16 @@ def _existing(store: Store, selection: Selection) -> list[StoreObject]:
     # Services and tasks come after the objects that they refer to.
     words = sorted(_WATCHABLE, key=lambda word: word in ("service", "task", "service_history"))
     return [
-        thing
+        obj
         for word in words
         if not selection.words or word in selection.words
-        for thing in store.table(KINDS[word].message)
-        if selection.takes(word, thing)
+        for obj in store.table(KINDS[word].message)
+        if selection.takes(word, obj)
     ]
 
 
-def _created(thing: StoreObject) -> WatchMessage:
-    return _changed(StoreAction.KIND_CREATE, thing, thing.meta.version.index)
+def _created(obj: StoreObject) -> WatchMessage:
+    return _changed(StoreAction.KIND_CREATE, obj, obj.meta.version.index)
 
 
 def _message(event: Event) -> WatchMessage:
@@ -179,8 +179,8 @@ def _message(event: Event) -> WatchMessage:
     return message
 
 
-def _changed(kind: "StoreAction.Kind.ValueType", thing: StoreObject, version: int) -> WatchMessage:
-    message = WatchMessage(kind=kind, object=wrap(shown(thing)))
+def _changed(kind: "StoreAction.Kind.ValueType", obj: StoreObject, version: int) -> WatchMessage:
+    message = WatchMessage(kind=kind, object=wrap(shown(obj)))
     message.version.index = version
     return message
 

@@ -76,12 +76,12 @@ class Prefetcher(KeyedController[_Key]):
         return [_Key(service_id) for service_id in sorted(self._updating)]
 
     def _keys_of(self, event: Event) -> list[_Key]:
-        thing = event.object
-        if isinstance(thing, Node):
+        obj = event.object
+        if isinstance(obj, Node):
             return [_Key(service_id) for service_id in sorted(self._updating)]
-        if isinstance(thing, Service) and is_under_way(thing):
-            self._updating.add(thing.id)
-        service_id = thing.service_id if isinstance(thing, Task) else thing.id
+        if isinstance(obj, Service) and is_under_way(obj):
+            self._updating.add(obj.id)
+        service_id = obj.service_id if isinstance(obj, Task) else obj.id
         return [_Key(service_id)] if service_id in self._updating else []
 
     def _describe(self, key: _Key) -> str:

@@ -133,9 +133,9 @@ class Assignments:
             self._proxies.set_thing(("secret", secret.id), secret, removed=False)
         for config in self._tables.configs:
             self._proxies.set_thing(("config", config.id), config, removed=False)
-        things: tuple[Secret | Config, ...] = (*self._tables.secrets, *self._tables.configs)
-        for thing in things:
-            self._proxies.catalog.set_thing(thing, removed=False)
+        objects: tuple[Secret | Config, ...] = (*self._tables.secrets, *self._tables.configs)
+        for obj in objects:
+            self._proxies.catalog.set_thing(obj, removed=False)
         for service in self._tables.services:
             self._proxies.note_service(service)
             yield
@@ -533,7 +533,7 @@ class Assignments:
 
     def _set_service(self, service: Service) -> None:
         before = self._networks_of_service.pop(service.id, set())
-        now = {told.network_id: told for told in services_of(service, self._ingress)}
+        now = {entry.network_id: entry for entry in services_of(service, self._ingress)}
         if service.spec.routes and self._ingress in now:
             self._proxies.add_routes(service, now[self._ingress])
         if now:
@@ -549,12 +549,12 @@ class Assignments:
         for network_id in now.keys() - {self._ingress} if service.spec.allow_from else ():
             self._restricted.setdefault(network_id, set()).add(service.id)
         changed = before - now.keys()
-        for network_id, told in now.items():
-            told.holds_connections = service.id in self._outages
+        for network_id, entry in now.items():
+            entry.holds_connections = service.id in self._outages
             services = self._services.setdefault(network_id, {})
             known = services.get(service.id)
-            if known is None or known.service != told:
-                services[service.id] = AssignmentChange(action=_UPDATE, service=told)
+            if known is None or known.service != entry:
+                services[service.id] = AssignmentChange(action=_UPDATE, service=entry)
                 changed.add(network_id)
         for network_id in changed:
             holders = self._holders.get(("network", network_id))

@@ -39,20 +39,20 @@ class ReportStream:
     ) -> None:
         self._heartbeat, self._confirm, self._update = heartbeat, confirm, update
         self._answers: deque[ReportAnswer] = deque()
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._updating: deque[asyncio.Task[None]] = deque()
 
     async def answers(self, reports: AsyncIterator[WorkerReport]) -> AsyncIterator[ReportAnswer]:
         """Runs until the worker ends the stream."""
         reading = asyncio.create_task(self._read(reports), name="reports of a worker")
-        reading.add_done_callback(lambda _: self._news.set())
+        reading.add_done_callback(lambda _: self._changed.set())
         try:
             while not reading.done() or self._answers:
                 if self._answers:
                     yield self._answers.popleft()
                 else:
-                    await self._news.wait()
-                    self._news.clear()
+                    await self._changed.wait()
+                    self._changed.clear()
             reading.result()
         finally:
             running = [reading, *self._updating]
@@ -90,7 +90,7 @@ class ReportStream:
 
     def _say(self, answer: ReportAnswer) -> None:
         self._answers.append(answer)
-        self._news.set()
+        self._changed.set()
 
 
 def heartbeat_response(period: float, now: float) -> HeartbeatResponse:

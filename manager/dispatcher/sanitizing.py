@@ -63,9 +63,9 @@ def bound(message: Message) -> None:
             message.ClearField(field.name)
 
 
-def described(told: NodeDescription) -> NodeDescription:
+def described(reported: NodeDescription) -> NodeDescription:
     """Return a sanitized copy of a node's description."""
-    result = copy.deepcopy(told)
+    result = copy.deepcopy(reported)
     bound(result)
     result.data_path_address = node_address(result.data_path_address)
     keys = [key for key in result.tunnel_keys if is_tunnel_key(key)][-MAX_KEYS:]
@@ -157,9 +157,9 @@ def _bound_map(value: dict[str, Any]) -> None:
     """Apply the limits to a map. Nodes report only maps from strings to strings or numbers."""
     for key in sorted(value)[MAX_ENTRIES:]:
         del value[key]
-    for key, told in list(value.items()):
-        kept = _text(told) if isinstance(told, str) else told
-        if _text(key) != key or kept != told:
+    for key, reported in list(value.items()):
+        kept = _text(reported) if isinstance(reported, str) else reported
+        if _text(key) != key or kept != reported:
             del value[key]
             value[_text(key)] = kept
 

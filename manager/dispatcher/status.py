@@ -216,15 +216,15 @@ class StatusWriter:
 _STARTED = "started"
 
 
-def _is_news(known: TaskStatus, told: TaskStatus) -> bool:
-    if known.state != told.state:
-        return may_advance(known.state, told.state)
-    return told.state <= TaskState.TASK_STATE_RUNNING and (
-        known.message != told.message
-        or known.error != told.error
-        or known.container != told.container
-        or known.ports != told.ports
-        or known.unready != told.unready
+def _is_news(known: TaskStatus, reported: TaskStatus) -> bool:
+    if known.state != reported.state:
+        return may_advance(known.state, reported.state)
+    return reported.state <= TaskState.TASK_STATE_RUNNING and (
+        known.message != reported.message
+        or known.error != reported.error
+        or known.container != reported.container
+        or known.ports != reported.ports
+        or known.unready != reported.unready
     )
 
 

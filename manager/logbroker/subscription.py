@@ -110,7 +110,7 @@ class Subscription:
         self._until = request.options.until.ToNanoseconds() if request.options.HasField("until") else None
         self._ended = False
         self._error: FlotaError | None = None
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._room = asyncio.Event()
         self._time = asyncio.get_running_loop().time
 
@@ -121,7 +121,7 @@ class Subscription:
         if node_id not in self._nodes:
             cursor = LogCursor(self.options, wall_time_ns(), self._positions.pop(node_id, ()))
             self._nodes[node_id] = _NodePart(Part.PENDING, self._time(), cursor)
-            self._news.set()
+            self._changed.set()
 
     def __contains__(self, node_id: str) -> bool:
         return node_id in self._nodes
@@ -158,7 +158,7 @@ class Subscription:
         """Warn the subscriber about a node, without skipping the node."""
         if len(self._warnings) < len(self._nodes) + _MAX_NOTES:
             self._warnings.append(f"node {self._name_of(node_id)} {text}")
-            self._news.set()
+            self._changed.set()
 
     def found_logs(self) -> None:
         """Record that some node has a selected log."""
@@ -181,7 +181,7 @@ class Subscription:
                 asked.at = self._time()
                 if asked.warned:
                     asked.part = Part.DONE
-            self._news.set()
+            self._changed.set()
 
     # Lines.
 
@@ -209,7 +209,7 @@ class Subscription:
             asked.waiting.append((asked.order, message))
             asked.size += message.ByteSize()
         asked.caught_up = asked.caught_up or caught_up
-        self._news.set()
+        self._changed.set()
 
     def put_starts(self, node_id: str, publisher: object, starts: Iterable[LogPosition]) -> None:
         """Record the start positions of the node's tasks that had no line to send."""
@@ -218,14 +218,14 @@ class Subscription:
             start.node_id = node_id
             if start.ByteSize() <= _MAX_POSITION_SIZE and asked.cursor.start_at(start) and self.options.resumable:
                 self._starts.append(start)
-                self._news.set()
+                self._changed.set()
 
     def done(self, node_id: str, publisher: object) -> None:
         """Record that the node has sent all its lines."""
         asked = self._nodes[node_id]
         if asked.publisher is publisher:
             asked.part = Part.DONE
-            self._news.set()
+            self._changed.set()
 
     def broken(self, node_id: str, publisher: object) -> None:
         """Record that the RPC which delivered the node's lines broke."""
@@ -238,7 +238,7 @@ class Subscription:
     def end(self, error: FlotaError | None = None) -> None:
         """End the subscription and wake all waiters, because the subscriber has left or leadership is lost."""
         self._ended, self._error = True, error
-        self._news.set()
+        self._changed.set()
         self._room.set()
 
     async def messages(self) -> AsyncIterator[SubscribeLogsMessage]:
@@ -309,13 +309,13 @@ class Subscription:
 
     async def _wait(self) -> None:
         """Wait for new lines. Warn about nodes that stay unreachable, or stop waiting for them."""
-        self._news.clear()
+        self._changed.clear()
         deadlines = [deadline for asked in self._nodes.values() if (deadline := self._deadline(asked)) is not None]
         if self._until is not None and self._follows:
             deadlines.append(self._time() + max(0.0, (self._until - wall_time_ns()) / 1e9) + _MOMENT)
         try:
             async with asyncio.timeout_at(min(deadlines, default=None)):
-                await self._news.wait()
+                await self._changed.wait()
         except TimeoutError:
             self._skip_unreachable_nodes()
 

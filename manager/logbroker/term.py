@@ -27,21 +27,21 @@ class Listener:
 
     def __init__(self) -> None:
         self._waiting: list[SubscriptionMessage] = []
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._error: FlotaError | None = None
 
     def tell(self, message: SubscriptionMessage) -> None:
         self._waiting.append(message)
-        self._news.set()
+        self._changed.set()
 
     def end(self, error: FlotaError) -> None:
         self._error = error
-        self._news.set()
+        self._changed.set()
 
     async def messages(self) -> AsyncIterator[SubscriptionMessage]:
         while True:
-            await self._news.wait()
-            self._news.clear()
+            await self._changed.wait()
+            self._changed.clear()
             if self._error is not None:
                 raise self._error
             waiting, self._waiting = self._waiting, []

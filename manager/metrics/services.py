@@ -43,14 +43,14 @@ class ServiceMetrics:
         # The current label values by service id. The last value is the update state.
         self._shown: dict[str, tuple[str, ...]] = {}
         self._changed: dict[str, None] = {}
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
 
-    def note(self, thing: StoreObject) -> None:
+    def note(self, obj: StoreObject) -> None:
         """Mark the service of a created, changed or removed object for recomputation."""
-        service_id = thing.id if isinstance(thing, Service) else thing.service_id if isinstance(thing, Task) else ""
+        service_id = obj.id if isinstance(obj, Service) else obj.service_id if isinstance(obj, Task) else ""
         if service_id:
             self._changed[service_id] = None
-            self._news.set()
+            self._wakeup.set()
 
     def note_node(self, node: Node, old: StoreObject | None) -> None:
         """Recompute the services on a node that went DOWN, came back or restarts.
@@ -65,13 +65,13 @@ class ServiceMetrics:
     def check_all(self) -> None:
         """Mark all services for recomputation, because changes may have been missed."""
         self._changed.update(dict.fromkeys([*self._shown, *(service.id for service in self._store.services)]))
-        self._news.set()
+        self._wakeup.set()
 
     async def run(self) -> None:
         """Runs until cancelled."""
         while True:
-            await self._news.wait()
-            self._news.clear()
+            await self._wakeup.wait()
+            self._wakeup.clear()
             changed, self._changed = self._changed, {}
             for service_id in changed:
                 self._poll(service_id)

@@ -41,7 +41,7 @@ class _Call:
         self.node_id = node_id
         self.method = method
         # Whether the call was announced to the node, and whether the node has started to answer.
-        self.told = False
+        self.is_announced = False
         self.begun = asyncio.Event()
         self.requests: Pipe[bytes] = Pipe()
         self.responses: Pipe[bytes] = Pipe()
@@ -116,7 +116,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
         feeding: asyncio.Task[None] | None = None
         try:
             listener = await self._listener(node_id)
-            call.told = True
+            call.is_announced = True
             await listener.put(NodeCall(id=call.id, method=method))
             feeding = asyncio.create_task(call.feed(requests), name=f"requests of {method}")
             with suppress(TimeoutError):
@@ -183,7 +183,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
         # Resend unanswered calls: the node may be unable to answer on its former connection, as after a root rotation.
         # A duplicate answer is refused before the node does anything.
         for one in self._calls.values():
-            if one.node_id == node_id and one.told and not one.begun.is_set():
+            if one.node_id == node_id and one.is_announced and not one.begun.is_set():
                 await listener.put(NodeCall(id=one.id, method=one.method))
         self._listens.set()
         try:

@@ -118,8 +118,8 @@ def without_passing_tasks(paths: Iterable[CheckedPath], tables: ReadTables) -> l
         # A worker of an earlier release does not report the probing task.
         if path.task_id and (asker is None or not is_ready(asker)):
             return False
-        there = filter(is_ready, tables.tasks.by("node", path.node_id))
-        places = (place for task in there for place in task.networks if place.network_id == path.network_id)
+        ready_tasks = filter(is_ready, tables.tasks.by("node", path.node_id))
+        places = (place for task in ready_tasks for place in task.networks if place.network_id == path.network_id)
         return any(one.partition("/")[0] == path.address for place in places for one in place.addresses)
 
     return [path for path in paths if path.round_trip_seconds or counts(path)]

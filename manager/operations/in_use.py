@@ -49,14 +49,14 @@ _DASHBOARD = Use("the dashboard's route")
 _ACME = Use("the swarm's ACME settings", yields=True)
 
 
-def uses_of(tx: Transaction, thing: Secret | Config | Network) -> list[Use]:
+def uses_of(tx: Transaction, obj: Secret | Config | Network) -> list[Use]:
     """Return all current users of the object. Versions that a rollback could restore do not count."""
-    if isinstance(thing, Network):
-        found = [*_referring(tx, NETWORK, thing.id), *(_of_ingress(tx) if thing.spec.ingress else ())]
+    if isinstance(obj, Network):
+        found = [*_referring(tx, NETWORK, obj.id), *(_of_ingress(tx) if obj.spec.ingress else ())]
     else:
-        word, by_name = (SECRET, SECRET_NAME) if isinstance(thing, Secret) else (CONFIG, CONFIG_NAME)
-        found = [*_referring(tx, word, thing.id), *_referring(tx, by_name, thing.spec.annotations.name)]
-        found += [*of_services(_held_at_gate(tx, word, thing.id)), *_by_purpose(tx, thing)]
+        word, by_name = (SECRET, SECRET_NAME) if isinstance(obj, Secret) else (CONFIG, CONFIG_NAME)
+        found = [*_referring(tx, word, obj.id), *_referring(tx, by_name, obj.spec.annotations.name)]
+        found += [*of_services(_held_at_gate(tx, word, obj.id)), *_by_purpose(tx, obj)]
     return sorted(set(found))
 
 
@@ -98,10 +98,10 @@ def described(uses: Iterable[Use]) -> str:
 def _referring(tx: Transaction, target: str, key: str) -> Iterator[Use]:
     for word in FIELDS:
         kind = KINDS[word]
-        for thing in tx.table(kind.message).by(INDEX, (target, key)):
+        for obj in tx.table(kind.message).by(INDEX, (target, key)):
             assert kind.name is not None
             yield (
-                _ACME if word == "cluster" else Use(word.replace("_", " "), kind.name(thing), word == "followed_stack")
+                _ACME if word == "cluster" else Use(word.replace("_", " "), kind.name(obj), word == "followed_stack")
             )
 
 
@@ -119,28 +119,28 @@ def _held_at_gate(tx: Transaction, word: str, id: str) -> list[Service]:
     return [service for service in map(tx.services.get, sorted(ids)) if service is not None and service.gate.stage]
 
 
-def _by_purpose(tx: Transaction, thing: Secret | Config) -> list[Use]:
+def _by_purpose(tx: Transaction, obj: Secret | Config) -> list[Use]:
     """Return the users of an object that the reverse proxy finds by its label, rather than through a field."""
-    labels = thing.spec.annotations.labels
+    labels = obj.spec.annotations.labels
     purpose = labels.get(PURPOSE)
     if purpose in (USERS, MIDDLEWARES):
-        return _of_middlewares(tx, thing)
+        return _of_middlewares(tx, obj)
     # The managers automatically replace a certificate that they obtained themselves.
-    if isinstance(thing, Secret) and purpose == CERTIFICATE and ISSUER not in labels:
-        return _of_certificate(tx, thing)
-    if isinstance(thing, Secret) and purpose == DNS and any(one.spec.acme.dns_command for one in tx.clusters):
-        return [] if _others(tx, thing) else [_ACME]
+    if isinstance(obj, Secret) and purpose == CERTIFICATE and ISSUER not in labels:
+        return _of_certificate(tx, obj)
+    if isinstance(obj, Secret) and purpose == DNS and any(one.spec.acme.dns_command for one in tx.clusters):
+        return [] if _others(tx, obj) else [_ACME]
     return []
 
 
-def _of_middlewares(tx: Transaction, thing: Secret | Config) -> list[Use]:
+def _of_middlewares(tx: Transaction, obj: Secret | Config) -> list[Use]:
     """The services with a route that would change without this list of users or file of middlewares."""
     routed = [service for service in tx.services if any(route.HasField("router") for route in service.spec.routes)]
     if not routed:
         return []
     catalog = Catalog.of(tx.clusters, tx.services, (*tx.secrets, *tx.configs))
     before = [resolve(service, catalog) for service in routed]
-    catalog.set_thing(thing, removed=True)
+    catalog.set_thing(obj, removed=True)
     changed = (service for service, routes in zip(routed, before, strict=True) if resolve(service, catalog) != routes)
     return [use._replace(yields=True) for use in of_services(changed)]
 

@@ -43,17 +43,17 @@ def _named(table: Reader[M], word: str, name: str) -> list[M]:
     return [found] if found is not None else []
 
 
-def name_of(thing: StoreObject) -> str:
+def name_of(obj: StoreObject) -> str:
     """The name that users know an object by; empty if its kind has none."""
-    kind = kind_of(thing)
+    kind = kind_of(obj)
     name = kind.display_name or kind.name
-    return name(thing) if name else ""
+    return name(obj) if name else ""
 
 
-def labels_of(thing: StoreObject) -> dict[str, str]:
+def labels_of(obj: StoreObject) -> dict[str, str]:
     """The labels that a user gave an object."""
-    labels = kind_of(thing).labels
-    return dict(labels(thing)) if labels else {}
+    labels = kind_of(obj).labels
+    return dict(labels(obj)) if labels else {}
 
 
 def candidates(table: Reader[M], filters: ListFilters) -> Iterable[M]:
@@ -62,38 +62,38 @@ def candidates(table: Reader[M], filters: ListFilters) -> Iterable[M]:
     return table.by("stack", stack) if stack else table
 
 
-def matching(things: Iterable[M], filters: ListFilters) -> list[M]:
+def matching(objects: Iterable[M], filters: ListFilters) -> list[M]:
     """Return the objects that match the kind-independent filters.
 
     Filters are ANDed, and one filter's values are ORed.
     """
     if filters.id_prefixes:
         prefixes = tuple(filters.id_prefixes)
-        things = [thing for thing in things if thing.id.startswith(prefixes)]
+        objects = [obj for obj in objects if obj.id.startswith(prefixes)]
     if filters.names:
         names = set(filters.names)
-        things = [thing for thing in things if _answers_to(thing) & names]
+        objects = [obj for obj in objects if _answers_to(obj) & names]
     if filters.name_prefixes:
         starts = tuple(filters.name_prefixes)
-        things = [thing for thing in things if any(name.startswith(starts) for name in _answers_to(thing))]
+        objects = [obj for obj in objects if any(name.startswith(starts) for name in _answers_to(obj))]
     if filters.labels:
-        things = [thing for thing in things if _has_labels(thing, filters)]
-    return list(things)
+        objects = [obj for obj in objects if _has_labels(obj, filters)]
+    return list(objects)
 
 
-def _answers_to(thing: StoreObject) -> set[str]:
-    names = {name_of(thing)}
-    if isinstance(thing, Task):
+def _answers_to(obj: StoreObject) -> set[str]:
+    names = {name_of(obj)}
+    if isinstance(obj, Task):
         # A name in a filter of tasks may be the service's, or service.slot.
         names |= {
-            thing.service_annotations.name,
-            f"{thing.service_annotations.name}.{slot_name(thing.slot) or thing.node_id}",
+            obj.service_annotations.name,
+            f"{obj.service_annotations.name}.{slot_name(obj.slot) or obj.node_id}",
         }
-    elif isinstance(thing, Node):
-        names.add(thing.spec.annotations.name)
+    elif isinstance(obj, Node):
+        names.add(obj.spec.annotations.name)
     return names - {""}
 
 
-def _has_labels(thing: StoreObject, filters: ListFilters) -> bool:
-    labels = labels_of(thing)
+def _has_labels(obj: StoreObject, filters: ListFilters) -> bool:
+    labels = labels_of(obj)
     return all(key in labels and (not value or labels[key] == value) for key, value in filters.labels.items())

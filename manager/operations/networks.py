@@ -109,10 +109,10 @@ def _check_role(caller: Caller, spec: NetworkSpec) -> None:
 
 def _check_single_ingress(spec: NetworkSpec, networks: Iterable[Network]) -> None:
     """Raise AlreadyExists for a second ingress network."""
-    there = next((network for network in networks if network.spec.ingress), None) if spec.ingress else None
-    if there is not None:
+    existing = next((network for network in networks if network.spec.ingress), None) if spec.ingress else None
+    if existing is not None:
         raise AlreadyExists(
-            f"network {there.spec.annotations.name} is the ingress network already, and there can be only one: "
+            f"network {existing.spec.annotations.name} is the ingress network already, and there can be only one: "
             "remove it first"
         )
 

@@ -55,8 +55,8 @@ def revision_of(tx: Transaction, service: Service, number: int) -> ServiceRevisi
     for revision in kept:
         if revision.number == number:
             return revision
-    there = f"kept are {_numbers(kept)}" if kept else "none is kept"
-    raise NotFound(f"service {service.spec.annotations.name} has no revision {number}: {there}")
+    available = f"kept are {_numbers(kept)}" if kept else "none is kept"
+    raise NotFound(f"service {service.spec.annotations.name} has no revision {number}: {available}")
 
 
 def go_to(service: Service, spec: ServiceSpec, version: Version) -> None:

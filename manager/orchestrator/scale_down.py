@@ -66,9 +66,9 @@ class _RemovalOrder:
         for task in sorted(tasks, key=lambda task: (task.id in self._outdated, task.slot)):
             on_node.setdefault(task.node_id, []).append(task)
         by_zones: dict[tuple[Zone, ...], list[tuple[tuple[float, ...], str]]] = {}
-        for node_id, there in on_node.items():
+        for node_id, node_slots in on_node.items():
             zones = tuple(self._scorer.candidates.zones.get(node_id, ()))
-            heapq.heappush(by_zones.setdefault(zones, []), (self._key(there[-1]), node_id))
+            heapq.heappush(by_zones.setdefault(zones, []), (self._key(node_slots[-1]), node_id))
 
         def key_of_worst(zones: tuple[Zone, ...]) -> tuple[float, ...]:
             is_followed, *rest = by_zones[zones][0][0]

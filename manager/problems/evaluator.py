@@ -39,7 +39,7 @@ class _PerObject(Generic[M]):
 
     def sweep(self, table: Reader[M]) -> None:
         if not self._unswept:
-            self._unswept.extend(thing.id for thing in table)
+            self._unswept.extend(obj.id for obj in table)
         self.dirty.update(self._unswept.popleft() for _ in range(min(SWEEP_BATCH, len(self._unswept))))
 
 
@@ -62,16 +62,16 @@ class Evaluator:
     def note(self, events: Iterable[Event]) -> None:
         for event in events:
             self._events[event.word] += 1
-            thing = event.object
-            if isinstance(thing, Task):
-                self._services.dirty.add(thing.service_id)
-                if thing.node_id in self._nodes.findings:
-                    self._nodes.dirty.add(thing.node_id)
-            elif isinstance(thing, Service):
-                self._services.dirty.add(thing.id)
-            elif isinstance(thing, Node):
-                self._nodes.dirty.add(thing.id)
-                self._changed_nodes.add(thing.id)
+            obj = event.object
+            if isinstance(obj, Task):
+                self._services.dirty.add(obj.service_id)
+                if obj.node_id in self._nodes.findings:
+                    self._nodes.dirty.add(obj.node_id)
+            elif isinstance(obj, Service):
+                self._services.dirty.add(obj.id)
+            elif isinstance(obj, Node):
+                self._nodes.dirty.add(obj.id)
+                self._changed_nodes.add(obj.id)
 
     def findings(self) -> dict[str, Finding]:
         """All current findings, by id."""
@@ -105,10 +105,10 @@ class Evaluator:
         for id in sorted(cache.dirty):
             cache.dirty.discard(id)
             found: list[Finding] = []
-            if (thing := table.get(id)) is not None:
+            if (obj := table.get(id)) is not None:
                 for check in cache.checks:
                     try:
-                        found += check(view, thing)
+                        found += check(view, obj)
                     except Exception as error:  # noqa: BLE001 - it becomes a problem
                         found.append(self._failed(check, error))
             if found != cache.findings.get(id, []):

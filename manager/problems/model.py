@@ -63,13 +63,13 @@ class Subject:
     muted: bool = False
 
     @classmethod
-    def of(cls, thing: "Subject | Node | Service") -> "Subject":
-        if isinstance(thing, Node):
-            return cls("node", node_name(thing), thing.id)
-        if isinstance(thing, Service):
-            annotations = thing.spec.annotations
-            return cls("service", annotations.name, thing.id, annotations.labels.get(STACK, ""), thing.spec.muted)
-        return thing
+    def of(cls, obj: "Subject | Node | Service") -> "Subject":
+        if isinstance(obj, Node):
+            return cls("node", node_name(obj), obj.id)
+        if isinstance(obj, Service):
+            annotations = obj.spec.annotations
+            return cls("service", annotations.name, obj.id, annotations.labels.get(STACK, ""), obj.spec.muted)
+        return obj
 
 
 SWARM = Subject("swarm", "swarm")
@@ -111,7 +111,7 @@ class Code:
 
     def problem(
         self,
-        thing: Subject | Node | Service,
+        obj: Subject | Node | Service,
         text: str,
         fix: str,
         *,
@@ -122,12 +122,12 @@ class Code:
         planned: bool = False,
         cause: str = "",
     ) -> Problem:
-        """Build a problem of `thing`. `part` distinguishes several problems with the same code and object.
+        """Build a problem of `obj`. `part` distinguishes several problems with the same code and object.
 
         With `pending`, the problem raises no alarm even after the code's delay. With `planned`, it raises one only if
         it outlasts the delay without interruption. `cause` is the id of a problem that explains this one (causes.py).
         """
-        subject = Subject.of(thing)
+        subject = Subject.of(obj)
         return Problem(
             id=self.id_of(subject, part),
             code=self.name,
@@ -146,11 +146,11 @@ class Code:
             cause=cause,
         )
 
-    def undecided(self, thing: Subject | Node | Service, part: str = "") -> Undecided:
-        return Undecided(self.id_of(thing, part))
+    def undecided(self, obj: Subject | Node | Service, part: str = "") -> Undecided:
+        return Undecided(self.id_of(obj, part))
 
-    def id_of(self, thing: Subject | Node | Service, part: str = "") -> str:
-        subject = Subject.of(thing)
+    def id_of(self, obj: Subject | Node | Service, part: str = "") -> str:
+        subject = Subject.of(obj)
         words = (subject.id or subject.name, "" if self.short_id else self.name, part)
         return f"{self.topic}/{' '.join(filter(None, words))}"
 
@@ -192,10 +192,10 @@ def whole_swarm(*kinds: str, every: float = 60.0) -> Callable[[SwarmCheck], Swar
     return lambda check: SwarmRule(check, kinds, every)
 
 
-async def each(things: Iterable[T]) -> AsyncIterator[T]:
+async def each(items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over a large table without blocking the event loop, which carries Raft's heartbeats."""
-    for number, thing in enumerate(things, 1):
-        yield thing
+    for number, obj in enumerate(items, 1):
+        yield obj
         if number % _BATCH == 0:
             await asyncio.sleep(0)
 

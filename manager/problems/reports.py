@@ -36,13 +36,13 @@ def by_service(view: View, code: str) -> list[tuple[Service, list[Report]]]:
 
 
 def finding(
-    code: Code, thing: Subject | Node | Service, reports: Sequence[Report], text: str, fix: str, cause: str = ""
+    code: Code, obj: Subject | Node | Service, reports: Sequence[Report], text: str, fix: str, cause: str = ""
 ) -> Finding:
     """Build the problem for `reports`. It is undecided while no reporting node is READY, as after a leader change."""
     if all(one.node.status.state != NodeState.NODE_STATE_READY for one in reports):
-        return code.undecided(thing)
+        return code.undecided(obj)
     worst = WARNING if all(one.condition.degraded for one in reports) else CRITICAL
-    return code.problem(thing, text, fix, cause=cause, severity=min(worst, code.severity))
+    return code.problem(obj, text, fix, cause=cause, severity=min(worst, code.severity))
 
 
 def observers(reports: Iterable[Report]) -> str:

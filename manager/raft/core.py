@@ -736,14 +736,14 @@ class Raft:
                 self._send_append(sender)
             return
         was_blocked = progress.blocked()
-        news = progress.acknowledged(message.index)
-        if news:
+        has_advanced = progress.acknowledged(message.index)
+        if has_advanced:
             progress.match_term = self.log.term(message.index) or 0
         if progress.state is ProgressState.PROBE or (
             progress.state is ProgressState.SNAPSHOT and progress.match >= self.log.first_index - 1
         ):
             progress.become_replicate()
-        if news and self._maybe_commit():
+        if has_advanced and self._maybe_commit():
             self._broadcast_append()
         elif was_blocked or progress.next <= self.log.last_index:
             self._send_append(sender, only_if_news=True)

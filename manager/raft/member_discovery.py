@@ -35,21 +35,21 @@ class Finder:
         # Members that have connected from a new address. Such a member may wrongly look reachable: its messages arrive,
         # and a different manager may now accept the replies at its old address.
         self._doubted: set[int] = set()
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
 
     def introduced(self, member: Member) -> None:
         """Handle the address that a member announces when it connects to this one."""
         if member.address != self._transport.address_of(member.raft_id):
             self._doubted.add(member.raft_id)
             self.hint([member.address])
-            self._news.set()
+            self._changed.set()
 
     def hint(self, addresses: Iterable[str]) -> None:
         """Add addresses at which managers may be found."""
         for address in addresses:
             if address and address not in self._hints:
                 self._hints[address] = None
-                self._news.set()
+                self._changed.set()
         while len(self._hints) > _MAX_HINTS:
             del self._hints[next(iter(self._hints))]
 
@@ -65,9 +65,9 @@ class Finder:
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause):
-                    await self._news.wait()
+                    await self._changed.wait()
                 pause = _FIRST_PAUSE
-            self._news.clear()
+            self._changed.clear()
             if self._missing():
                 await self._search()
                 pause = min(pause * 1.5, _MAX_PAUSE)
@@ -87,9 +87,9 @@ class Finder:
                 found.setdefault(answer.node_id, []).append(address)
                 self.hint(answer.other_addresses)
         for member in self._missing():
-            there = sorted(found.get(member.node_id, ()))
-            if self._transport.address_of(member.raft_id) in there:
+            candidates = sorted(found.get(member.node_id, ()))
+            if self._transport.address_of(member.raft_id) in candidates:
                 self._doubted.discard(member.raft_id)
-            elif there:
-                _log.info("a manager answers at another address", node_id=member.node_id, address=there[0])
-                self._transport.redirect(member.raft_id, there[0])
+            elif candidates:
+                _log.info("a manager answers at another address", node_id=member.node_id, address=candidates[0])
+                self._transport.redirect(member.raft_id, candidates[0])

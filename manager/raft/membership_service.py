@@ -216,8 +216,8 @@ class GroupChanges:
                 continue
             # One machine may answer at both addresses. It is no clone if the responder at the old address advertises
             # the new address.
-            there = await self._transport.ask(member.address)
-            if there is not None and there.node_id == node_id and there.address not in ("", address):
+            responder = await self._transport.ask(member.address)
+            if responder is not None and responder.node_id == node_id and responder.address not in ("", address):
                 raise AlreadyExists(f"node {node_id} is running at {member.address}: {address} has a copy of its disk")
 
     async def remove(self, node_id: str) -> None:

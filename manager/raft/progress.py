@@ -66,12 +66,12 @@ class Progress:
     def acknowledged(self, index: int) -> bool:
         """Record that the follower has all entries up to `index`. Return whether `match` advanced."""
         self.paused = False
-        news = index > self.match
+        has_advanced = index > self.match
         self.match = max(self.match, index)
         self.next = max(self.next, index + 1)
         while self.inflight and self.inflight[0][0] <= index:
             self._drop_oldest_inflight()
-        return news
+        return has_advanced
 
     def make_room(self) -> None:
         """Allow one more append when the follower is alive but its window is full of possibly lost appends."""

@@ -163,8 +163,8 @@ class QuorumWatch:
     def has_contact_with(self, address: str, within: float | None = None) -> bool:
         """Whether the member at this address has sent a message in the last `within` seconds (default: `silence`)."""
         since = time.monotonic() - (self.silence if within is None else within)
-        there = (member.raft_id for member in self._raft.conf.members if member.address == address)
-        return any(self._last_contact(raft_id) >= since for raft_id in there)
+        matching = (member.raft_id for member in self._raft.conf.members if member.address == address)
+        return any(self._last_contact(raft_id) >= since for raft_id in matching)
 
     def _problem_of(self, raft_id: int) -> str:
         return self._disk.trouble if raft_id == self._raft.id else self._transport.problem_of(raft_id)

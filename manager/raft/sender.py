@@ -34,9 +34,9 @@ class Sender:
     def send(self, messages: list[RaftMessage]) -> None:
         """Send the messages in order."""
         for message in messages:
-            news = message.type == RaftMessage.TYPE_APPEND and not message.entries
+            is_commit_notice = message.type == RaftMessage.TYPE_APPEND and not message.entries
             # Never delay a probe: the member gets no entries until it has answered.
-            if news and not self._is_probed(message.to):
+            if is_commit_notice and not self._is_probed(message.to):
                 self._hold(message)
                 continue
             held = self._held.pop(message.to, None)
@@ -48,12 +48,12 @@ class Sender:
             else:
                 self._transport.send(message)
 
-    def _hold(self, news: RaftMessage) -> None:
+    def _hold(self, is_commit_notice: RaftMessage) -> None:
         if self._closed:
             return
         if not self._held:
             self._held_since = asyncio.get_running_loop().time()
-        self._held[news.to] = news
+        self._held[is_commit_notice.to] = is_commit_notice
         if self._release is None:
             self._release = asyncio.get_running_loop().call_later(_PAUSE, self._send_if_due)
 

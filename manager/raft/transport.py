@@ -65,7 +65,7 @@ class _Peer:
         self._queue: deque[RaftMessage] = deque()
         self._queued_bytes = 0
         # The future that the writer waits on while the queue is empty.
-        self._news: asyncio.Future[None] | None = None
+        self._changed: asyncio.Future[None] | None = None
         self._sent_timings: MemberTimings | None = None
         self._sent_history: MemberHistory | None = None
         self.task: asyncio.Task[None] | None = None
@@ -81,8 +81,8 @@ class _Peer:
         self._wake()
 
     def _wake(self) -> None:
-        if self._news is not None and not self._news.done():
-            self._news.set_result(None)
+        if self._changed is not None and not self._changed.done():
+            self._changed.set_result(None)
 
     async def run(self) -> None:
         backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=2 / 3, rng=self._random)
@@ -135,10 +135,10 @@ class _Peer:
         loop = asyncio.get_running_loop()
         while True:
             if not self._queue:
-                self._news = loop.create_future()
+                self._changed = loop.create_future()
                 keepalive = loop.call_later(_KEEPALIVE, self._wake)
                 try:
-                    await self._news
+                    await self._changed
                 finally:
                     keepalive.cancel()
             # If the queue is empty, this sends an empty batch as a keepalive.

@@ -200,8 +200,8 @@ def _expanded(name: str, task: Task) -> str:
 
 def _asked(generic: Iterable[GenericResource]) -> tuple[tuple[str, int], ...]:
     kinds: dict[str, int] = {}
-    for thing in generic:
-        kinds[thing.kind] = kinds.get(thing.kind, 0) + (1 if thing.name else thing.count)
+    for resource in generic:
+        kinds[resource.kind] = kinds.get(resource.kind, 0) + (1 if resource.name else resource.count)
     return tuple(sorted((kind, count) for kind, count in kinds.items() if count))
 
 
@@ -223,11 +223,11 @@ class GenericPool:
     def __init__(self, resources: Resources) -> None:
         self._counts: dict[str, int] = {}
         self._names: dict[str, list[str]] = {}
-        for thing in resources.generic:
-            if thing.name:
-                self._names.setdefault(thing.kind, []).append(thing.name)
+        for resource in resources.generic:
+            if resource.name:
+                self._names.setdefault(resource.kind, []).append(resource.name)
             else:
-                self._counts[thing.kind] = self._counts.get(thing.kind, 0) + thing.count
+                self._counts[resource.kind] = self._counts.get(resource.kind, 0) + resource.count
         kinds = self._names.keys() | self._counts.keys()
         self._offered = {kind: self._free(kind) for kind in kinds}
 
@@ -241,11 +241,11 @@ class GenericPool:
             for kind, count in asked
         )
 
-    def is_free(self, thing: GenericResource) -> bool:
+    def is_free(self, resource: GenericResource) -> bool:
         """Whether this specific, previously assigned resource is free."""
-        if thing.name:
-            return thing.name in self._names.get(thing.kind, ())
-        return self._counts.get(thing.kind, 0) >= thing.count
+        if resource.name:
+            return resource.name in self._names.get(resource.kind, ())
+        return self._counts.get(resource.kind, 0) >= resource.count
 
     def claim(self, asked: Iterable[tuple[str, int]]) -> list[GenericResource]:
         """Allocate and return the requested resources. The caller must have checked `has`."""
@@ -263,18 +263,18 @@ class GenericPool:
 
     def take(self, given: Iterable[GenericResource]) -> None:
         """Mark specific, previously assigned resources as used."""
-        for thing in given:
-            if thing.name:
-                names = self._names.get(thing.kind, [])
-                if thing.name in names:
-                    names.remove(thing.name)
+        for resource in given:
+            if resource.name:
+                names = self._names.get(resource.kind, [])
+                if resource.name in names:
+                    names.remove(resource.name)
             else:
-                self._counts[thing.kind] = self._counts.get(thing.kind, 0) - thing.count
+                self._counts[resource.kind] = self._counts.get(resource.kind, 0) - resource.count
 
     def give_back(self, given: Iterable[GenericResource], offered: Mapping[tuple[str, str], bool]) -> None:
         """Release a terminated task's resources, except names that the node no longer offers."""
-        for thing in given:
-            if not thing.name:
-                self._counts[thing.kind] = self._counts.get(thing.kind, 0) + thing.count
-            elif offered.get((thing.kind, thing.name)):
-                self._names.setdefault(thing.kind, []).append(thing.name)
+        for resource in given:
+            if not resource.name:
+                self._counts[resource.kind] = self._counts.get(resource.kind, 0) + resource.count
+            elif offered.get((resource.kind, resource.name)):
+                self._names.setdefault(resource.kind, []).append(resource.name)

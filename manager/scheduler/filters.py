@@ -408,10 +408,10 @@ def explain(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> str:
         for name, count in sorted(refused.items(), key=lambda item: (-item[1], order[item[0]]))
     ]
     reasons += _pressures(demand, infos, nodes)
-    told = f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
+    message = f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
     if moving := next((home for home in demand.homes if home.moves_to), None):
         return f"waits for volume {moving.volume}, {MOVES_TO} {moving.moves_to}"
-    return f"{_awaited_home(demand, nodes)}; {told}" if demand.homes else told
+    return f"{_awaited_home(demand, nodes)}; {message}" if demand.homes else message
 
 
 def _pressures(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> Iterator[str]:

@@ -128,7 +128,7 @@ class NodeInfo:
         self.total_cpu = float(max(resources.nano_cpus, 1))
         self.total_memory = float(max(resources.memory_bytes, 1))
         self.generic = GenericPool(resources)
-        self.offered = {(thing.kind, thing.name): True for thing in resources.generic if thing.name}
+        self.offered = {(resource.kind, resource.name): True for resource in resources.generic if resource.name}
         for one in held:
             self.cpu -= one.cpu
             self.memory -= one.memory
@@ -281,9 +281,9 @@ class NodeSet:
         if is_so:
             self.epoch += node_id not in self.set_aside
             self.set_aside.setdefault(node_id, set()).add(task_id)
-        elif there := self.set_aside.get(node_id):
-            there.discard(task_id)
-            if not there:
+        elif presumed_lost := self.set_aside.get(node_id):
+            presumed_lost.discard(task_id)
+            if not presumed_lost:
                 del self.set_aside[node_id]
                 self.epoch += 1
                 self.room += 1

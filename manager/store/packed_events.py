@@ -84,11 +84,11 @@ class Packer:
             packed.append(_Packed(event.word, event.kind, event.object.id, new, old))
         return PackedEvents(events[0].index, events[0].at, packed)
 
-    def _bytes(self, word: str, thing: StoreObject) -> bytes:
-        version = thing.meta.version.index
-        known = self._latest.get((word, thing.id))
+    def _bytes(self, word: str, obj: StoreObject) -> bytes:
+        version = obj.meta.version.index
+        known = self._latest.get((word, obj.id))
         if known is None or known[0] != version:
-            known = self._latest[word, thing.id] = version, thing.SerializeToString()
+            known = self._latest[word, obj.id] = version, obj.SerializeToString()
         return known[1]
 
     def forget(self, events: Iterable[_Packed]) -> None:

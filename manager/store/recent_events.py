@@ -46,8 +46,8 @@ class RecentEvents:
             for number, event in enumerate(chain.from_iterable(reversed(batch()) for batch in reversed(changes))):
                 if len(found) == KEPT or self._summarize is None:
                     break
-                if (told := self._summarize(event)) is not None:
-                    found.append(told)
+                if (summary := self._summarize(event)) is not None:
+                    found.append(summary)
                 if number % _SUMMARIZED_AT_ONCE == _SUMMARIZED_AT_ONCE - 1:
                     time.sleep(_PAUSE)
             return (before + found[::-1])[-KEPT:]

@@ -54,9 +54,9 @@ def keys_of(word: str) -> Callable[[Any], set[Hashable]]:
     """Return the function that computes the reference index keys for objects of the kind `word`."""
     fields = [(path.split("."), target) for path, target in FIELDS[word].items()]
 
-    def keys(thing: Any) -> set[Hashable]:
-        found = [(target, value) for path, target in fields for value in _values(thing, path) if value]
-        found += _derived(word, thing)
+    def keys(obj: Any) -> set[Hashable]:
+        found = [(target, value) for path, target in fields for value in _values(obj, path) if value]
+        found += _derived(word, obj)
         found += [(HOST, f"*.{value.partition('.')[2]}") for target, value in found if target == HOST]
         return {(target, image_key(value) if target == IMAGE else value) for target, value in found}
 
@@ -71,11 +71,11 @@ def _values(value: Any, path: list[str]) -> list[str]:
     return [value] if isinstance(value, str) else list(value)
 
 
-def _derived(word: str, thing: Any) -> Iterator[tuple[str, str]]:
+def _derived(word: str, obj: Any) -> Iterator[tuple[str, str]]:
     """References in fields whose meaning depends on another field."""
     if word == "service":
-        yield from ((IMAGE, image) for image in images_of(thing.spec.task)[1:])
+        yield from ((IMAGE, image) for image in images_of(obj.spec.task)[1:])
     elif word == "config":
-        labels = thing.spec.annotations.labels
+        labels = obj.spec.annotations.labels
         if labels.get(RECORD) == HOOK and labels.get(HOOK_USER):
             yield USER, labels[HOOK_USER]

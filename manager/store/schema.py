@@ -99,13 +99,13 @@ def _published_ports(service: Any) -> set[Hashable]:
     return {(port.protocol, port.published_port) for port in ports if port.published_port}
 
 
-def _spec_name(thing: Any) -> str:
-    name: str = thing.spec.annotations.name
+def _spec_name(obj: Any) -> str:
+    name: str = obj.spec.annotations.name
     return name
 
 
-def _spec_labels(thing: Any) -> Mapping[str, str]:
-    labels: Mapping[str, str] = thing.spec.annotations.labels
+def _spec_labels(obj: Any) -> Mapping[str, str]:
+    labels: Mapping[str, str] = obj.spec.annotations.labels
     return labels
 
 
@@ -134,7 +134,7 @@ def _configs(spec: TaskSpec) -> Iterable[str]:
 
 def _label(key: str) -> Keys:
     """An index by the value of a label."""
-    return lambda thing: (value,) if (value := thing.spec.annotations.labels.get(key)) else ()
+    return lambda obj: (value,) if (value := obj.spec.annotations.labels.get(key)) else ()
 
 
 def _shared_with(service: Service) -> Iterable[str]:
@@ -384,14 +384,14 @@ KINDS: dict[str, Kind] = {
 _WORDS: dict[type[Any], str] = {kind.message: kind.word for kind in KINDS.values()}
 
 
-def word_of(thing: StoreObject) -> str:
+def word_of(obj: StoreObject) -> str:
     """Return the name of an object's kind: "task" for a Task."""
-    return _WORDS[type(thing)]
+    return _WORDS[type(obj)]
 
 
-def kind_of(thing: StoreObject) -> Kind:
+def kind_of(obj: StoreObject) -> Kind:
     """The kind of an object."""
-    return KINDS[word_of(thing)]
+    return KINDS[word_of(obj)]
 
 
 def word_for(message: type[Any]) -> str:
@@ -399,9 +399,9 @@ def word_for(message: type[Any]) -> str:
     return _WORDS[message]
 
 
-def wrap(thing: StoreObject) -> Object:
+def wrap(obj: StoreObject) -> Object:
     """Put an object into the `Object` envelope that log and snapshots carry."""
-    return Object(**{word_of(thing): thing})  # type: ignore[arg-type]
+    return Object(**{word_of(obj): obj})  # type: ignore[arg-type]
 
 
 def unwrap(envelope: Object) -> StoreObject:
@@ -412,5 +412,5 @@ def unwrap(envelope: Object) -> StoreObject:
     word = envelope.WhichOneof("kind")
     if word is None:
         raise ValueError("an object of a kind this version does not know")
-    thing: StoreObject = getattr(envelope, word)
-    return thing
+    obj: StoreObject = getattr(envelope, word)
+    return obj

@@ -272,20 +272,20 @@ class Store:
         # differ.
         created_index = index if features.supports(self.cluster, features.CREATION_INDEX) else 0
         events: list[Event] = []
-        for kind, word, thing in actions:
+        for kind, word, obj in actions:
             if kind == StoreAction.KIND_REQUIRE:
                 continue
             table = self._table(word)
             if kind == StoreAction.KIND_REMOVE:
-                old = table.delete(thing.id)
+                old = table.delete(obj.id)
                 assert old is not None
                 if word in KINDS:
                     events.append(Event(word, kind, old, old, index, proposed_at))
                 continue
-            before = table.get(thing.id)
+            before = table.get(obj.id)
             if not alone:
-                thing = _detached(thing)
-            meta = thing.meta
+                obj = _detached(obj)
+            meta = obj.meta
             meta.version.index = index
             meta.updated_at.CopyFrom(proposed_at)
             if before is None:
@@ -293,9 +293,9 @@ class Store:
             elif not (created_index and _is_clamped(meta.created_at, before.meta.created_at, self.proposed_at)):
                 meta.created_at.CopyFrom(before.meta.created_at)
             meta.created_index = created_index if before is None else before.meta.created_index
-            table.put(thing)
+            table.put(obj)
             if word in KINDS:
-                events.append(Event(word, kind, thing, before, index, proposed_at))
+                events.append(Event(word, kind, obj, before, index, proposed_at))
         self._index = index
         self._hub.publish(events, len(data))
         return None
@@ -305,44 +305,44 @@ class Store:
         return known if known is not None else _unknown_table(self._unknown, word)
 
     def _check(self, actions: "list[_Action]") -> Conflict | None:
-        freed = {(word, thing.id) for kind, word, thing in actions if kind == StoreAction.KIND_REMOVE}
+        freed = {(word, obj.id) for kind, word, obj in actions if kind == StoreAction.KIND_REMOVE}
         named: dict[tuple[str, str], str] = {}
-        for kind, word, thing in actions:
-            stored = self._table(word).get(thing.id)
+        for kind, word, obj in actions:
+            stored = self._table(word).get(obj.id)
             if kind == StoreAction.KIND_CREATE:
                 if stored is not None:
-                    return Conflict(f"{word} {thing.id} exists already")
+                    return Conflict(f"{word} {obj.id} exists already")
             elif stored is None:
-                return Conflict(f"{word} {thing.id} does not exist any longer")
-            elif stored.meta.version.index != thing.meta.version.index:
+                return Conflict(f"{word} {obj.id} does not exist any longer")
+            elif stored.meta.version.index != obj.meta.version.index:
                 return Conflict(
-                    f"{word} {thing.id} is at version {stored.meta.version.index}, "
-                    f"the change rests on version {thing.meta.version.index}"
+                    f"{word} {obj.id} is at version {stored.meta.version.index}, "
+                    f"the change rests on version {obj.meta.version.index}"
                 )
             name_of = KINDS[word].name if word in KINDS else None
             if name_of is None or kind not in (StoreAction.KIND_CREATE, StoreAction.KIND_UPDATE):
                 continue
-            if name := name_of(thing):
+            if name := name_of(obj):
                 holder = self._tables[word].by_name(name)
-                taken = holder is not None and holder.id != thing.id and (word, holder.id) not in freed
-                if taken or named.setdefault((word, name), thing.id) != thing.id:
+                taken = holder is not None and holder.id != obj.id and (word, holder.id) not in freed
+                if taken or named.setdefault((word, name), obj.id) != obj.id:
                     return NameTaken(f"{word} name {name!r} is taken")
         return None
 
     def everything(self) -> list[StoreObject]:
         """All objects as they are now, of the kinds that this release knows."""
-        return [thing for table in self._tables.values() for thing in table]
+        return [obj for table in self._tables.values() for obj in table]
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
         """Freeze the store now; the returned function writes it out in pieces, and may run in any thread."""
-        frozen, told = self.everything(), self._memory.freeze()
-        unknown = [(word, thing) for word, table in self._unknown.items() for thing in table]
+        frozen, recent_events = self.everything(), self._memory.freeze()
+        unknown = [(word, obj) for word, table in self._unknown.items() for obj in table]
 
         def written() -> Iterator[bytes]:
             yield from _written(frozen)
-            for word, thing in unknown:
-                yield StoreSnapshot(objects=[closed(word, thing)]).SerializeToString()
-            yield StoreSnapshot(events=told()).SerializeToString()
+            for word, obj in unknown:
+                yield StoreSnapshot(objects=[closed(word, obj)]).SerializeToString()
+            yield StoreSnapshot(events=recent_events()).SerializeToString()
 
         return written
 
@@ -372,20 +372,20 @@ class Store:
         """
         tables = _new_tables()
         unknown: dict[str, Table[Any]] = {}
-        told: list[SwarmEvent] = []
+        recent_events: list[SwarmEvent] = []
         for part in whole_fields(pieces):
             snapshot = StoreSnapshot.FromString(part)
             for envelope in snapshot.objects:
-                word, thing = _opened(envelope)
+                word, obj = _opened(envelope)
                 table = tables[word] if word in tables else _unknown_table(unknown, word)
-                table.put(_detached(thing))
-            told += map(_detached, snapshot.events)
+                table.put(_detached(obj))
+            recent_events += map(_detached, snapshot.events)
 
         def replace() -> None:
             self._use_tables(tables, unknown)
             self._index = index
             self._hub.reset(index)
-            self._memory.replace(told, index)
+            self._memory.replace(recent_events, index)
 
         return replace
 
@@ -411,20 +411,20 @@ def _new_tables() -> dict[str, Table[Any]]:
     return {word: Table(kind) for word, kind in KINDS.items()}
 
 
-def _detached(thing: S) -> S:
+def _detached(obj: S) -> S:
     """Return a standalone copy, since a submessage keeps its whole parent in memory."""
-    copy = type(thing)()
-    copy.CopyFrom(thing)
+    copy = type(obj)()
+    copy.CopyFrom(obj)
     return copy
 
 
-def _written(things: list[StoreObject]) -> Iterator[bytes]:
+def _written(objects: list[StoreObject]) -> Iterator[bytes]:
     """Serialize a StoreSnapshot in chunks. Concatenated chunks parse as one message.
 
     Each chunk holds the GIL only briefly, so that the event loop's thread is not starved.
     """
-    for first in range(0, len(things), _WRITTEN_AT_ONCE):
-        part = things[first : first + _WRITTEN_AT_ONCE]
+    for first in range(0, len(objects), _WRITTEN_AT_ONCE):
+        part = objects[first : first + _WRITTEN_AT_ONCE]
         yield StoreSnapshot(objects=map(wrap, part)).SerializeToString()
         time.sleep(_PAUSE)
 

@@ -48,12 +48,12 @@ class Change(NamedTuple):
     service: Callable[[str], Service | None]
 
 
-def of_named(thing: Network | Secret | Config, change: Change) -> Summary:
-    labels = thing.spec.annotations.labels
+def of_named(obj: Network | Secret | Config, change: Change) -> Summary:
+    labels = obj.spec.annotations.labels
     if _RECORD in labels:
         return None
-    made = {"name": thing.spec.annotations.name, "stack": labels.get(STACK, "")}
-    return change.action, made | ({"type": thing.spec.driver.name or "overlay"} if isinstance(thing, Network) else {})
+    made = {"name": obj.spec.annotations.name, "stack": labels.get(STACK, "")}
+    return change.action, made | ({"type": obj.spec.driver.name or "overlay"} if isinstance(obj, Network) else {})
 
 
 def of_volume(home: VolumeHome, change: Change) -> Summary:
@@ -136,13 +136,13 @@ def of_service(service: Service, change: Change) -> Summary:
 def _runs(service: Service, old: Service) -> dict[str, str]:
     """Return event attributes for runs that started or ended, such as run.started=NAME, and any run.reason."""
     new, before = service.schedule_status, old.schedule_status
-    news = [run for run in new.history if run not in before.history] if new.history != before.history else []
-    told = {f"run.{state_word(run).replace(' ', '_')}": run_name(run) for run in news}
-    if reasons := "; ".join(run.message for run in news if run.message):
-        told["run.reason"] = reasons
+    new_runs = [run for run in new.history if run not in before.history] if new.history != before.history else []
+    attributes = {f"run.{state_word(run).replace(' ', '_')}": run_name(run) for run in new_runs}
+    if reasons := "; ".join(run.message for run in new_runs if run.message):
+        attributes["run.reason"] = reasons
     if new.HasField("active") and new.active != before.active:
-        told["run.started"] = run_name(new.active)
-    return told
+        attributes["run.started"] = run_name(new.active)
+    return attributes
 
 
 def of_node(node: Node, change: Change) -> Summary:

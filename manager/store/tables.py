@@ -67,7 +67,7 @@ class Table(Generic[M]):
         self._names: dict[str, M] = {}
         # The indices hold ordered ids, so an update that keeps an object's keys does not touch them.
         self._indices: dict[str, dict[Hashable, dict[str, None]]] = {index: {} for index in kind.indices}
-        self._keys_of = kind.keys or (lambda thing: [keys_of(thing) for keys_of in kind.indices.values()])
+        self._keys_of = kind.keys or (lambda obj: [keys_of(obj) for keys_of in kind.indices.values()])
         # Each object's keys in each index, by id.
         self._keys: dict[str, list[Iterable[Hashable]]] = {}
 
@@ -86,7 +86,7 @@ class Table(Generic[M]):
         return len(self._indices[index].get(key, ()))
 
     def by_prefix(self, prefix: str) -> list[M]:
-        return [thing for id, thing in self._objects.items() if id.startswith(prefix)]
+        return [obj for id, obj in self._objects.items() if id.startswith(prefix)]
 
     def values(self) -> list[M]:
         return list(self._objects.values())
@@ -97,11 +97,11 @@ class Table(Generic[M]):
     def __len__(self) -> int:
         return len(self._objects)
 
-    def put(self, thing: M) -> M | None:
-        """Store `thing`, replacing the object with its id; returns what it replaced."""
-        id = thing.id
+    def put(self, obj: M) -> M | None:
+        """Store `obj`, replacing the object with its id; returns what it replaced."""
+        id = obj.id
         old = self._objects.get(id)
-        keys = self._keys_of(thing)
+        keys = self._keys_of(obj)
         old_keys = self._keys.get(id)
         if keys != old_keys:
             self._move(id, old_keys or [()] * len(keys), keys)
@@ -109,9 +109,9 @@ class Table(Generic[M]):
         if self._kind.name is not None:
             if old is not None:
                 self._names.pop(self._kind.name(old), None)
-            if name := self._kind.name(thing):
-                self._names[name] = thing
-        self._objects[id] = thing
+            if name := self._kind.name(obj):
+                self._names[name] = obj
+        self._objects[id] = obj
         return old
 
     def delete(self, id: str) -> M | None:

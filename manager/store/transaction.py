@@ -57,9 +57,9 @@ class View(Generic[M]):
 
     def by_name(self, name: str) -> M | None:
         assert self._kind.name is not None
-        for thing in self._changed.values():
-            if thing is not None and self._kind.name(thing) == name:
-                return thing
+        for obj in self._changed.values():
+            if obj is not None and self._kind.name(obj) == name:
+                return obj
         found = self._table.by_name(name)
         return None if found is not None and found.id in self._changed else found
 
@@ -68,28 +68,28 @@ class View(Generic[M]):
         if not self._changed:
             return found
         keys_of = self._kind.indices[index]
-        return [thing for thing in found if thing.id not in self._changed] + [
-            thing for thing in self._changed.values() if thing is not None and key in set(keys_of(thing))
+        return [obj for obj in found if obj.id not in self._changed] + [
+            obj for obj in self._changed.values() if obj is not None and key in set(keys_of(obj))
         ]
 
     def by_prefix(self, prefix: str) -> list[M]:
-        return [thing for thing in self if thing.id.startswith(prefix)]
+        return [obj for obj in self if obj.id.startswith(prefix)]
 
     def values(self) -> list[M]:
         return list(self)
 
     def __iter__(self) -> Iterator[M]:
-        for thing in self._table:
-            if thing.id not in self._changed:
-                yield thing
-        yield from [thing for thing in self._changed.values() if thing is not None]
+        for obj in self._table:
+            if obj.id not in self._changed:
+                yield obj
+        yield from [obj for obj in self._changed.values() if obj is not None]
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
-    def record(self, id: str, thing: M | None) -> None:
+    def record(self, id: str, obj: M | None) -> None:
         """Remember a write of this transaction; None = removed."""
-        self._changed[id] = thing
+        self._changed[id] = obj
 
 
 class Transaction:
@@ -130,33 +130,33 @@ class Transaction:
         """The table of any kind, by its message class."""
         return self._views[word_for(message)]
 
-    def create(self, thing: StoreObject) -> None:
+    def create(self, obj: StoreObject) -> None:
         """Add a new object. The store owns it from now on: do not change it afterwards."""
-        self._write(StoreAction.KIND_CREATE, thing)
+        self._write(StoreAction.KIND_CREATE, obj)
 
-    def update(self, thing: StoreObject) -> None:
+    def update(self, obj: StoreObject) -> None:
         """Replace an object with a changed copy. The copy's meta.version must be the version that was read."""
-        key = (word_of(thing), thing.id)
+        key = (word_of(obj), obj.id)
         earlier = self.actions.get(key)
         created_here = earlier is not None and earlier.kind == StoreAction.KIND_CREATE
-        self._write(StoreAction.KIND_CREATE if created_here else StoreAction.KIND_UPDATE, thing)
+        self._write(StoreAction.KIND_CREATE if created_here else StoreAction.KIND_UPDATE, obj)
 
-    def remove(self, thing: StoreObject) -> None:
+    def remove(self, obj: StoreObject) -> None:
         """Delete an object this transaction read."""
-        word = word_of(thing)
-        earlier = self.actions.get((word, thing.id))
-        self.writes.append(Write(thing, None))
-        self._views[word].record(thing.id, None)
+        word = word_of(obj)
+        earlier = self.actions.get((word, obj.id))
+        self.writes.append(Write(obj, None))
+        self._views[word].record(obj.id, None)
         if earlier is not None and earlier.kind == StoreAction.KIND_CREATE:
-            del self.actions[word, thing.id]
+            del self.actions[word, obj.id]
             return
-        self.actions[word, thing.id] = StoreAction(kind=StoreAction.KIND_REMOVE, object=wrap(_key_only(thing)))
+        self.actions[word, obj.id] = StoreAction(kind=StoreAction.KIND_REMOVE, object=wrap(_key_only(obj)))
 
-    def require(self, thing: StoreObject) -> None:
-        """Make this transaction fail if `thing` has been changed or removed by the time it is applied."""
-        key = (word_of(thing), thing.id)
+    def require(self, obj: StoreObject) -> None:
+        """Make this transaction fail if `obj` has been changed or removed by the time it is applied."""
+        key = (word_of(obj), obj.id)
         if key not in self.actions:
-            self.actions[key] = StoreAction(kind=StoreAction.KIND_REQUIRE, object=wrap(_key_only(thing)))
+            self.actions[key] = StoreAction(kind=StoreAction.KIND_REQUIRE, object=wrap(_key_only(obj)))
 
     @property
     def cluster(self) -> Cluster | None:
@@ -168,20 +168,20 @@ class Transaction:
         if not supports(self.cluster, feature):
             raise FailedPrecondition(refusal(self.cluster, feature, what))
 
-    def _write(self, kind: "StoreAction.Kind.ValueType", thing: StoreObject) -> None:
-        word = word_of(thing)
+    def _write(self, kind: "StoreAction.Kind.ValueType", obj: StoreObject) -> None:
+        word = word_of(obj)
         if feature := KINDS[word].feature:
             self.check_feature(feature, f"a {word}")
-        self.writes.append(Write(self._views[word].get(thing.id), thing))
-        self._views[word].record(thing.id, thing)
-        self.actions[word, thing.id] = StoreAction(kind=kind, object=wrap(thing))
+        self.writes.append(Write(self._views[word].get(obj.id), obj))
+        self._views[word].record(obj.id, obj)
+        self.actions[word, obj.id] = StoreAction(kind=kind, object=wrap(obj))
 
     def to_entry(self, now: float) -> bytes:
         """The bytes for the Raft log; `now` is the proposer's wall clock in seconds."""
         return StoreTransaction(actions=self.actions.values(), proposed_at=timestamp(now)).SerializeToString()
 
 
-def _key_only(thing: StoreObject) -> StoreObject:
-    key = type(thing)(id=thing.id)
-    key.meta.version.index = thing.meta.version.index
+def _key_only(obj: StoreObject) -> StoreObject:
+    key = type(obj)(id=obj.id)
+    key.meta.version.index = obj.meta.version.index
     return key

@@ -19,9 +19,9 @@ def opened(envelope: Object) -> tuple[str, ObjectHead]:
     raise ValueError("an envelope without an object")
 
 
-def closed(word: str, thing: ObjectHead) -> Object:
+def closed(word: str, obj: ObjectHead) -> Object:
     """Wrap an object of an unknown kind in its envelope. The inverse of `opened`."""
-    data = thing.SerializeToString()
+    data = obj.SerializeToString()
     return Object.FromString(_varint(int(word[1:]) << 3 | _BYTES) + _varint(len(data)) + data)
 
 

@@ -52,18 +52,18 @@ class BindTracker(KeyedController[str]):
         return [task.id for task in self._store.tasks if _is_tracked(task)]
 
     def _keys_of(self, event: Event) -> list[str]:
-        thing, old = event.object, event.old
-        if isinstance(thing, Task):
-            return [thing.id] if _is_tracked(thing) or thing.id in self._pending else []
-        if isinstance(thing, Service):
-            has_binds = placing_binds(thing.spec.task.container.mounts)
-            own = [task.id for task in self._store.tasks.by("service", thing.id)] if has_binds else []
+        obj, old = event.object, event.old
+        if isinstance(obj, Task):
+            return [obj.id] if _is_tracked(obj) or obj.id in self._pending else []
+        if isinstance(obj, Service):
+            has_binds = placing_binds(obj.spec.task.container.mounts)
+            own = [task.id for task in self._store.tasks.by("service", obj.id)] if has_binds else []
             # The service may share a volume with a pending task, which then needs this service's sources too.
-            return [*own, *self._pending] if required_sources(thing.spec.task.container.mounts) else own
-        if isinstance(thing, Cluster):
-            return self._all_keys() if isinstance(old, Cluster) and old.feature_level != thing.feature_level else []
+            return [*own, *self._pending] if required_sources(obj.spec.task.container.mounts) else own
+        if isinstance(obj, Cluster):
+            return self._all_keys() if isinstance(old, Cluster) and old.feature_level != obj.feature_level else []
         # A search that has begun repeats periodically, so node events need not trigger it again.
-        return [id for id, asked in self._pending.items() if not asked or not isinstance(thing, Node)]
+        return [id for id, asked in self._pending.items() if not asked or not isinstance(obj, Node)]
 
     async def _reconcile(self, key: str) -> float | None:
         store, task = self._store, self._store.tasks.get(key)

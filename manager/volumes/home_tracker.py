@@ -147,26 +147,26 @@ class Homes(WatchLoop):
 
     def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
-            thing, old, removed = event.object, event.old, event.kind == StoreAction.KIND_REMOVE
-            if isinstance(thing, Task) and thing.spec.container.mounts:
-                self._note_task(thing, removed)
-            elif isinstance(thing, Node):
-                self._note_node(thing, old, removed)
-            elif isinstance(thing, Service) and removed:
+            obj, old, removed = event.object, event.old, event.kind == StoreAction.KIND_REMOVE
+            if isinstance(obj, Task) and obj.spec.container.mounts:
+                self._note_task(obj, removed)
+            elif isinstance(obj, Node):
+                self._note_node(obj, old, removed)
+            elif isinstance(obj, Service) and removed:
                 nodes = self._store.nodes
                 self._homes |= {
                     home.id: None
                     for home in self._store.volume_homes
-                    if nodes.get(home.node_id) is None or thing.spec.annotations.name in home.writers
+                    if nodes.get(home.node_id) is None or obj.spec.annotations.name in home.writers
                 }
-            elif isinstance(thing, Service):
-                self._touch_service(thing)
-                if isinstance(old, Service) and _may_drop_volumes(old, thing):
-                    name = thing.spec.annotations.name
+            elif isinstance(obj, Service):
+                self._touch_service(obj)
+                if isinstance(old, Service) and _may_drop_volumes(old, obj):
+                    name = obj.spec.annotations.name
                     self._homes |= {home.id: None for home in self._store.volume_homes if name in home.writers}
-            elif isinstance(thing, VolumeHome) and not removed and _is_unconfirmed(thing):
-                self._homes[thing.id] = None
-            elif isinstance(thing, Cluster) and isinstance(old, Cluster) and old.feature_level != thing.feature_level:
+            elif isinstance(obj, VolumeHome) and not removed and _is_unconfirmed(obj):
+                self._homes[obj.id] = None
+            elif isinstance(obj, Cluster) and isinstance(old, Cluster) and old.feature_level != obj.feature_level:
                 self._homes |= {home.id: None for home in self._store.volume_homes}
                 for service in self._store.services:
                     self._touch_service(service)
@@ -174,8 +174,8 @@ class Homes(WatchLoop):
     def _note_task(self, task: Task, removed: bool) -> None:
         self._tasks[task.id] = None
         if homes.has_run(task):
-            there = self._store.volume_homes.by("node", task.node_id)
-            self._homes |= {home.id: None for home in there if home.used_in_epoch != home.epoch}
+            node_homes = self._store.volume_homes.by("node", task.node_id)
+            self._homes |= {home.id: None for home in node_homes if home.used_in_epoch != home.epoch}
         if removed or not _is_live(task):
             self._touch_homes("node", task.node_id)
             service = self._store.services.get(task.service_id)

@@ -53,11 +53,11 @@ class Model:
 
     def apply_nodes(self, changes: Iterable[AssignmentChange], complete: bool) -> bool:
         """Apply the changes to `wan_nodes`, and return whether anything changed."""
-        told = [change for change in changes if change.HasField("wan_node")]
-        if not told and not complete:
+        wan_changes = [change for change in changes if change.HasField("wan_node")]
+        if not wan_changes and not complete:
             return False
         nodes = {} if complete else dict(self.wan_nodes)
-        for change in told:
+        for change in wan_changes:
             node = change.wan_node
             nodes.pop(node.id, None)
             if change.action != AssignmentChange.ACTION_REMOVE and _is_usable(node):

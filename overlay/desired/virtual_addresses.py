@@ -152,8 +152,8 @@ def change(
 def follow(row: tuple[str, ...], wanted: Iterable[str], random: Random) -> tuple[str, ...]:
     """Return a row of exactly the `wanted` backends, keeping as many as possible at their positions in `row`."""
     these = dict.fromkeys(wanted)
-    there = set(row)
-    fresh = [one for one in these if one not in there]
+    present = set(row)
+    fresh = [one for one in these if one not in present]
     start = random.randrange(len(fresh)) if fresh else 0
     result = [one if one in these else "" for one in row[: len(these)]]
     result += [""] * (len(these) - len(result))

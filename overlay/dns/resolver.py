@@ -178,7 +178,7 @@ class Resolver:
                 is_own = any(record in known for record in virtual)
             else:
                 names = {name for name in names_of_all_tasks(own, service) if not name.startswith("tasks.")}
-                is_own = any(there in names for _, there in self._places(question.name, [place.network_id]))
+                is_own = any(local_name in names for _, local_name in self._places(question.name, [place.network_id]))
             if is_own and (itself := _records(question.kind, (one.partition("/")[0] for one in place.addresses))):
                 return [*itself, *(record for record in known if record not in virtual and record not in itself)]
         return known
@@ -190,7 +190,7 @@ class Resolver:
             if (own := peers.get(task_id)) is None:
                 continue
             names = names_of_all_tasks(own, services.get(own.service_id))
-            if any(there in names for _, there in self._places(name, [network_id])):
+            if any(local_name in names for _, local_name in self._places(name, [network_id])):
                 starting = (peer for peer in peers.values() if peer.starting and peer.service_id == own.service_id)
                 return [address.partition("/")[0] for peer in starting if not peer.ready for address in peer.addresses]
         return []
@@ -208,8 +208,8 @@ class Resolver:
         That is `own` if it uses the name, or else the stack that claimed the name first. A tie returns several stacks.
         """
         places = list(self._places(name, networks))
-        services = [claim for table, there in places for claim in table.claims(there)]
-        hosts = [claim for table, there in places for claim in table.claims(there, as_hostname=True)]
+        services = [claim for table, local_name in places for claim in table.claims(local_name)]
+        hosts = [claim for table, local_name in places for claim in table.claims(local_name, as_hostname=True)]
         if any(stack == own for _, stack in services + hosts):
             return {own}
         first = min((since for since, _ in services + hosts), default=0)
@@ -218,8 +218,8 @@ class Resolver:
     def _linked(self, question: wire.Question, links: Links, stack: str) -> list[bytes] | None:
         """Return the records of the containers that are linked under this alias, or None if none of them exists."""
         found = (self._known(question.kind, name, [network], stack) for network, name in links.get(question.name, ()))
-        there = [records for records in found if records is not None]
-        return [*dict.fromkeys(record for records in there for record in records)] if there else None
+        answers = [records for records in found if records is not None]
+        return [*dict.fromkeys(record for records in answers for record in records)] if answers else None
 
     def _known(self, kind: int, name: str, networks: Sequence[str], stack: str) -> list[bytes] | None:
         """Return a name's address records, or None if it is not a cluster name.
@@ -245,7 +245,7 @@ class Resolver:
     def _find(
         self, name: str, networks: Sequence[str], look_up: Callable[[NameTable, str, Stacks], T | None], stacks: Stacks
     ) -> T | None:
-        found = (look_up(table, there, stacks) for table, there in self._places(name, networks))
+        found = (look_up(table, local_name, stacks) for table, local_name in self._places(name, networks))
         return next((one for one in found if one is not None), None)
 
     def _places(self, name: str, networks: Sequence[str]) -> Iterator[tuple[NameTable, str]]:

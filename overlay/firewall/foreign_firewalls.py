@@ -99,16 +99,16 @@ def has_tunnels() -> bool:
 
 def _to_add(listing: str, hook: str, chain: str, wanted: list[str]) -> str:
     lines, jump = listing.splitlines(), f"-A {hook} -j {chain}"
-    there = [line for line in lines if line.startswith(f"-A {hook} ")]
-    others = [line for line in there if line != jump]
+    existing = [line for line in lines if line.startswith(f"-A {hook} ")]
+    others = [line for line in existing if line != jump]
     if f"-P {hook} ACCEPT" in lines and not others:
         return ""
     theirs = (f"-A {hook} -j {name}" for name in _THEIRS)
     before = max((others.index(line) + 1 for line in theirs if line in others), default=0)
-    is_after = there.count(jump) == 1 and there.index(jump) >= before
+    is_after = existing.count(jump) == 1 and existing.index(jump) >= before
     if is_after and [line for line in lines if line.startswith(f"-A {chain} ")] == wanted:
         return ""
-    gone = [f"-D {hook} -j {chain}"] * there.count(jump)
+    gone = [f"-D {hook} -j {chain}"] * existing.count(jump)
     return _restored([f":{chain} - [0:0]", *gone, *wanted, f"-I {hook} {before + 1} -j {chain}"])
 
 
@@ -152,7 +152,7 @@ class FirewallExceptions:
     def _repair(self) -> None:
         for place, listing in _listings():
             self._add(place, listing)
-        if (there := _firewalld()) is not None and UPLINK_PREFIX not in there:
+        if (existing := _firewalld()) is not None and UPLINK_PREFIX not in existing:
             self._change_firewalld("add")
         _report_dropping_chains()
 
@@ -221,10 +221,10 @@ def _listings(*, legacy: bool = False) -> Iterator[tuple[Tables, str]]:
     for place in _PLACES:
         if place.names:
             names = Path("/proc/thread-self/net") / place.names
-            there = names.exists() and "filter" in names.read_text().split()
+            has_table = names.exists() and "filter" in names.read_text().split()
         else:
-            there = f"table {place.family} filter\n" in tables
-        if there:
+            has_table = f"table {place.family} filter\n" in tables
+        if has_table:
             listing, error = run([place.list, "-S"])
             if not error:
                 yield place, listing
@@ -238,10 +238,10 @@ def _firewalld() -> str | None:
         return None
 
 
-def run(command: list[str], said: str = "") -> tuple[str, str]:
+def run(command: list[str], stdin: str = "") -> tuple[str, str]:
     """Return a program's output, and its last error line if it failed."""
     try:
-        done = blocking_programs.run(command, input=said, timeout=_LIMIT)
+        done = blocking_programs.run(command, input=stdin, timeout=_LIMIT)
     except OSError as error:
         return "", str(error)
     return ("", done.last_error) if done.code else (done.output, "")

@@ -37,7 +37,7 @@ def hold(addresses: Iterable[str]) -> dict[str, str]:
     with RouteSocket() as kernel:
         names = {index: name for name, index in kernel.links().items()}
         own = _own(kernel)
-        there = [entry for entry in kernel.address_entries() if _is_floating(entry)]
+        existing = [entry for entry in kernel.address_entries() if _is_floating(entry)]
         places = {}
         for address in addresses:
             ip = ip_interface(address).ip
@@ -45,7 +45,7 @@ def hold(addresses: Iterable[str]) -> dict[str, str]:
             if place is not None:
                 places[address] = place
         wanted = {(str(ip_interface(address).ip), index) for address, index in places.items()}
-        gone = [(_address(entry), entry.fields["index"]) for entry in there]
+        gone = [(_address(entry), entry.fields["index"]) for entry in existing]
         kernel.send(
             [
                 *(_message(netlink.RTM_DELADDR, ip, index) for ip, index in gone if (ip, index) not in wanted),

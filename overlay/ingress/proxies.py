@@ -73,13 +73,13 @@ class Proxies:
         loop.close()
         self._loop = self._thread = None
 
-    async def _call(self, there: Coroutine[Any, Any, T]) -> T:
+    async def _call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the proxy thread, and wait for its result."""
         if self._loop is None:
             self._loop = asyncio.new_event_loop()
             self._thread = threading.Thread(target=self._loop.run_forever, name="overlay-proxies", daemon=True)
             self._thread.start()
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(there, self._loop))
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
 
     async def _open(self, task_id: str, targets: Iterable[Target]) -> None:
         self._connections[task_id] = set()

@@ -134,13 +134,13 @@ def build(
     """Create the task's namespace and interfaces, and return its DNS server's sockets. Rolls back on failure."""
     path = task_namespace(run_directory, task_id)
     users = run_directory / namespaces.USERS
-    there = [segments[one.network_id] for one in plans if one.lan is None]
+    task_segments = [segments[one.network_id] for one in plans if one.lan is None]
     in_lan = any(one.lan is not None for one in plans)
 
     def clear() -> None:
         if in_lan:
             lan.unplug(path, underlay.home)
-        demolish(task_id, there, run_directory, wait=True)
+        demolish(task_id, task_segments, run_directory, wait=True)
 
     def attempt() -> Sockets:
         try:

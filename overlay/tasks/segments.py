@@ -191,21 +191,21 @@ class Segments:
         segment = self._segments.get(network.id)
         if segment is None:
             return
-        subnets, there = self._subnets.get(network.id, ((), set()))
+        subnets, existing = self._subnets.get(network.id, ((), set()))
         is_new = subnets != layout(network)
         if is_new:
             if not network.spec.internal:
                 segment.add_gateways(network)
-            there = set()
+            existing = set()
 
         def route(task: Task) -> None:
             attachments.widen(task, network, self._run_directory, self._underlay)
-            there.add(task.id)
+            existing.add(task.id)
 
-        run_all(partial(route, task) for task in tasks if task.id in self._attached and task.id not in there)
+        run_all(partial(route, task) for task in tasks if task.id in self._attached and task.id not in existing)
         if is_new:
             segment.prune_gateways(network)
-            self._subnets[network.id] = layout(network), there
+            self._subnets[network.id] = layout(network), existing
 
     def repair(self, *, rules: bool) -> bool:
         """Restore missing state in the node's own namespace. With `rules`, also check the nftables rules.

@@ -139,17 +139,20 @@ class Links:
         changes = []
         for peer in self.peers.values():
             key = peer.key.public_key
-            there = seen.get(key)
+            observed = seen.get(key)
             link = self._links.setdefault(key, _Link(now))
             endpoint = self._next_endpoint(peer, link, now)
             allowed = self._allowed(peer, now)
-            if there is not None and there.handshake_age < SESSION_LIFE and link.is_unreachable(now):
+            if observed is not None and observed.handshake_age < SESSION_LIFE and link.is_unreachable(now):
                 # Reset the session. Otherwise the peer could keep receiving from us, and stay on a one-way tunnel.
                 changes.append(Setting(key, allowed, endpoint or link.last_endpoint, anew=True))
                 link.received = 0
-            elif there is None or endpoint or there.allowed != allowed:
+            elif observed is None or endpoint or observed.allowed != allowed:
                 is_second = (
-                    bool(endpoint) and link.attempts == 2 and there is not None and there.handshake_age == math.inf
+                    bool(endpoint)
+                    and link.attempts == 2
+                    and observed is not None
+                    and observed.handshake_age == math.inf
                 )
                 changes.append(Setting(key, allowed, endpoint, anew=is_second))
         return changes, sorted(seen.keys() - {peer.key.public_key for peer in self.peers.values()})

@@ -160,8 +160,8 @@ class Tunnels:
         if not self.is_up:
             return
         with namespaces.entered(self.namespace, self._home), RouteSocket() as routes:
-            there = routes.links()
-        gone = [key for key in self.keys.keys if self._name(key) not in there]
+            existing = routes.links()
+        gone = [key for key in self.keys.keys if self._name(key) not in existing]
         for key in gone:
             _log.warning("recreating a WireGuard device that is gone", device=self._name(key))
             self._remove_device(self._name(key))
@@ -231,15 +231,21 @@ class Tunnels:
         descriptor = os.open(self.namespace, os.O_RDONLY | os.O_CLOEXEC)
         try:
             with RouteSocket() as node:
-                there = ("IFLA_NET_NS_FD", descriptor)
+                target_namespace = ("IFLA_NET_NS_FD", descriptor)
                 named = [("IFLA_IFNAME", name), ("IFLA_MTU", self._mtu)]
                 if found == KERNEL:
-                    node.send([new_link(f"WireGuard device {name}", [*named, there, kind("wireguard", [])], up=False)])
+                    node.send(
+                        [
+                            new_link(
+                                f"WireGuard device {name}", [*named, target_namespace, kind("wireguard", [])], up=False
+                            )
+                        ]
+                    )
                 else:
                     self._programs.start(name)
                     what = f"WireGuard device {name}"
                     node.send([netlink.message(netlink.RTM_NEWLINK, 0, what, attributes=[*named])])
-                    node.send([netlink.message(netlink.RTM_NEWLINK, 0, what, attributes=[named[0], there])])
+                    node.send([netlink.message(netlink.RTM_NEWLINK, 0, what, attributes=[named[0], target_namespace])])
         finally:
             os.close(descriptor)
         with namespaces.entered(self.namespace, self._home), RouteSocket() as routes:
@@ -273,9 +279,9 @@ class Tunnels:
                 continue
             # Send only the changes. Repeating a peer, as syncconf does, briefly removes its addresses and loses a
             # packet.
-            said, gone = changes(self._configured.get(name, ""), text)
+            changed, gone = changes(self._configured.get(name, ""), text)
             with namespaces.entered(self.namespace, self._home):
-                run(["wg", "syncconf" if said == text else "addconf", name, STDIN], said)
+                run(["wg", "syncconf" if changed == text else "addconf", name, STDIN], changed)
                 if gone:
                     run(["wg", "set", name, *(word for key in gone for word in ("peer", key, "remove"))])
             self._configured[name] = text

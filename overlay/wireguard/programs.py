@@ -36,9 +36,9 @@ class Programs:
         """Start wireguard-go for a device. The process outlives the worker. Raises KernelRefused."""
         file, log_file = _SOCKETS / f"{name}.sock", self._directory / f"{name}.log"
         # Pass it a listening control socket, as its own daemon mode does, so that requests queue until it is ready.
-        with _listening(file) as listener, open(log_file, "wb") as said:
+        with _listening(file) as listener, open(log_file, "wb") as out:
             self._processes[name] = subprocess.Popen(
-                within(TUNNELS, [PROGRAM, "--foreground", name]), stdin=subprocess.DEVNULL, stdout=said, stderr=said,
+                within(TUNNELS, [PROGRAM, "--foreground", name]), stdin=subprocess.DEVNULL, stdout=out, stderr=out,
                 start_new_session=True, pass_fds=[listener.fileno()],
                 env={**os.environ, "LOG_LEVEL": "error", "WG_UAPI_FD": str(listener.fileno())},
             )  # fmt: skip

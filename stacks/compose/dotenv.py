@@ -80,8 +80,8 @@ class _Reader:
         self._values: dict[str, str | None] = {}
         # This file's variables that have a value. Only these can be referenced.
         self._said: dict[str, str] = {}
-        there = {name: value for name, value in before.items() if value is not None}
-        self._known = ChainMap(dict(environment), self._said, there)
+        defined = {name: value for name, value in before.items() if value is not None}
+        self._known = ChainMap(dict(environment), self._said, defined)
         self._variables = Variables(self._known, is_confidential=isinstance(text, Confidential))
         self._unset = unset
 

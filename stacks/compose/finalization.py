@@ -136,12 +136,12 @@ def _read_env_files(
             service.drop(key)
             continue
         made = Map(service.place_of(key) if own is None else own.place)
-        said = {name: value for name, value in (own or {}).items() if value is not None}
+        declared = {name: value for name, value in (own or {}).items() if value is not None}
         for index, file in enumerate(files):
             here = location.of(service, key).of(files, index)
             added = additions.get(file["path"], {}) if key == "env_file" else {}
             is_read = (file["required"] and not added) or is_to_be_read(file["path"])
-            read = _variables_of(file, here, {**said, **environment}, made, unset) if is_read else {}
+            read = _variables_of(file, here, {**declared, **environment}, made, unset) if is_read else {}
             for name, value in {**read, **added}.items():
                 made.put(name, value, files.place_of(index))
         if own is not None:
@@ -177,9 +177,9 @@ def _fold(service: Map, location: SourceLocation) -> None:
             continue
         here = location.of(service, key)
         value = service.drop(key)
-        said = _value_at(service.get("deploy", {}), path)
-        if said is not None and said != value:
-            here.fail(f"it says {value} and deploy.{'.'.join(path)} says {said}: leave one of them out")
+        declared = _value_at(service.get("deploy", {}), path)
+        if declared is not None and declared != value:
+            here.fail(f"it says {value} and deploy.{'.'.join(path)} says {declared}: leave one of them out")
         _set_at(service, ("deploy", *path), value, here)
     _fold_restart(service, location)
 

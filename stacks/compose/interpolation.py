@@ -148,15 +148,15 @@ class Variables:
             )
         word = rest[operator.end() :]
         value = self.values.get(name[0])
-        there = bool(value) if operator[0].startswith(":") else value is not None
+        is_set = bool(value) if operator[0].startswith(":") else value is not None
         match operator[0][-1]:
             case "+":
-                return self._expand(word, depth + 1) if there else ""
-            case "-" if not there and _HASH.search(word) and "${" not in word:
+                return self._expand(word, depth + 1) if is_set else ""
+            case "-" if not is_set and _HASH.search(word) and "${" not in word:
                 return word
             case "-":
-                return (value or "") if there else self._expand(word, depth + 1)
-        if not there:
+                return (value or "") if is_set else self._expand(word, depth + 1)
+        if not is_set:
             what = self._expand(word, depth + 1)
             empty = "empty" if value is not None else "not set"
             raise RequiredVariable(

@@ -116,13 +116,13 @@ class Containers:
     def _file(self, section: str, entry: Map) -> tuple[str, FileTarget]:
         """A secret's or config's name in the cluster, and its target in the container."""
         source = entry["source"]
-        thing: Map = self._tree[section][source]
+        definition: Map = self._tree[section][source]
         here = SourceLocation(self._tree[section].place_of(source), (section, source))
         target = entry.get("target") or (source if section == "secrets" else f"/{source}")
         file = FileTarget(
             name=target, uid=entry.get("uid", "0"), gid=entry.get("gid", "0"), mode=int(entry.get("mode", "0444"), 8)
         )
-        return object_name(self._stack, source, thing, here), file
+        return object_name(self._stack, source, definition, here), file
 
 
 def _hook(entry: Map) -> Hook:

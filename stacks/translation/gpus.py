@@ -36,20 +36,20 @@ def is_gpu(request: Any) -> bool:
 
 
 def _in_gpus(service: Map, location: SourceLocation) -> list[int]:
-    said: Any = service.get("gpus") or []
+    declared: Any = service.get("gpus") or []
     here = location.of(service, "gpus")
-    if isinstance(said, str):
-        return [_parsed(said, here)]
-    return [_of_request(request, here.of(said, index)) for index, request in enumerate(said)]
+    if isinstance(declared, str):
+        return [_parsed(declared, here)]
+    return [_of_request(request, here.of(declared, index)) for index, request in enumerate(declared)]
 
 
 def _in_devices(deploy: Map, location: SourceLocation) -> list[int]:
-    said: Any = deploy
+    declared: Any = deploy
     for key in ("resources", "reservations", "devices"):
-        if not said.get(key):
+        if not declared.get(key):
             return []
-        said, location = said[key], location.of(said, key)
-    requests: Items = said
+        declared, location = declared[key], location.of(declared, key)
+    requests: Items = declared
     return [
         _of_request(request, location.of(requests, index)) for index, request in enumerate(requests) if is_gpu(request)
     ]

@@ -59,9 +59,9 @@ def _set_mode(spec: ServiceSpec, deploy: Map, location: SourceLocation) -> None:
             spec.global_job.SetInParent()
 
 
-def _set_placement(placement: Placement, said: Mapping[str, Any]) -> None:
-    placement.constraints.extend(map(_constraint, said.get("constraints", ())))
-    for preference in said.get("preferences", ()):
+def _set_placement(placement: Placement, declared: Mapping[str, Any]) -> None:
+    placement.constraints.extend(map(_constraint, declared.get("constraints", ())))
+    for preference in declared.get("preferences", ()):
         if preference["spread"] not in SPREAD_OVER_NODES:
             placement.preferences.add().spread.descriptor = preference["spread"]
 

@@ -199,8 +199,8 @@ def _attach_auth_services(specs: Collection[ServiceSpec]) -> None:
     """Let the reverse proxy reach the stack's services that its routes use for forward authentication."""
     urls = [route.auth for spec in specs for route in spec.routes if route.auth]
     if any(route.router.middlewares for spec in specs for route in spec.routes):
-        said = (label for spec in specs for label in traefik_labels(spec).items())
-        urls += [value for key, value in said if key.lower().endswith(".forwardauth.address")]
+        declared = (label for spec in specs for label in traefik_labels(spec).items())
+        urls += [value for key, value in declared if key.lower().endswith(".forwardauth.address")]
     hosts = {host for url in urls for host in re.findall(r"^https?://(?:tasks\.)?([^/:]+)", url)}
     for spec in specs:
         names = {spec.annotations.name, *(alias for network in spec.task.networks for alias in network.aliases)}

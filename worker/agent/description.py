@@ -114,14 +114,14 @@ def describe(
     `devices` are auto-detected resources. A configured resource overrides detected ones of the same kind.
     """
     generic = generic_resources(config.generic_resources)
-    said = {one.kind for one in generic}
+    declared = {one.kind for one in generic}
     return NodeDescription(
         hostname=config.hostname or platform.node(),
         platform=Platform(architecture=platform.machine(), os=platform.system().lower()),
         resources=Resources(
             nano_cpus=len(os.sched_getaffinity(0)) * 1_000_000_000,
             memory_bytes=total_memory(),
-            generic=[*generic, *(one for one in devices if one.kind not in said)],
+            generic=[*generic, *(one for one in devices if one.kind not in declared)],
         ),
         copies_volumes=True,
         engine=EngineDescription(version=_VERSION, labels=dict(config.engine_labels)),

@@ -132,19 +132,19 @@ class Draft:
 
     def declare(self, one: Instruction, given: Mapping[str, str], outer: Mapping[str, str]) -> None:
         """Apply ARG. `given` are the build's arguments, `outer` the arguments declared before the first stage."""
-        said = []
+        parts = []
         for word in words.split(one.text, self.escape):
             name, equals, default = word.partition("=")
             value = given[name] if name in given else self.expand(default) if equals else outer.get(name)
             if value is not None:
                 self.variables[name] = value
                 self.arguments = tuple(dict.fromkeys((*self.arguments, name)))
-            said.append(name if value is None else f"{name}={value}")
-        self.record(f"ARG {' '.join(said)}")
+            parts.append(name if value is None else f"{name}={value}")
+        self.record(f"ARG {' '.join(parts)}")
 
     def apply(self, one: Instruction) -> None:
         """Apply an instruction, other than ARG, that changes only metadata."""
-        config, said = self.config, one.text
+        config, history_text = self.config, one.text
         match one.keyword:
             case "ENV" | "LABEL":
                 # Every pair is expanded with the variables from before this instruction.
@@ -156,7 +156,7 @@ class Draft:
                         self._set_env(key, value)
                     else:
                         config.setdefault("Labels", {})[key] = value
-                said = " ".join(f"{key}={value}" for key, value in given)
+                history_text = " ".join(f"{key}={value}" for key, value in given)
             case "CMD" | "ENTRYPOINT":
                 command = one.json if one.json is not None else self.in_shell(one.text)
                 if one.keyword == "CMD":
@@ -164,7 +164,7 @@ class Draft:
                     self.has_own_cmd = True
                 else:
                     config.update(Entrypoint=command, Cmd=config.get("Cmd") if self.has_own_cmd else [])
-                said = f"[{' '.join(json.dumps(word, ensure_ascii=False) for word in command)}]"
+                history_text = f"[{' '.join(json.dumps(word, ensure_ascii=False) for word in command)}]"
             case "EXPOSE":
                 ports = [port for word in one.arguments for each in self.expand(word).split() for port in _ports(each)]
                 config.setdefault("ExposedPorts", {}).update((port, {}) for port in ports)
@@ -173,12 +173,12 @@ class Draft:
                 if "" in paths:
                     raise ValueError("a volume needs a path")
                 config.setdefault("Volumes", {}).update((path, {}) for path in paths)
-                said = f"[{' '.join(paths)}]"
+                history_text = f"[{' '.join(paths)}]"
             case "USER":
-                config["User"] = said = self.expand(one.text)
+                config["User"] = history_text = self.expand(one.text)
             case "STOPSIGNAL":
-                config["StopSignal"] = said = self.expand(one.text)
-                signal_number(said)
+                config["StopSignal"] = history_text = self.expand(one.text)
+                signal_number(history_text)
             case "SHELL":
                 config["Shell"] = one.json
             case "HEALTHCHECK":
@@ -189,7 +189,7 @@ class Draft:
                 heredocs = "".join(f"\n{each.content}{each.name}" for each in one.heredocs)
                 config.setdefault("OnBuild", []).append(one.text + heredocs)
                 return
-        self.record(f"{one.keyword} {said}")
+        self.record(f"{one.keyword} {history_text}")
 
     def _set_env(self, name: str, value: str) -> None:
         self.variables[name] = value

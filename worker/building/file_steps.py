@@ -64,8 +64,8 @@ async def copy(build: Build, draft: Draft, one: Instruction, origins: Origins) -
                     await build.commit(draft, [key, *quick], await _write(space, draft, wanted, selected))
     flags = [f"--{name}={value}" for name, value in (("chown", wanted.owner), ("chmod", wanted.mode)) if value]
     names = [*map(remote.shown, wanted.paths), *(f"<<{name}" for name, _ in wanted.inline)]
-    said = [one.keyword, *["--parents"] * wanted.parents, *flags, *names, draft.expand(one.arguments[-1])]
-    draft.record(" ".join(said), layer=True)
+    history_words = [one.keyword, *["--parents"] * wanted.parents, *flags, *names, draft.expand(one.arguments[-1])]
+    draft.record(" ".join(history_words), layer=True)
 
 
 def _read(draft: Draft, one: Instruction) -> _Copy:

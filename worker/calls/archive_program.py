@@ -68,8 +68,8 @@ def _read(path: Path, name: str) -> None:
         if path.is_dir() and not path.is_symlink():
             for folder, directories, files in os.walk(path):
                 for one in sorted([*directories, *files]):
-                    there = Path(folder, one)
-                    _add(archive, there, f"{name}/{there.relative_to(path)}")
+                    destination = Path(folder, one)
+                    _add(archive, destination, f"{name}/{destination.relative_to(path)}")
 
 
 def _write(directory: Path, *, keep_kinds: bool, owner: Account | None) -> None:
@@ -204,11 +204,11 @@ def _attribute(path: str, name: str) -> bytes:
         return b""
 
 
-def _check_kind(there: Path, member: tarfile.TarInfo) -> None:
-    if there.is_symlink() or not there.exists() or there.is_dir() == member.isdir():
+def _check_kind(destination: Path, member: tarfile.TarInfo) -> None:
+    if destination.is_symlink() or not destination.exists() or destination.is_dir() == member.isdir():
         return
-    kind, other = ("directory", "non-directory") if there.is_dir() else ("non-directory", "directory")
-    raise NotADirectoryError(f"cannot overwrite {kind} {there} with {other}")
+    kind, other = ("directory", "non-directory") if destination.is_dir() else ("non-directory", "directory")
+    raise NotADirectoryError(f"cannot overwrite {kind} {destination} with {other}")
 
 
 def main(root: str, work: str, name: str = "", *more: str) -> int:

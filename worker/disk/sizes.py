@@ -32,13 +32,13 @@ class DiskUse:
 
     def poll(self, container_ids: Iterable[str]) -> Mapping[str, int]:
         """Continue measuring, and return the sizes in bytes of the containers that have been fully measured."""
-        there = list(container_ids)
-        for gone in self._known.keys() - there:
+        existing = list(container_ids)
+        for gone in self._known.keys() - existing:
             del self._known[gone], self._counted[gone]
         end = self._clock() + _POLL_BUDGET
         while self._clock() < end:
             if self._current is None:
-                due = min(there, key=lambda one: self._counted.get(one, 0.0), default="")
+                due = min(existing, key=lambda one: self._counted.get(one, 0.0), default="")
                 if not due or (due in self._counted and self._counted[due] > self._clock() - _AGE):
                     break
                 self._current = due, file_sizes(self._written(due)), 0
@@ -48,7 +48,7 @@ class DiskUse:
                 self._current = name, files, total + size
                 continue
             self._current = None
-            if name in there:
+            if name in existing:
                 self._known[name], self._counted[name] = total, self._clock()
         return self._known
 

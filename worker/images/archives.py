@@ -163,8 +163,8 @@ def choose(descriptors: Sequence[Mapping[str, Any]], platform: MachinePlatform, 
         # The platform field is optional. The image's configuration determines its platform.
         return descriptors[0]
     if best is None:
-        there = sorted({_platform_name(one) for one in descriptors})
-        raise BadImage(f"{name} is not for this machine ({platform}) but for {', '.join(there) or 'none'}")
+        available = sorted({_platform_name(one) for one in descriptors})
+        raise BadImage(f"{name} is not for this machine ({platform}) but for {', '.join(available) or 'none'}")
     return best[1]
 
 

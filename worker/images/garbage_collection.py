@@ -282,10 +282,10 @@ class ImageReferences:
         return [*gone.images, *gone.steps, *gone.mounts]
 
     async def _unused_mounts(self, *, with_sizes: bool) -> dict[str, CacheMount]:
-        if (there := self.cache_mounts) is None:
+        if (cache_mounts := self.cache_mounts) is None:
             return {}
-        uses = (await asyncio.to_thread(there.last_uses)).items()
-        return {name: CacheMount(used, await there.size(name) if with_sizes else 0) for name, used in uses}
+        uses = (await asyncio.to_thread(cache_mounts.last_uses)).items()
+        return {name: CacheMount(used, await cache_mounts.size(name) if with_sizes else 0) for name, used in uses}
 
     async def _needed(self) -> Needed | None:
         """The images that services use or can be rolled back to; None if that is not known."""
@@ -302,8 +302,12 @@ class ImageReferences:
         return Needed({one for one in images if one not in known or known[one] & needed}, needed.intersection(images))
 
     def _disk(self, expected: int) -> Disk:
-        there = os.statvfs(self._directory)
-        return Disk((there.f_blocks - there.f_bavail) * there.f_frsize, there.f_blocks * there.f_frsize, expected)
+        file_system = os.statvfs(self._directory)
+        return Disk(
+            (file_system.f_blocks - file_system.f_bavail) * file_system.f_frsize,
+            file_system.f_blocks * file_system.f_frsize,
+            expected,
+        )
 
 
 @dataclass(frozen=True)

@@ -201,19 +201,21 @@ class Puller:
             name = replace(name, tag="")
         async with nodes.source(asked, image_id, or_pulled=or_pulled) as source:
             report(Progress(f"Copying {name.familiar_name} from other nodes"))
-            there = await source.describe()
+            remote = await source.describe()
             try:
-                diff_ids = ImageConfig.parse(there.configuration).diff_ids
+                diff_ids = ImageConfig.parse(remote.configuration).diff_ids
             except ValueError as error:
                 raise BadImage(f"the image's configuration: {error}") from None
-            if len(diff_ids) != len(there.layer_sizes):
-                raise BadImage(f"image {image_id} has {len(diff_ids)} layers, another node {len(there.layer_sizes)}")
-            blobs = list(zip(diff_ids, there.layer_sizes, strict=True))
+            if len(diff_ids) != len(remote.layer_sizes):
+                raise BadImage(f"image {image_id} has {len(diff_ids)} layers, another node {len(remote.layer_sizes)}")
+            blobs = list(zip(diff_ids, remote.layer_sizes, strict=True))
             # An image that is in no registry is known by its id.
-            digests = tuple(map(digest_of, there.manifests)) or ((image_id,) if name.digest else ())
-            manifest = there.manifests[-1] if there.manifests else b""
-            image = made(there.configuration, [_absent] * len(blobs), names=(name,), digests=digests, manifest=manifest)
-            image = replace(image, indexes=tuple(there.manifests[:-1]), provenance=provenance)
+            digests = tuple(map(digest_of, remote.manifests)) or ((image_id,) if name.digest else ())
+            manifest = remote.manifests[-1] if remote.manifests else b""
+            image = made(
+                remote.configuration, [_absent] * len(blobs), names=(name,), digests=digests, manifest=manifest
+            )
+            image = replace(image, indexes=tuple(remote.manifests[:-1]), provenance=provenance)
             return await self.transfers.complete(source, image, blobs, report, trusted=True)
 
 

@@ -142,9 +142,9 @@ class PullPolicy:
         if name.digest and (held := await self._resolve_id(name)) is not None:
             return held
         if self._sources.nodes is not None and not name.digest:
-            there = await self._sources.nodes.find(str(name))
+            holders = await self._sources.nodes.find(str(name))
             mine = self._own(name)
-            if mine and (there is None or there.several_platforms):
+            if mine and (holders is None or holders.several_platforms):
                 raise ImageNotFound(f"{reference} was built or loaded by hand: each node has its own")
             if mine and not self._is_copy(mine):
                 answer = resolved(mine, await self._index.configuration(mine))
@@ -152,17 +152,17 @@ class PullPolicy:
                 answer.built_for = self._index.catalogue.describe(mine).labels.get(BUILT_FOR, "")
                 answer.warning = await self._shadowing_warning(name, mine, auth)
                 return answer
-            if there is not None and there.id and not there.several_platforms:
+            if holders is not None and holders.id and not holders.several_platforms:
                 try:
                     return await self._ask(name, REGISTRY_LIMIT, lambda: self._resolve_there(name, auth))
                 except FlotaError as error:
                     return ResolveImageResponse(
-                        digest=there.id,
+                        digest=holders.id,
                         media_type=CONFIG,
-                        platforms=[there.platform],
+                        platforms=[holders.platform],
                         warning=_uncertainty_warning(name, error),
-                        named_at=there.named_at,
-                        built_for=there.built_for,
+                        named_at=holders.named_at,
+                        built_for=holders.built_for,
                     )
         with as_api_errors():
             return await self._resolve_there(name, auth)
@@ -225,8 +225,8 @@ class PullPolicy:
     async def _follow_nodes(self, name: ImageReference, image_id: str, auth: str) -> None:
         """Replace an image that was copied from a peer, if its tag now names a different image in the cluster."""
         if self._is_copy(image_id) and self._sources.nodes is not None:
-            there = await self._sources.nodes.find(str(name))
-            if there is not None and there.holders and there.id != image_id:
+            holders = await self._sources.nodes.find(str(name))
+            if holders is not None and holders.holders and holders.id != image_id:
                 try:
                     await self._fetch(str(name), auth)
                 except FlotaError as error:

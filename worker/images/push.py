@@ -105,13 +105,13 @@ class Pusher:
         place = self._incoming / f"push-{secrets.token_hex(6)}"
         try:
             await to_the_end(asyncio.to_thread(place.mkdir, 0o700))
-            async with self._registries.destination(name, auth, sources[:_MAX_SOURCES]) as there:
+            async with self._registries.destination(name, auth, sources[:_MAX_SOURCES]) as destination:
                 report(Progress(f"Pushing to {name.familiar_name}"))
-                push = _Push(self._images, self._threads, there, place, report)
+                push = _Push(self._images, self._threads, destination, place, report)
                 stored = await push.layers(image.layers, known, sources[:_MAX_SOURCES])
                 await push.configuration(image)
                 kind, manifest = _manifest(image, stored, origins)
-                await there.manifest(name.tag, kind, manifest)
+                await destination.manifest(name.tag, kind, manifest)
         finally:
             await to_the_end(asyncio.to_thread(shutil.rmtree, place, ignore_errors=True))
         pushed = Pushed(digest_of(manifest), manifest)
@@ -122,10 +122,12 @@ class Pusher:
 class _Push:
     """A push in progress."""
 
-    def __init__(self, images: Images, threads: Executor, there: "Destination", place: Path, report: Report) -> None:
+    def __init__(
+        self, images: Images, threads: Executor, destination: "Destination", place: Path, report: Report
+    ) -> None:
         self._images = images
         self._threads = threads
-        self._there = there
+        self._there = destination
         self._place = place
         self._transfer = Transfer("Pushing", report)
         self._gone = threading.Event()

@@ -62,12 +62,12 @@ class Sources:
     async def fetch(self, reference: str, auth: str, service_id: str = "") -> StoredImage:
         """Get a task's image from other nodes or from its registry. Raises the errors of `pull`."""
         name = parse_name(reference)
-        there = await self._find(name, service_id)
-        if (copied := await self._copy_unregistered(name, auth, there)) is not None:
+        holders = await self._find(name, service_id)
+        if (copied := await self._copy_unregistered(name, auth, holders)) is not None:
             return copied
-        if name.digest and self._is_offered(there) and await self._registry_hangs(name, auth):
+        if name.digest and self._is_offered(holders) and await self._registry_hangs(name, auth):
             with suppress(FlotaError):
-                return await self._copy(name, there, _provenance(there, service_id))
+                return await self._copy(name, holders, _provenance(holders, service_id))
         try:
             return await self.pull(reference, auth)
         except _REGISTRY_ERRORS as error:
@@ -87,15 +87,15 @@ class Sources:
     async def keep_for(self, service_id: str, reference: str, auth: str) -> None:
         """Get an image in case the service has to start here, if possible without a pull. Raises like `pull`."""
         name = parse_name(reference)
-        there = await self._find(name, service_id)
-        if await self._copy_unregistered(name, auth, there) is not None:
+        holders = await self._find(name, service_id)
+        if await self._copy_unregistered(name, auth, holders) is not None:
             return
         await self._registries.check_not_blocked(name)
         if not name.digest:
-            there = await self._find(name, service_id, or_pulled=True)
-        if self._is_offered(there):
+            holders = await self._find(name, service_id, or_pulled=True)
+        if self._is_offered(holders):
             with suppress(FlotaError):
-                await self._copy(name, there, _provenance(there, service_id))
+                await self._copy(name, holders, _provenance(holders, service_id))
                 return
         with as_api_errors():
             await self._puller.pull(name, auth, ignore, self._platform, (service_id,))
@@ -107,14 +107,14 @@ class Sources:
         if not services or service_id in services:
             return True
         # Ask with the full ID if no name has matched: a prefix may have named another image when the service ran it.
-        there = await self._find(match.name or parse_name(f"any@{image_id}"), service_id)
-        if there.access != there.ACCESS_GRANTED:
+        holders = await self._find(match.name or parse_name(f"any@{image_id}"), service_id)
+        if holders.access != holders.ACCESS_GRANTED:
             return False
         async with self._index.changing:
             index = self._index.catalogue.index
             if (record := index.images.get(image_id)) is None:
                 return False
-            provenance = record.provenance.merged(_provenance(there, service_id))
+            provenance = record.provenance.merged(_provenance(holders, service_id))
             with as_api_errors():
                 await self._index.change(index.with_record(image_id, replace(record, provenance=provenance)))
         return True
@@ -143,14 +143,16 @@ class Sources:
         """Ask the leader which nodes have the image. The response is empty without a leader."""
         if self.nodes is None:
             return GetImageHoldersResponse()
-        there = await self.nodes.find(name.digest or str(name), or_pulled=or_pulled, service_id=service_id)
-        return there or GetImageHoldersResponse()
+        holders = await self.nodes.find(name.digest or str(name), or_pulled=or_pulled, service_id=service_id)
+        return holders or GetImageHoldersResponse()
 
-    def _is_offered(self, there: GetImageHoldersResponse) -> bool:
+    def _is_offered(self, holders: GetImageHoldersResponse) -> bool:
         """Whether other nodes have the image for this node's platform, and the registry need not consent."""
-        is_allowed = there.access in (there.ACCESS_PUBLIC, there.ACCESS_GRANTED)
+        is_allowed = holders.access in (holders.ACCESS_PUBLIC, holders.ACCESS_GRANTED)
         return (
-            is_allowed and bool(there.holders) and self._platform.runs(there.platform.os, there.platform.architecture)
+            is_allowed
+            and bool(holders.holders)
+            and self._platform.runs(holders.platform.os, holders.platform.architecture)
         )
 
     async def _registry_hangs(self, name: ImageReference, auth: str) -> bool:
@@ -163,17 +165,17 @@ class Sources:
         return False
 
     async def _copy_unregistered(
-        self, name: ImageReference, auth: str, there: GetImageHoldersResponse
+        self, name: ImageReference, auth: str, holders: GetImageHoldersResponse
     ) -> StoredImage | None:
         """Copy an image that is named by its ID, or by a tag that no registry has. Raises like `_copy`."""
-        if not there.holders or there.private_repositories or name.digest not in ("", there.id):
+        if not holders.holders or holders.private_repositories or name.digest not in ("", holders.id):
             return None
         if not name.digest:
             with suppress(FlotaError, TimeoutError):
                 async with asyncio.timeout(REGISTRY_LIMIT):
                     await resolve(self._registries, name, auth)
                     return None
-        return await self._copy(name, there, Provenance(), or_pulled=False)
+        return await self._copy(name, holders, Provenance(), or_pulled=False)
 
     async def _copy_after(
         self, error: FlotaError, name: ImageReference, auth: str, service_id: str
@@ -185,31 +187,33 @@ class Sources:
         if not name.digest and (needs_login or isinstance(error, ImageNotFound | BadImage)):
             # Unlike a digest, the tag may by now name another image than the one that the service has run.
             return None
-        there = await self._find(name, service_id, or_pulled=True)
-        if not there.holders or (isinstance(error, BadImage) and not self._is_offered(there)):
+        holders = await self._find(name, service_id, or_pulled=True)
+        if not holders.holders or (isinstance(error, BadImage) and not self._is_offered(holders)):
             return None
-        if there.access == there.ACCESS_UNSPECIFIED and needs_login:
+        if holders.access == holders.ACCESS_UNSPECIFIED and needs_login:
             return None
-        if there.access == there.ACCESS_DENIED:
-            if name.name not in there.private_repositories or isinstance(error, PullRefused | RegistryUnreachable):
+        if holders.access == holders.ACCESS_DENIED:
+            if name.name not in holders.private_repositories or isinstance(error, PullRefused | RegistryUnreachable):
                 return None
             # A registry that limits pulls still answers HEAD, but only for a login that it accepts.
             await current_digest(self._registries, name, auth)
-        return await self._copy(name, there, _provenance(there, service_id))
+        return await self._copy(name, holders, _provenance(holders, service_id))
 
     async def _copy(
-        self, name: ImageReference, there: GetImageHoldersResponse, provenance: Provenance, *, or_pulled: bool = True
+        self, name: ImageReference, holders: GetImageHoldersResponse, provenance: Provenance, *, or_pulled: bool = True
     ) -> StoredImage:
         """Raises NodesUnavailable, Unavailable, ResourceExhausted."""
         if self.nodes is None:
             raise Unavailable("this node has left its swarm")
         with as_api_errors():
-            await self._puller.copy(name, there.id, self.nodes, ignore, or_pulled=or_pulled, provenance=provenance)
-        return self._index.catalogue.find(there.id).image
+            await self._puller.copy(name, holders.id, self.nodes, ignore, or_pulled=or_pulled, provenance=provenance)
+        return self._index.catalogue.find(holders.id).image
 
 
-def _provenance(there: GetImageHoldersResponse, service_id: str) -> Provenance:
+def _provenance(holders: GetImageHoldersResponse, service_id: str) -> Provenance:
     """The provenance of a copy of a registry's image from other nodes."""
-    if there.access == there.ACCESS_GRANTED:
+    if holders.access == holders.ACCESS_GRANTED:
         return Provenance(with_login=True, kept_for=(service_id,))
-    return Provenance(anonymous=there.access == there.ACCESS_PUBLIC, with_login=there.access == there.ACCESS_DENIED)
+    return Provenance(
+        anonymous=holders.access == holders.ACCESS_PUBLIC, with_login=holders.access == holders.ACCESS_DENIED
+    )

@@ -43,9 +43,9 @@ def in_order(log: Path) -> list[tuple[int, Path]]:
     If the active file has no number yet, it is returned as (0, log). Raises OSError.
     """
     inode, waiting = _inode(log), _inode(_next(log))
-    there = [(number, path, _inode(path)) for number, path in _numbered(log)]
-    named = [(number, path) for number, path, one in there if one != waiting]
-    return named if not inode or any(one == inode for _, _, one in there) else [*named, (0, log)]
+    existing = [(number, path, _inode(path)) for number, path in _numbered(log)]
+    named = [(number, path) for number, path, one in existing if one != waiting]
+    return named if not inode or any(one == inode for _, _, one in existing) else [*named, (0, log)]
 
 
 def number_of(log: Path, inode: int) -> int:
@@ -90,10 +90,10 @@ def arrange(log: Path, keep: int) -> list[Path]:
     for _ in range(_MAX_POLLS):
         if _number(log) and _prepare(log):
             break
-    there = full(log)
-    for _, path in there[: max(0, len(there) - keep)]:
+    existing = full(log)
+    for _, path in existing[: max(0, len(existing) - keep)]:
         path.unlink(missing_ok=True)
-    return [path for _, path in there[max(0, len(there) - keep) :] if path.suffix != f".{_PACKED}"]
+    return [path for _, path in existing[max(0, len(existing) - keep) :] if path.suffix != f".{_PACKED}"]
 
 
 def _number(log: Path) -> bool:

@@ -126,22 +126,22 @@ class LogFile:
 
     def _open(self) -> None:
         """Open the first wanted file, if there is one, at the position that `first`, `since` and `tail` select."""
-        there = self._later()
+        existing = self._later()
         begin = (0, 0)
-        if self._first is not None and (found := self._place_of_first([path for _, path in there])):
+        if self._first is not None and (found := self._place_of_first([path for _, path in existing])):
             begin, self.since = found, 0
-            self.earlier = self._lines_before([path for _, path in there], begin) if self._earlier_lines else []
+            self.earlier = self._lines_before([path for _, path in existing], begin) if self._earlier_lines else []
         elif self.since:
-            begin = self._place_since([path for _, path in there], self.since)
+            begin = self._place_since([path for _, path in existing], self.since)
         if self._tail is not None:
-            begin = max(begin, self._place_of_tail([path for _, path in there], self._tail))
-            self.before_tail = self._count_before([path for _, path in there], begin)
+            begin = max(begin, self._place_of_tail([path for _, path in existing], self._tail))
+            self.before_tail = self._count_before([path for _, path in existing], begin)
         if self._filter is not None and begin != (0, 0):
-            self._filter.start_after(self._parts_before([path for _, path in there], begin))
+            self._filter.start_after(self._parts_before([path for _, path in existing], begin))
         # Files that appear later are read from their beginning.
         self._tail = self._first = None
         index, position = begin
-        for number, path in there[index:]:
+        for number, path in existing[index:]:
             if self._take(number, path, position):
                 return
             # The file has just been removed, so read the next one from its beginning.
@@ -164,10 +164,10 @@ class LogFile:
         """Return the files after the last one that was opened."""
         self._follow_move()
         try:
-            there = chain.in_order(self.path)
+            existing = chain.in_order(self.path)
         except FileNotFoundError:
             return []
-        return [(number, path) for number, path in there if not number or number > self._number]
+        return [(number, path) for number, path in existing if not number or number > self._number]
 
     def _take(self, number: int, path: Path, position: int = 0) -> bool:
         """Open the file at `position`. Returns False if it is gone, or is the file that was opened last."""
@@ -197,13 +197,13 @@ class LogFile:
 
     def _was_replaced(self, file: BinaryIO) -> bool:
         try:
-            there = os.stat(self.path)
+            current = os.stat(self.path)
         except FileNotFoundError:
             return False
         ours = os.fstat(file.fileno())
         # On a different device, the path is the archive's copy, so the inodes cannot be compared. Only a numbered file
         # can have a successor there.
-        return there.st_ino != ours.st_ino if there.st_dev == ours.st_dev else self._number > 0
+        return current.st_ino != ours.st_ino if current.st_dev == ours.st_dev else self._number > 0
 
     def _was_truncated(self, file: BinaryIO) -> bool:
         return os.fstat(file.fileno()).st_size < file.tell()

@@ -73,8 +73,8 @@ class Reader:
         """`is_new`: the task started after the subscription began. `after`: the position to resume from."""
         tail = options.tail if not is_new and after is None and options.HasField("tail") else None
         self._resumes = options.HasField("resume")
-        self.news = asyncio.Event()
-        self.news.set()
+        self.changed = asyncio.Event()
+        self.changed.set()
         self.ended = False
         # Whether all lines have been read and no more will be written.
         self.finished = False
@@ -116,19 +116,19 @@ class Reader:
 
     def wake(self, subscription: asyncio.Event) -> None:
         """Signal that the file may have changed, and also set `subscription`."""
-        self.news.set()
+        self.changed.set()
         subscription.set()
 
     def end(self) -> None:
         """Record that nothing more will be written to the log."""
         if not self.ended:
             self.ended = True
-            self.news.set()
+            self.changed.set()
 
     @property
     def needs_more(self) -> bool:
         """Whether the buffer is empty and more lines may be available."""
-        return not self.waiting and not self.finished and self.news.is_set()
+        return not self.waiting and not self.finished and self.changed.is_set()
 
     def take_start(self) -> LogPosition | None:
         """Return the log's initial end position, so that a subscriber that got no lines can resume from it.
@@ -145,11 +145,11 @@ class Reader:
             self._start.timestamp.FromNanoseconds(self._file.last_time())
         for _ in range(self._chunks_at_once):
             ended = self.ended
-            self.news.clear()
+            self.changed.clear()
             entries = self._file.read()
             is_over = not self._accept(entries if entries is not None else self._unfinished() if ended else [])
             if entries is not None:
-                self.news.set()
+                self.changed.set()
             elif self._resumes:
                 self._file.since = 0
             if entries is None or is_over:

@@ -232,8 +232,10 @@ class _Subscription:
 
     async def _sync_readers(self) -> bool:
         """Create a reader for each current task, and return whether more tasks or lines may appear."""
-        there = {one.task_id: one for one in self._logs() if self._wants(one) and one.task_id not in self._archived_ids}
-        for task_id, log in there.items():
+        existing = {
+            one.task_id: one for one in self._logs() if self._wants(one) and one.task_id not in self._archived_ids
+        }
+        for task_id, log in existing.items():
             if task_id not in self._readers and await asyncio.to_thread(log.path.exists):
                 self._has_logs = True
                 reader = Reader(log, self._options, is_new=not self._first, after=self._positions.get(task_id))
@@ -242,13 +244,13 @@ class _Subscription:
                 watched.callback(reader.close)
                 watched.enter_context(self._changes.watch(log.path.parent, partial(reader.wake, self.tasks_changed)))
         for task_id, reader in list(self._readers.items()):
-            if task_id not in there or there[task_id].ended or not self._follows:
+            if task_id not in existing or existing[task_id].ended or not self._follows:
                 reader.end()
-            if task_id not in there and reader.finished:
+            if task_id not in existing and reader.finished:
                 del self._readers[task_id]
                 self._watched.pop(task_id).close()
         self._first = False
-        return bool(self._services) or any(not log.ended for log in there.values())
+        return bool(self._services) or any(not log.ended for log in existing.values())
 
     def _wants(self, log: TaskLog | ArchivedLog) -> bool:
         return log.service_id in self._services or log.task_id in self._tasks

@@ -21,12 +21,12 @@ async def follow(changes: Changes, log: Callable[[], TaskLog], options: LogOptio
     """
     now = log()
     reader = Reader(now, options)
-    news = asyncio.Event()
+    changed = asyncio.Event()
     until = options.until.ToNanoseconds() if options.HasField("until") else None
     try:
-        with changes.watch(now.path.parent, lambda: reader.wake(news)):
+        with changes.watch(now.path.parent, lambda: reader.wake(changed)):
             while True:
-                news.clear()
+                changed.clear()
                 if not options.follow or log().ended or (until is not None and wall_time_ns() > until):
                     reader.end()
                 while True:
@@ -40,7 +40,7 @@ async def follow(changes: Changes, log: Callable[[], TaskLog], options: LogOptio
                     return
                 try:
                     async with asyncio.timeout(_PERIOD):
-                        await news.wait()
+                        await changed.wait()
                 except TimeoutError:
                     pass
     finally:

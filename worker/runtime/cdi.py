@@ -200,8 +200,8 @@ def _apply(config: Json, edits: Json) -> None:
     for hook in edits.get("hooks") or ():
         if hook["hookName"] not in _HOOKS:
             raise ValueError(f"there is no hook {hook['hookName']!r}")
-        said = {key: hook[key] for key in ("path", "args", "env", "timeout") if hook.get(key)}
-        config.setdefault("hooks", {}).setdefault(hook["hookName"], []).append(said)
+        fields = {key: hook[key] for key in ("path", "args", "env", "timeout") if hook.get(key)}
+        config.setdefault("hooks", {}).setdefault(hook["hookName"], []).append(fields)
     groups = process["user"].setdefault("additionalGids", [])
     groups += [one for one in edits.get("additionalGids") or () if one and one not in groups]
 

@@ -254,10 +254,10 @@ class Maker:
                 await copy_up(content, data, users)
         else:
             data = paths.state.with_name(container.volumes_from or container.id) / "volumes" / str(number) / "_data"
-            there = await in_thread(data.exists)
+            exists = await in_thread(data.exists)
             await in_thread(data.mkdir, parents=True, exist_ok=True)
             await in_thread(data.chmod, 0o755)
-            if not mount.volume_nocopy and not there:
+            if not mount.volume_nocopy and not exists:
                 await copy_up(content, data, users)
         if DATA_FOLDER in mount.volume_labels:
             writer = None if mount.read_only else account

@@ -75,14 +75,14 @@ def _cpu(wanted: ResourceRequirements, machine: Ability) -> dict[str, int | str]
         cpu |= {"quota": quota, "period": _CPU_PERIOD_US}
     if wanted.cpu_shares and "cpu" not in machine.missing_controllers:
         cpu["shares"] = max(_MIN_CPU_SHARES, wanted.cpu_shares)
-    for key, said, what, known in (
+    for key, requested, what, known in (
         ("cpus", wanted.cpuset_cpus, "CPUs", machine.cpus),
         ("mems", wanted.cpuset_mems, "memory nodes", machine.memory_nodes),
     ):
-        if said and "cpuset" not in machine.missing_controllers:
-            if not numbers(said) <= numbers(known):
-                raise ValueError(f"Requested {what} are not available - requested {said}, available: {known}")
-            cpu[key] = said
+        if requested and "cpuset" not in machine.missing_controllers:
+            if not numbers(requested) <= numbers(known):
+                raise ValueError(f"Requested {what} are not available - requested {requested}, available: {known}")
+            cpu[key] = requested
     return cpu
 
 

@@ -112,8 +112,8 @@ def enforceable(wanted: ResourceRequirements, root: Path = CGROUPS) -> ResourceR
 
 
 def _online(kind: str) -> str:
-    there = _SYSTEM / kind / "online"
-    return there.read_text().strip() if there.exists() else "0"
+    online_file = _SYSTEM / kind / "online"
+    return online_file.read_text().strip() if online_file.exists() else "0"
 
 
 def hybrid_cgroups() -> bool:

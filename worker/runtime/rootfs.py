@@ -149,9 +149,9 @@ def _working_directory(container: Container, rootfs: Path, account: Account, roo
     path = rootfs_paths.resolve(rootfs, wanted)
     if path.is_dir():
         return
-    there = next(one for one in (path, *path.parents) if one.exists())
-    if not there.is_dir():
-        raise BadContainer(f"invalid workdir {wanted!r}: /{there.relative_to(rootfs)} is a file in the image")
+    existing = next(one for one in (path, *path.parents) if one.exists())
+    if not existing.is_dir():
+        raise BadContainer(f"invalid workdir {wanted!r}: /{existing.relative_to(rootfs)} is a file in the image")
     missing = [one for one in (path, *path.parents) if not one.exists()]
     for one in reversed(missing):
         one.mkdir()
@@ -236,12 +236,12 @@ def renew_files(paths: ContainerPaths, files: tuple[PlacedFile, ...]) -> bool:
         target = mount_config.target(file.path)
         return sources.get(config.get("annotations", {}).get(bundle.target_annotation(target), target), place)
 
-    there = [(file, source) for file in files if (source := source_of(file)).parent == place]
-    changed = [(one, source) for one, source in there if source.read_bytes() != one.data]
+    existing = [(file, source) for file in files if (source := source_of(file)).parent == place]
+    changed = [(one, source) for one, source in existing if source.read_bytes() != one.data]
     if changed:
         # Grow the tmpfs to hold the old and the new content at the same time.
         mounts.secret_tmpfs(
-            place, 2 * _tmpfs_size(files) + sum(source.stat().st_size for _, source in there), again=True
+            place, 2 * _tmpfs_size(files) + sum(source.stat().st_size for _, source in existing), again=True
         )
     # The directory belongs to the container's root user. File owners are offsets from that ID, as at creation.
     root = place.stat()

@@ -108,8 +108,8 @@ class UserNamespace:
         """Return the idmapped equivalent of a path in the state directory, or `path` itself on another file system."""
         if not path.is_relative_to(self.state):
             return path
-        there = self._shifted / path.relative_to(self.state)
-        return there if there.exists() and os.path.samestat(there.stat(), path.stat()) else path
+        shifted = self._shifted / path.relative_to(self.state)
+        return shifted if shifted.exists() and os.path.samestat(shifted.stat(), path.stat()) else path
 
     def give(self, path: Path, uid: int = 0, gid: int = 0) -> None:
         """Change a file's owner to a user and group as seen in containers. Raises OSError."""

@@ -243,8 +243,8 @@ class Bridges:
         if other not in self._attached:
             raise FailedPrecondition(f"cannot join network namespace of a non running container: {container_id(other)}")
         on_host = Task(id=other, networks=[NetworkAttachment(network_id=HOST)])
-        there = next((task for task in self._overlay.attached() if task.id == other), on_host)
-        return replace(await self._overlay.attach(there), ports=())
+        existing = next((task for task in self._overlay.attached() if task.id == other), on_host)
+        return replace(await self._overlay.attach(existing), ports=())
 
     async def connect(self, task: Task, wanted: NetworkAttachment) -> NetworkAttachment:
         """Connect a running standalone container to another network, and return the attachment.
@@ -372,8 +372,8 @@ class Bridges:
         network = self._networks.get(wanted.network_id)
         if network is None:
             raise NotFound(f"network {wanted.network_id} not found")
-        there = (one for given in self._attachments.values() for one in given if one.network_id == network.id)
-        taken = {address.ip for one in there for address in map(ipaddress.ip_interface, one.addresses)}
+        existing = (one for given in self._attachments.values() for one in given if one.network_id == network.id)
+        taken = {address.ip for one in existing for address in map(ipaddress.ip_interface, one.addresses)}
         placed = NetworkAttachment(network_id=network.id, aliases=wanted.aliases)
         placed.addresses.extend(addresses.choose(network, wanted.addresses, taken))
         return placed

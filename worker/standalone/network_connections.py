@@ -56,13 +56,15 @@ class Wiring:
 
     def shown(self) -> Iterator[NetworkAttachment]:
         """Yield the current attachments, and then the configured ones that are not active, without addresses."""
-        there = self._bridges.attachments(self._task.id)
-        for place in there:
+        existing = self._bridges.attachments(self._task.id)
+        for place in existing:
             shown = copy.deepcopy(place)
             shown.target = self._bridges.name_of(place.network_id) or place.target
             yield shown
         for wanted in self._task.spec.networks:
-            if not wanted.target.startswith(SHARED) and not any(self._is_on(wanted.target, place) for place in there):
+            if not wanted.target.startswith(SHARED) and not any(
+                self._is_on(wanted.target, place) for place in existing
+            ):
                 shown = self._attachment(wanted)
                 del shown.addresses[:]
                 shown.target = self._bridges.name_of(wanted.target) or wanted.target
@@ -208,10 +210,10 @@ class Wiring:
 
     async def _update_hosts(self, gone: Iterable[str]) -> None:
         """Update /etc/hosts, so that the container's hostname resolves to one of its current addresses."""
-        hostname, there = self._task.spec.container.hostname, self._places()
+        hostname, existing = self._task.spec.container.hostname, self._places()
         if not hostname:
             return
-        here = [_bare(address) for address in there[0].addresses] if there else []
+        here = [_bare(address) for address in existing[0].addresses] if existing else []
         change = partial(updated_hosts, hostname=hostname, gone={*map(_bare, gone)}, here=here)
         try:
             await self._edit_hosts(change)

@@ -141,8 +141,8 @@ class Controller:
         self._teardown = Teardown(task.id, parts, has_resources=found is not None)
         # The container ended before its program was started: it must be removed and created again.
         self._needs_recreation = found is not None and found.phase == Phase.ENDED and not self._launched
-        there = found is not None and not self._needs_recreation
-        self._stage = resume(self.status.state, container=there, started=self._launched)
+        exists = found is not None and not self._needs_recreation
+        self._stage = resume(self.status.state, container=exists, started=self._launched)
         # The containers of the `pre_start` steps that have not run yet.
         self._steps: list[Container] = []
         if self._stage == READY and steps_of(task):

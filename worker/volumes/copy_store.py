@@ -193,18 +193,18 @@ class Copies:
         check_name(name)
         new_state = (request.new_epoch or request.epoch + 1, request.serial)
         is_promotion = bool(request.new_epoch)
-        there = await asyncio.to_thread(self.volumes.get, name)
-        if is_promotion and there is not None and (there.copy_of or there.serial > MOVE_SERIALS):
+        existing = await asyncio.to_thread(self.volumes.get, name)
+        if is_promotion and existing is not None and (existing.copy_of or existing.serial > MOVE_SERIALS):
             # Undo an adoption that was interrupted, or that belonged to a failed move.
             undo = RetireVolumeRequest(name=name, home_id=request.home_id, epoch=request.new_epoch - 1, undo=True)
             await self.retire(undo)
         async with self._copy_locked(name), self.volumes.lock(name):
             await asyncio.to_thread(space.release_for_promotion, self.volumes.directory / copy_name(name))
-            there = await asyncio.to_thread(self._plain, name)
+            existing = await asyncio.to_thread(self._plain, name)
             copy = await asyncio.to_thread(self._plain, copy_name(name), as_copy=True)
             is_outdated = copy is None or (is_promotion and copy.epoch < request.epoch)
-            if is_outdated and there is not None and (there.epoch, there.serial) in (state, new_state):
-                copy, there = there, None
+            if is_outdated and existing is not None and (existing.epoch, existing.serial) in (state, new_state):
+                copy, existing = existing, None
             elif copy is not None and (
                 await self._release(copy.name, request.serial)
                 or (is_promotion and await asyncio.to_thread(fallback.exists, self.volumes.directory / copy.name))
@@ -219,7 +219,7 @@ class Copies:
             is_later = state < (copy.epoch, copy.serial) < (new_state[0], 0) and is_promotion
             if copy.name != name and (copy.epoch, copy.serial) != state and not is_later:
                 raise FailedPrecondition(f"the copy of volume {name} has another state, {copy.epoch}.{copy.serial}")
-            aside = await self._set_aside(there) if there is not None else ""
+            aside = await self._set_aside(existing) if existing is not None else ""
             if copy.name != name:
                 # The absence of `users` shows later that no container has used the volume since its adoption.
                 with suppress(FileNotFoundError):

@@ -65,13 +65,13 @@ class Leases:
     def __init__(self, watchdogs: Callable[[], Watchdogs]) -> None:
         self._watchdogs = watchdogs
         self._leases: dict[str, _Lease] = {}
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._has_leases = asyncio.Event()
 
     def hold(self, task_id: str, seconds: float) -> None:
         """Renew the task's lease from now on, until `release`."""
         self._leases[task_id] = _Lease(seconds)
-        self._news.set()
+        self._changed.set()
         self._has_leases.set()
 
     async def acquire(self, task_id: str, seconds: float) -> None:
@@ -93,11 +93,11 @@ class Leases:
     async def run(self, ask: Ask) -> None:
         """Renew the leases until cancelled."""
         while True:
-            self._news.clear()
+            self._changed.clear()
             pause = await self._renew(ask) if self._leases else None
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause):
-                    await self._news.wait()
+                    await self._changed.wait()
 
     async def _renew(self, ask: Ask) -> float:
         """Renew all leases once, and return the seconds until the next renewal."""

@@ -68,10 +68,10 @@ async def migrate(
             raise BadFlag(f"invalid --secret {text!r}: NAME=FILE is needed")
         data[name] = read_content(file, "secret", _TOO_LARGE)
     try:
-        there = await read_swarm(source)
+        source_swarm = await read_swarm(source)
     except FlotaError as failure:
         raise CommandFailed(str(failure)) from None
-    made = plan(there, await _names(session), data)
+    made = plan(source_swarm, await _names(session), data)
     for step in made.steps:
         if isinstance(step.spec, ServiceSpec):
             await fit_to_managers(session.control, step.spec)
@@ -107,15 +107,15 @@ async def _names(session: Session) -> dict[str, set[str]]:
 
 
 def _step_data(step: Step) -> dict[str, object]:
-    action = "same" if step.there else "refuse" if step.spec is None else "create"
+    action = "same" if step.exists else "refuse" if step.spec is None else "create"
     return {"kind": step.kind, "name": step.name, "action": action, "reason": step.why, "notes": list(step.notes)}
 
 
 def _lines(plan: MigrationPlan) -> list[str]:
     lines = []
     for step in plan.steps:
-        mark = "=" if step.there else "!" if step.spec is None else "+"
-        lines.append(f"{mark} {step.kind} {step.name}{': is here already' if step.there else ''}")
+        mark = "=" if step.exists else "!" if step.spec is None else "+"
+        lines.append(f"{mark} {step.kind} {step.name}{': is here already' if step.exists else ''}")
         lines += [f"    {text}" for text in (*([step.why] if step.why else []), *step.notes)]
     if plan.notes:
         lines += ["Labels of nodes, which services may be placed by:", *(f"    {note}" for note in plan.notes)]

@@ -153,14 +153,14 @@ def _inspect(kind: Kind) -> click.Command:
         from flota.specs.docker_api import responses
         from flota.v1.objects_pb2 import Secret
 
-        def shape(thing: Secret | Config) -> Any:
-            return responses.secret(thing) if isinstance(thing, Secret) else responses.config(thing)
+        def shape(obj: Secret | Config) -> Any:
+            return responses.secret(obj) if isinstance(obj, Secret) else responses.config(obj)
 
         async def find(session: Session, wanted: str) -> Secret | Config:
             return await _found(session, kind, wanted)
 
-        async def uses(thing: Secret | Config) -> list[str]:
-            return await uses_of(session, kind.word, thing.id)
+        async def uses(obj: Secret | Config) -> list[str]:
+            return await uses_of(session, kind.word, obj.id)
 
         await inspect_each(session, names, find, shape, form, pretty_file if pretty else None, uses)
 

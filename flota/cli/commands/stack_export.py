@@ -27,12 +27,12 @@ async def export(session: Session, name: str, form: str | None) -> None:
     from flota.stacks.translation import exporting
     from flota.v1.control_pb2 import ListNetworksRequest
 
-    there = await inventory(session, name)
-    if not there.services:
+    existing = await inventory(session, name)
+    if not existing.services:
         raise await no_such_stack(session, name)
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
-    specs = [service.spec for service in there.services.values()]
-    made = exporting.export(name, specs, {network.id: network for network in networks}, there.configs)
+    specs = [service.spec for service in existing.services.values()]
+    made = exporting.export(name, specs, {network.id: network for network in networks}, existing.configs)
     print_compose(to_yaml(made.tree), form)
     for warning in made.warnings:
         echo(f"Warning: {warning}", err=True)

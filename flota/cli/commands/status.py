@@ -130,5 +130,5 @@ def _is_critical(group: Sequence[Problem]) -> bool:
     return any(severity_word(problem) == "critical" and not problem.HasField("acknowledgement") for problem in group)
 
 
-def _more(things: Sequence[Any], shown: Sequence[Any]) -> list[str]:
-    return [f"… and {len(things) - len(shown)} more (--all)"] if len(things) > len(shown) else []
+def _more(items: Sequence[Any], shown: Sequence[Any]) -> list[str]:
+    return [f"… and {len(items) - len(shown)} more (--all)"] if len(items) > len(shown) else []

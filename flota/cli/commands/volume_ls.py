@@ -69,13 +69,13 @@ async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], 
     sizes = form is not None and "Size" in form
     ask = sizes or bool(wanted.get("dangling")) or (form is not None and any(word in form for word in _ASKED))
     if here:
-        there = await volumes.of_this_node(session, sizes)
+        listed = await volumes.of_this_node(session, sizes)
     else:
         node_id = (await lookup.node(session, node)).id if node else ""
-        there = [one for one in await volumes.of_all_nodes(session) if _may_pass(one, wanted)]
-        there = [one for one in there if not node_id or one.node_id == node_id]
-        there = await volumes.asked_of(session, there, sizes) if ask else there
-    found = [one for one in there if _may_pass(one, wanted) and _passes(one, wanted)]
+        listed = [one for one in await volumes.of_all_nodes(session) if _may_pass(one, wanted)]
+        listed = [one for one in listed if not node_id or one.node_id == node_id]
+        listed = await volumes.asked_of(session, listed, sizes) if ask else listed
+    found = [one for one in listed if _may_pass(one, wanted) and _passes(one, wanted)]
     found.sort(key=lambda one: (natural(one.volume.name), natural(one.node)))
     if quiet and form is None:
         for name in dict.fromkeys(one.volume.name for one in found):
@@ -155,8 +155,8 @@ async def _find(session: Session, name: str, node_id: str) -> Placed:
     if not node_id and session.one_node:
         for one in await volumes.of_this_node(session, True, name):
             return one
-    there = await volumes.of_all_nodes(session)
-    reported = [one for one in there if one.volume.name == name]
+    listed = await volumes.of_all_nodes(session)
+    reported = [one for one in listed if one.volume.name == name]
     for one in reported:
         if not node_id or one.node_id == node_id:
             for answered in await volumes.asked_of(session, [one], True, name):
@@ -164,7 +164,7 @@ async def _find(session: Session, name: str, node_id: str) -> Placed:
     where = ", ".join(one.node for one in reported)
     raise Missing(
         f"no such volume: {name}"
-        + (f" (it is on {where})" if where else suggestion(name, (one.volume.name for one in there)))
+        + (f" (it is on {where})" if where else suggestion(name, (one.volume.name for one in listed)))
     )
 
 

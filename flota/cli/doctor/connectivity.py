@@ -54,21 +54,21 @@ def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cu
 
 
 def _lost(here: str, trial: CheckedTrial, names: Names, is_tunnelled: bool) -> tuple[str, str]:
-    there = names.node(trial.node_id)
+    remote = names.node(trial.node_id)
     if trial.error:
         return f"{here} cannot be on one: {trial.error}", "run flota doctor there"
     if trial.passes:
         return (
-            f"from {here} to {there}, packets of more than {trial.passes} bytes are lost, and tasks send {trial.mtu}",
+            f"from {here} to {remote}, packets of more than {trial.passes} bytes are lost, and tasks send {trial.mtu}",
             f"lower the MTU of both nodes' interfaces by {trial.mtu - trial.passes}, unless that is done, "
             "and restart flota there",
         )
     if is_tunnelled:
         ports = f"51820 to {TUNNEL_PORT}" if trial.encrypted else str(TUNNEL_PORT)
         advice = f"let UDP {ports} through to nodes with a public address, and run flota doctor on both nodes"
-        return f"nothing passes the tunnel from {here} to {there} and back", advice
+        return f"nothing passes the tunnel from {here} to {remote} and back", advice
     ports = "51820 and 51821" if trial.encrypted else "4789 (or the swarm's --data-path-port)"
-    return f"nothing passes from {here} to {there} and back", f"let UDP {ports} through both ways; {_NAT}"
+    return f"nothing passes from {here} to {remote} and back", f"let UDP {ports} through both ways; {_NAT}"
 
 
 def without_filtered_pings(reports: Iterable[NetworkReport]) -> Iterator[NetworkReport]:
@@ -85,14 +85,14 @@ def ports(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
     tried = [(node_id, port) for node_id, port in listed if not port.untried]
     refusing: dict[tuple[str, int], list[str]] = {}
     for node_id, port in tried:
-        there = names.node(port.node_id)
+        remote = names.node(port.node_id)
         if port.answer == CheckedPort.ANSWER_REFUSED:
-            refusing.setdefault((port.service, port.port), []).append(there)
+            refusing.setdefault((port.service, port.port), []).append(remote)
         elif port.answer != CheckedPort.ANSWER_ACCEPTED:
             yield failure(
                 _PORTS,
-                f"port {port.port} of {port.service} on {there} does not answer {names.node(node_id)}",
-                f"fix other failures first; let TCP {port.port} through to {there}, and run flota doctor there",
+                f"port {port.port} of {port.service} on {remote} does not answer {names.node(node_id)}",
+                f"fix other failures first; let TCP {port.port} through to {remote}, and run flota doctor there",
             )
     for (service, number), nodes in sorted(refusing.items()):
         listen = f"its program must listen on the target port at 0.0.0.0 ([::] for IPv6): flota service logs {service}"

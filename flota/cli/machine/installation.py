@@ -55,8 +55,8 @@ def missing_packages(run: Run = run, also: Sequence[str] = ()) -> list[str]:
     if status == 127:
         raise FileNotFoundError("dpkg-query")
     # dpkg lists libraries as name:architecture.
-    there = {line.split()[0].partition(":")[0] for line in printed.splitlines() if line.endswith(" installed")}
-    return [package for package in wanted if package not in there]
+    installed = {line.split()[0].partition(":")[0] for line in printed.splitlines() if line.endswith(" installed")}
+    return [package for package in wanted if package not in installed]
 
 
 def wanted_files(program: Path, root: Path = Path("/etc")) -> Iterator[tuple[Path, str]]:

@@ -57,11 +57,11 @@ def through_the_swarm() -> dict[str, str]:
 
 def from_files(places: Iterable[Place]) -> dict[str, str]:
     """A fixed list of nodes; Prometheus reloads the files when they change."""
-    there = sorted(places)
+    known = sorted(places)
     return {
         "prometheus.yml": _HEAD + "".join(_FILE % {"job": job} for job in ("managers", "workers")),
-        "managers.json": _targets([place for place in there if place.manages], MANAGERS),
-        "workers.json": _targets(there, WORKERS),
+        "managers.json": _targets([place for place in known if place.manages], MANAGERS),
+        "workers.json": _targets(known, WORKERS),
     }
 
 

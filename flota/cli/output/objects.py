@@ -30,16 +30,16 @@ def print_objects(objects: Iterable[Any], form: str | None) -> None:
         _print_through(form, found)
 
 
-def print_object(thing: Any, form: str) -> None:
+def print_object(obj: Any, form: str) -> None:
     """Print one object as "json", as "yaml" or through a Go template. Raises BadFlag for a bad template."""
     if form == "json":
         from flota.templates import to_json
 
-        click.echo(to_json(thing))
+        click.echo(to_json(obj))
     elif form == "yaml":
-        _print_yaml(thing)
+        _print_yaml(obj)
     else:
-        _print_through(form, [thing])
+        _print_through(form, [obj])
 
 
 def print_data(data: Any, form: str) -> None:
@@ -66,12 +66,12 @@ def _print_yaml(data: Any) -> None:
     click.echo(any_to_yaml(data), nl=False)
 
 
-def _print_through(form: str, things: Iterable[Any]) -> None:
+def _print_through(form: str, objects: Iterable[Any]) -> None:
     from flota.templates import Template, TemplateError
 
     try:
         template = Template(form)
-        for thing in things:
-            echo_rendered(template.render(thing), form)
+        for obj in objects:
+            echo_rendered(template.render(obj), form)
     except TemplateError as error:
         raise BadFlag(f"invalid --format {form!r}: {error}") from None

@@ -105,9 +105,9 @@ def request_of(url: str, method: str, headers: Iterable[str], client: str) -> Re
         client = client and str(ipaddress.ip_address(client))
     except ValueError:
         raise CommandFailed(f"invalid --client {client!r}: an IP address is needed") from None
-    said = {name.strip().lower(): value.strip() for name, _, value in (one.partition(":") for one in headers)}
+    header_values = {name.strip().lower(): value.strip() for name, _, value in (one.partition(":") for one in headers)}
     host, path = parts.hostname.rstrip("."), normal_path(parts.path or "/")
-    return Request(parts.scheme == "https", host, path, parts.query, method.upper(), said, client)
+    return Request(parts.scheme == "https", host, path, parts.query, method.upper(), header_values, client)
 
 
 def explanation(request: Request, found: Listing) -> Iterator[tuple[str, str]]:

@@ -22,44 +22,44 @@ CONFIG_COLUMNS = (_ID, _NAME, *_TIMES)
 
 
 def print_files(
-    columns: tuple[Column, ...], things: Iterable[T], wanted: Filters, form: str | None, quiet: bool
+    columns: tuple[Column, ...], objects: Iterable[T], wanted: Filters, form: str | None, quiet: bool
 ) -> None:
     """Print the secrets or configs that match the filters, sorted by name. Raises BadFlag for a bad template."""
     shown = [
-        thing
-        for thing in things
-        if wanted.starts("id", thing.id)
-        and wanted.starts("name", thing.spec.annotations.name)
-        and wanted.labels("label", thing.spec.annotations.labels)
+        obj
+        for obj in objects
+        if wanted.starts("id", obj.id)
+        and wanted.starts("name", obj.spec.annotations.name)
+        and wanted.labels("label", obj.spec.annotations.labels)
     ]
-    shown.sort(key=lambda thing: natural(thing.spec.annotations.name))
-    rows = [_row(thing, _DRIVER in columns) for thing in shown]
-    labels = [thing.spec.annotations.labels for thing in shown]
+    shown.sort(key=lambda obj: natural(obj.spec.annotations.name))
+    rows = [_row(obj, _DRIVER in columns) for obj in shown]
+    labels = [obj.spec.annotations.labels for obj in shown]
     print_rows(columns, rows, form, quiet, {"Labels": "LABELS"}, labels)
 
 
-def _row(thing: Secret | Config, with_driver: bool) -> dict[str, str]:
+def _row(obj: Secret | Config, with_driver: bool) -> dict[str, str]:
     return {
-        "ID": thing.id,
-        "Name": thing.spec.annotations.name,
+        "ID": obj.id,
+        "Name": obj.spec.annotations.name,
         **({"Driver": ""} if with_driver else {}),
-        "CreatedAt": since(thing.meta.created_at),
-        "UpdatedAt": since(thing.meta.updated_at),
-        "Labels": labels_text(thing.spec.annotations.labels),
+        "CreatedAt": since(obj.meta.created_at),
+        "UpdatedAt": since(obj.meta.updated_at),
+        "Labels": labels_text(obj.spec.annotations.labels),
     }
 
 
-def pretty_file(thing: Secret | Config, uses: Iterable[str] = ()) -> str:
+def pretty_file(obj: Secret | Config, uses: Iterable[str] = ()) -> str:
     """Format a secret or config for --pretty. A config's data comes last; a secret's data cannot be read back."""
     lines = Lines()
-    lines.field("ID", thing.id)
-    lines.field("Name", thing.spec.annotations.name)
-    lines.mapping("Labels", thing.spec.annotations.labels, mark="- ")
-    lines.some("Template driver", thing.spec.template_driver)
-    lines.field("Created at", iso_time(thing.meta.created_at))
-    lines.field("Updated at", iso_time(thing.meta.updated_at))
+    lines.field("ID", obj.id)
+    lines.field("Name", obj.spec.annotations.name)
+    lines.mapping("Labels", obj.spec.annotations.labels, mark="- ")
+    lines.some("Template driver", obj.spec.template_driver)
+    lines.field("Created at", iso_time(obj.meta.created_at))
+    lines.field("Updated at", iso_time(obj.meta.updated_at))
     lines.some("Used by", ", ".join(uses))
-    if isinstance(thing, Config):
+    if isinstance(obj, Config):
         lines.title("Data")
-        lines.content(thing.spec.data.decode(errors="replace"))
+        lines.content(obj.spec.data.decode(errors="replace"))
     return str(lines)

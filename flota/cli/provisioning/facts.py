@@ -87,13 +87,13 @@ def clock_offset(theirs: int, before: float, after: float) -> float:
 
 def parse(text: str, offset: float = 0.0) -> Facts:
     """Parse the output of facts.sh. Raises ValueError."""
-    said: dict[str, list[str]] = defaultdict(list)
+    values: dict[str, list[str]] = defaultdict(list)
     for line in text.splitlines():
         name, _, value = line.partition(" ")
-        said[name].append(value.strip())
+        values[name].append(value.strip())
 
     def one(name: str) -> str:
-        return "".join(said[name][:1])
+        return "".join(values[name][:1])
 
     swarm = json.loads(one("swarm") or "{}")
     return Facts(
@@ -101,21 +101,21 @@ def parse(text: str, offset: float = 0.0) -> Facts:
         system=one("system"),
         system_name=one("system_name"),
         variant=one("variant"),
-        has_apt="apt" not in said["lacks"],
-        has_memory_controller="memory" not in said["lacks"],
-        pythons=frozenset(said["python"]),
+        has_apt="apt" not in values["lacks"],
+        has_memory_controller="memory" not in values["lacks"],
+        pythons=frozenset(values["python"]),
         has_systemd=bool(one("systemd")),
         architecture=one("architecture"),
         clock_offset=offset,
-        free_bytes=min((int(free) << 10 for free in said["free"]), default=None),
-        listening=frozenset((line[:3], int(line[4:], 16)) for line in said["listens"]),
-        interfaces=frozenset(said["interface"]),
-        addresses=[(name, address) for name, address in map(str.split, said["address"]) if node_address(address)],
-        default_routes=frozenset((name, int(version)) for version, name in map(str.split, said["default_route"])),
-        ranges=collapsed(parsed(said["range"])),
-        reaches=frozenset(line.partition(" ")[::2] for line in said["reaches"]),
+        free_bytes=min((int(free) << 10 for free in values["free"]), default=None),
+        listening=frozenset((line[:3], int(line[4:], 16)) for line in values["listens"]),
+        interfaces=frozenset(values["interface"]),
+        addresses=[(name, address) for name, address in map(str.split, values["address"]) if node_address(address)],
+        default_routes=frozenset((name, int(version)) for version, name in map(str.split, values["default_route"])),
+        ranges=collapsed(parsed(values["range"])),
+        reaches=frozenset(line.partition(" ")[::2] for line in values["reaches"]),
         installed=one("installed"),
-        kept=frozenset(said["kept"]),
+        kept=frozenset(values["kept"]),
         is_held=one("selection") == "hold",
         state=swarm.get("LocalNodeState", ""),
         error=swarm.get("Error", ""),
@@ -123,5 +123,5 @@ def parse(text: str, offset: float = 0.0) -> Facts:
         is_manager=bool(swarm.get("ControlAvailable")),
         swarm_size=swarm.get("Nodes", 0),
         has_membership=bool(one("member")),
-        containers=len(said["container"]),
+        containers=len(values["container"]),
     )

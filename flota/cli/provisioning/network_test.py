@@ -178,16 +178,16 @@ def _closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], v
         tunnelled = {way.node_id for way in report.ways if is_tunnel_address(way.address)}
         direct = {way.node_id for way in report.ways if way.node_id in nodes} - tunnelled
         for trial in report.trials:
-            there = trial.node_id
-            if trial.passes or trial.error or (there, here, trial.encrypted) in passed or there not in nodes:
+            peer_id = trial.node_id
+            if trial.passes or trial.error or (peer_id, here, trial.encrypted) in passed or peer_id not in nodes:
                 continue
-            if there in direct or (trial.encrypted and _is_public(nodes[here]) and _is_public(nodes[there])):
+            if peer_id in direct or (trial.encrypted and _is_public(nodes[here]) and _is_public(nodes[peer_id])):
                 # If VXLAN is blocked, also list the WireGuard ports. Their probes prove nothing: WireGuard can pass a
                 # closed port while both ends keep sending.
                 ports = ENCRYPTED_PORTS if trial.encrypted else (vxlan_port, *ENCRYPTED_PORTS)
-                yield from firewall_rules.between(hosts[here], hosts[there], "udp", ports)
-            elif there in tunnelled and not trial.encrypted:
-                yield from (firewall_rules.tunnel(hosts[end]) for end in (here, there) if not is_hidden(nodes[end]))
+                yield from firewall_rules.between(hosts[here], hosts[peer_id], "udp", ports)
+            elif peer_id in tunnelled and not trial.encrypted:
+                yield from (firewall_rules.tunnel(hosts[end]) for end in (here, peer_id) if not is_hidden(nodes[end]))
         for way in (one for one in report.ways if one.node_id in direct):
             yield from (Opening(hosts[way.node_id], "udp", port, hosts[here].address) for port in way.rejected_ports)
         for port in report.ports:

@@ -39,13 +39,13 @@ class FollowOptions(NamedTuple):
             from flota.cli.output.objects import print_object
 
             spec = service.spec
-            told = {
+            details = {
                 "ID": service.id,
                 "Name": spec.annotations.name,
                 "Replicas": spec.replicated.replicas or spec.replicated_job.total_completions,
                 "Warnings": [*warnings],
             }
-            print_object(told, self.form)
+            print_object(details, self.form)
         else:
             echo(shown)
             if service.schedule_status.HasField("next_at") and not (self.quiet or service.spec.stopped):

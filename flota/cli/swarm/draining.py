@@ -176,7 +176,7 @@ async def _volumes(session: Session, node: Node) -> tuple[dict[str, str], bool]:
     lines, is_busy = {}, False
     for status in answer.moves:
         names, move = ", ".join(status.volumes), status.move
-        told = activity(status) if is_unfinished(move) or status.waits_for else f"cannot move: {move.error}"
-        lines[names] = f"volume {names}: {told}"
+        description = activity(status) if is_unfinished(move) or status.waits_for else f"cannot move: {move.error}"
+        lines[names] = f"volume {names}: {description}"
         is_busy |= bool(move.target_id or status.waits_for)
     return lines, is_busy

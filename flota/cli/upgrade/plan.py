@@ -232,12 +232,12 @@ class UpgradePlan:
         if not is_manager(node):
             return ""
         others = [other for other in nodes.values() if is_manager(other) and other.id != node.id]
-        there = sum(not absent(other) for other in others)
+        present = sum(not absent(other) for other in others)
         needed = (len(others) + 1) // 2 + 1
         # With two managers, quorum needs both, so it is enough that the other manager is healthy.
-        if there >= min(needed, len(others)):
+        if present >= min(needed, len(others)):
             return ""
-        return f"only {there} of the other {len(others)} managers are healthy, and {needed} are needed for a quorum"
+        return f"only {present} of the other {len(others)} managers are healthy, and {needed} are needed for a quorum"
 
     def _missing(self, node: Node, release: NodeRelease | None, snapshot: Snapshot) -> str:
         """Return what has yet to recover before the next node is upgraded, or ""."""

@@ -110,8 +110,8 @@ async def create(session: Session, node: str, request: CreateVolumeRequest) -> s
     if not node:
         session.require_one_node("say which with --node")
         return (await session.agent.CreateVolume(request)).volume.name
-    there = CreateNodeVolumeRequest(node_id=(await lookup.node(session, node)).id, request=request)
-    return (await session.volumes.CreateVolume(there)).volume.name
+    node_request = CreateNodeVolumeRequest(node_id=(await lookup.node(session, node)).id, request=request)
+    return (await session.volumes.CreateVolume(node_request)).volume.name
 
 
 async def remove(session: Session, node: str, name: str, force: bool) -> None:
@@ -134,15 +134,15 @@ async def remove(session: Session, node: str, name: str, force: bool) -> None:
                 raise
         else:
             return
-    there = await of_all_nodes(session)
-    elsewhere = [one for one in there if one.volume.name == name]
+    existing = await of_all_nodes(session)
+    elsewhere = [one for one in existing if one.volume.name == name]
     if len(elsewhere) > 1:
         what = f"no such volume on this node: {name}" if session.one_node else f"several nodes have the volume {name}"
         raise CommandFailed(f"{what} (it is on {', '.join(one.node for one in elsewhere)}: say which with --node)")
     if elsewhere and elsewhere[0].node_id:
         await _remove_there(session, elsewhere[0].node_id, name, force)
     elif not force:
-        raise CommandFailed(f"no such volume: {name}{suggestion(name, (one.volume.name for one in there))}")
+        raise CommandFailed(f"no such volume: {name}{suggestion(name, (one.volume.name for one in existing))}")
 
 
 async def _remove_there(session: Session, node_id: str, name: str, force: bool) -> None:

@@ -99,31 +99,31 @@ async def _plan(
     """Return the plan, its changes, and the first change that the managers would refuse, as (kind, name, reason)."""
     for spec in stack.services:
         await fit_to_managers(session.control, spec)
-    there = await inventory(session, stack.name)
+    existing = await inventory(session, stack.name)
     if stack.additions:
         stack = copy.copy(stack)
         cluster = (await session.control.GetCluster(api.GetClusterRequest())).cluster
-        for finding in apply_additions(stack, there.services, cluster):
+        for finding in apply_additions(stack, existing.services, cluster):
             session.warn(finding)
-    tasks = await tasks_of(session, [service.id for service in there.services.values()])
+    tasks = await tasks_of(session, [service.id for service in existing.services.values()])
     wanted = Counter(task.service_id for task in tasks if is_wanted(task))
-    there.tasks = {name: wanted[service.id] for name, service in there.services.items()}
+    existing.tasks = {name: wanted[service.id] for name, service in existing.services.items()}
     networks = (await session.control.ListNetworks(api.ListNetworksRequest())).networks
-    there.all_networks = {network.id: network for network in networks}
+    existing.all_networks = {network.id: network for network in networks}
     # Comparing a secret's content takes a slow hash.
     made = await asyncio.to_thread(
         make_plan,
         stack,
-        there,
+        existing,
         prune=options.prune,
         keep_objects=keep_objects,
         leaves_jobs=keep_objects,
-        revisions=there.revisions,
+        revisions=existing.revisions,
         resolve_image=options.resolve_image,
         same_secret=same_secret,
     )
     changes = planned.deploy_changes(made, stack, detach=options.detach, source=options.source, deployed_by=who())
-    versions = {service.id: service.meta.version.index for service in there.services.values()}
+    versions = {service.id: service.meta.version.index for service in existing.services.values()}
     return made, changes, await first_refusal(session, stack.name, changes, versions)
 
 
@@ -286,9 +286,9 @@ class _Executor:
             await self._session.control.UpdateConfig(request)
 
     async def _trim_history(self) -> None:
-        there = await inventory(self._session, self._name)
-        trimmed = records.trim(there.revisions, there)
-        for kind, id in [*(("config", old.id) for old in there.revisions[records.KEPT :]), *trimmed.unneeded]:
+        existing = await inventory(self._session, self._name)
+        trimmed = records.trim(existing.revisions, existing)
+        for kind, id in [*(("config", old.id) for old in existing.revisions[records.KEPT :]), *trimmed.unneeded]:
             await self._remove_quietly(kind, id)
         if trimmed.notice and planned.ROTATED in self._counted:
             self._reporter.say(trimmed.notice)

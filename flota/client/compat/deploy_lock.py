@@ -62,13 +62,13 @@ class DeployLock:
 
     async def take(self, say: Callable[[str], None]) -> None:
         """Wait until this process holds the lock."""
-        told = False
+        has_reported = False
         while not await self._create():
             other = await self._poll()
             if other is None:
                 continue
-            if not told:
-                told = True
+            if not has_reported:
+                has_reported = True
                 say(f"Waiting: {_holder(other)} is deploying stack {self._stack}")
             unreachable = await self._watch(other)
             if unreachable is not None and await self._update(unreachable):

@@ -131,14 +131,14 @@ async def remove(
     if not name:
         # An empty name, used as a filter, would select every stack.
         return None
-    there = await inventory(session, name)
+    existing = await inventory(session, name)
     if not await leader_deploys(session):
-        if not there:
+        if not existing:
             return None
         await client_side.remove(session, name, detach, reporter)
         return reporter.not_removed
-    known = await session.control.GetStack(api.GetStackRequest(name=name, with_revisions=not there))
-    if not (there or known.revisions or known.running or name in await followed(session)):
+    known = await session.control.GetStack(api.GetStackRequest(name=name, with_revisions=not existing))
+    if not (existing or known.revisions or known.running or name in await followed(session)):
         return None
 
     async def call() -> str:

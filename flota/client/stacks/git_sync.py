@@ -74,7 +74,7 @@ def _indented(status: FollowStatus) -> list[str]:
 
 async def until_polled(session: Session, asked: FollowedStack, say: Callable[[str], None]) -> None:
     """Wait for the requested poll and any deploy that it starts. Raises NotConverged, Missing, Unavailable."""
-    said = awaited = ""
+    reported_run = awaited = ""
     warned: set[str] = set()
 
     def warn_of(status: FollowStatus) -> None:
@@ -99,8 +99,8 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
         if preparing == "waiting" and activity != awaited:
             awaited = activity
             say(activity.capitalize())
-        if status.run.id and status.run.id != said:
-            said = status.run.id
+        if status.run.id and status.run.id != reported_run:
+            reported_run = status.run.id
             say(f"Deploying commit {short(status.run.commit)}" if status.run.commit else "Rolling back")
         if status.run.commit:
             warn_of(status)

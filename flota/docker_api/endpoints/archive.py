@@ -45,8 +45,8 @@ def _header(stat: ReadArchiveMessage.Stat) -> str:
 async def stat_path(call: Call) -> web.StreamResponse:
     """Stat a path."""
     id, path = await _id_and_path(call)
-    async for told in call.backend.containers.ReadArchive(ReadArchiveRequest(id=id, path=path, only_stat=True)):
-        return web.Response(headers={_STAT: _header(told.stat)})
+    async for message in call.backend.containers.ReadArchive(ReadArchiveRequest(id=id, path=path, only_stat=True)):
+        return web.Response(headers={_STAT: _header(message.stat)})
     raise InvalidArgument.of("path", path, "a path in the container is needed")
 
 
@@ -56,13 +56,13 @@ async def read(call: Call) -> web.StreamResponse:
     reading = call.backend.containers.ReadArchive(ReadArchiveRequest(id=id, path=path))
     out: Streaming | None = None
     try:
-        async for told in reading:
+        async for message in reading:
             if out is None:
                 out = Streaming(call, "application/x-tar")
-                out.response.headers[_STAT] = _header(told.stat)
+                out.response.headers[_STAT] = _header(message.stat)
                 await out.response.prepare(call.request)
             else:
-                await out.write(told.data)
+                await out.write(message.data)
     finally:
         reading.cancel()
     if out is None:

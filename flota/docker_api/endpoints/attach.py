@@ -50,8 +50,8 @@ async def attach(call: Call) -> web.StreamResponse:
     conversation = call.backend.containers.AttachTo(requests(queue, first))
     id = container.container_id(task)
     try:
-        told = await first_of(conversation)
-        if told is None or told.WhichOneof("part") == "exit":
+        message = await first_of(conversation)
+        if message is None or message.WhichOneof("part") == "exit":
             raise HttpFailure(409, f"container {id} is not running")
         _attached[id] = queue
         output = await _open(call, tty)
@@ -160,12 +160,12 @@ async def attach_by_web_socket(call: Call) -> web.StreamResponse:
     try:
         await _send_log(call, local.task, output)
         if streams:
-            async for told in conversation:
-                match told.WhichOneof("part"):
+            async for response in conversation:
+                match response.WhichOneof("part"):
                     case "stdout":
-                        await output.write(STDOUT, told.stdout)
+                        await output.write(STDOUT, response.stdout)
                     case "stderr":
-                        await output.write(STDERR, told.stderr)
+                        await output.write(STDERR, response.stderr)
                     case "exit":
                         break
     except (asyncio.CancelledError, ConnectionError):

@@ -50,18 +50,22 @@ async def build(call: Call) -> web.StreamResponse:
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     try:
         # Read the first message before sending headers, so that an early error gets its own HTTP status.
-        told = await anext(messages, None)
-        async with Streaming(call, "application/json", told=True) as out:
+        message = await anext(messages, None)
+        async with Streaming(call, "application/json", reports_errors=True) as out:
             if not quiet and (note := shapes.unused(call.parameters)):
                 await out.line({"stream": note})
-            while told is not None:
-                if told.HasField("image"):
-                    lines = [{"stream": f"{told.image.id}\n"}] if quiet else shapes.made(told.image, options.references)
+            while message is not None:
+                if message.HasField("image"):
+                    lines = (
+                        [{"stream": f"{message.image.id}\n"}]
+                        if quiet
+                        else shapes.made(message.image, options.references)
+                    )
                     for line in lines:
                         await out.line(line)
-                elif not quiet and (text := decoder.decode(told.output)):
+                elif not quiet and (text := decoder.decode(message.output)):
                     await out.line({"stream": text})
-                told = await _next(messages)
+                message = await _next(messages)
         return out.response
     finally:
         await messages.aclose()
@@ -75,8 +79,8 @@ async def _next(messages: AsyncIterator[BuildImageMessage]) -> BuildImageMessage
         if (run := _FAILED_RUN.search(error.details() or "")) is None:
             raise
         command = run[1] if run[1].startswith("[") else f"/bin/sh -c {run[1]}"
-        said = f"The command '{command}' returned a non-zero code: {run[2]}"
-        raise FailedPrecondition(f"{error.details()}\n{said}") from None
+        text = f"The command '{command}' returned a non-zero code: {run[2]}"
+        raise FailedPrecondition(f"{error.details()}\n{text}") from None
 
 
 async def _of_session(call: Call, options: BuildImageRequest.Options) -> web.StreamResponse:
@@ -104,7 +108,7 @@ async def _of_session(call: Call, options: BuildImageRequest.Options) -> web.Str
 
     sessions.builds[id] = building = asyncio.create_task(run(), name="a build over a session")
     try:
-        async with Streaming(call, "application/json", told=True) as out:
+        async with Streaming(call, "application/json", reports_errors=True) as out:
             async for message in progress.messages():
                 if not call.flag("q"):
                     trace = base64.b64encode(message.SerializeToString()).decode()

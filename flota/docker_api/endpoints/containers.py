@@ -64,9 +64,9 @@ async def ls(call: Call) -> web.StreamResponse:
     limit = call.number("limit")
     everything = call.flag("all") or limit > 0 or "status" in wanted
     networks = await local_containers.networks(call)
-    there = await local_containers.all_of(call)
-    await _resolve_filters(call, wanted, there)
-    shown = [one for one in there if everything or container.status(one) in _ALIVE]
+    existing = await local_containers.all_of(call)
+    await _resolve_filters(call, wanted, existing)
+    shown = [one for one in existing if everything or container.status(one) in _ALIVE]
     shown.sort(key=lambda one: -one.task.meta.created_at.ToNanoseconds())
     shown = await local_containers.with_images(call, shown)
     candidates = (Container(one, _names(one.task, networks)) for one in shown)
@@ -83,25 +83,25 @@ def _names(task: Task, networks: dict[str, Network]) -> tuple[str, ...]:
     )
 
 
-async def _resolve_filters(call: Call, wanted: Filters, there: list[container.Local]) -> None:
+async def _resolve_filters(call: Call, wanted: Filters, existing: list[container.Local]) -> None:
     """Resolve the names in filter values, in place. Raises NotFound.
 
     The containers in `before` and `since` become creation times. Values of `id` and `ancestor` become full ids.
     """
     if "id" in wanted:
-        wanted.put("id", [_NONE, *(_only_id(there, beginning) for beginning in wanted.get("id"))])
+        wanted.put("id", [_NONE, *(_only_id(existing, beginning) for beginning in wanted.get("id"))])
     for key in ("before", "since"):
-        found = [local_containers.pick(there, name) for name in wanted.get(key)]
+        found = [local_containers.pick(existing, name) for name in wanted.get(key)]
         wanted.put(key, [str(one.task.meta.created_at.ToNanoseconds()) for one in found])
     if "ancestor" in wanted:
         ancestors = [await local_containers.image_id(call, name) for name in wanted.get("ancestor")]
-        used = {one.image_id for one in there}
+        used = {one.image_id for one in existing}
         wanted.put("ancestor", [_NONE, *[id for id in used if await _is_based_on(call, id, ancestors)]])
 
 
-def _only_id(there: list[container.Local], beginning: str) -> str:
+def _only_id(existing: list[container.Local], beginning: str) -> str:
     """Return the container id with this prefix. As in Docker, an ambiguous prefix matches nothing."""
-    found = [id for id in (container.container_id(one.task) for one in there) if id.startswith(beginning)]
+    found = [id for id in (container.container_id(one.task) for one in existing) if id.startswith(beginning)]
     return found[0] if beginning and len(found) == 1 else _NONE
 
 
@@ -118,13 +118,13 @@ async def _is_based_on(call: Call, image_id: str, ancestors: list[str]) -> bool:
 
 async def inspect(call: Call) -> web.StreamResponse:
     """Inspect a container."""
-    there = await local_containers.all_of(call)
-    local = await local_containers.find_among(call, there, call.name())
+    existing = await local_containers.all_of(call)
+    local = await local_containers.find_among(call, existing, call.name())
     image = await local_containers.image_of(call, local)
     places = await _places(call)
     sizes = (await local_containers.sizes(call))(local) if call.flag("size") else {}
     shown = inspected(local, await local_containers.networks(call), image, places) | sizes
-    shown = with_links(shown, local, {one.task.id: task_name(one.task) for one in there})
+    shown = with_links(shown, local, {one.task.id: task_name(one.task) for one in existing})
     return answer(without_own_alias(shown) if call.version >= (1, 45) else shown)
 
 
@@ -182,8 +182,8 @@ async def stop(call: Call) -> web.StreamResponse:
     """Send the container's stop signal, then SIGKILL after `t` seconds. A task is replaced by its service."""
     local = await local_containers.find(call, call.name())
     if local.plain is not None:
-        told = await call.backend.containers.StopContainer(stop_request(call, local.task.id))
-        return nothing(304 if told.unchanged else 204)
+        response = await call.backend.containers.StopContainer(stop_request(call, local.task.id))
+        return nothing(304 if response.unchanged else 204)
     return await _stop_task(call, local.task)
 
 
@@ -260,11 +260,11 @@ async def wait(call: Call) -> web.StreamResponse:
     waiting = call.backend.containers.WaitContainer(WaitContainerRequest(id=container_id, until=_UNTIL[condition]))
     out: Streaming | None = None
     try:
-        async for told in waiting:
-            if not told.ended:
+        async for response in waiting:
+            if not response.ended:
                 out = await Streaming(call, "application/json").__aenter__()
             elif out is not None:
-                await out.line({"StatusCode": told.exit_code})
+                await out.line({"StatusCode": response.exit_code})
     finally:
         waiting.cancel()
     assert out is not None

@@ -23,8 +23,8 @@ from flota.v1.containers_pb2 import (
 async def changes(call: Call) -> web.StreamResponse:
     """Paths that differ from the image: modified 0, added 1, deleted 2."""
     local = await _with_files(call, call.name())
-    told = await call.backend.containers.ContainerChanges(ContainerChangesRequest(id=local.task.id))
-    return answer([{"Path": each.path, "Kind": int(each.kind)} for each in told.changes])
+    response = await call.backend.containers.ContainerChanges(ContainerChangesRequest(id=local.task.id))
+    return answer([{"Path": each.path, "Kind": int(each.kind)} for each in response.changes])
 
 
 async def export(call: Call) -> web.StreamResponse:

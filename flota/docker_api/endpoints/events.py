@@ -77,27 +77,27 @@ async def _opened_containers(call: Call, since: Timestamp | None) -> tuple[Any, 
     """Open a watch on this machine's containers. Return the watch and the past events, with no gap between them."""
     watch = call.backend.containers.WatchContainers(WatchContainersRequest(since=since))
     past: list[tuple[int, Event]] = []
-    async for told in watch:
-        if not told.action:
+    async for message in watch:
+        if not message.action:
             break
-        past.append((told.at.ToNanoseconds(), await _shown(call, told)))
+        past.append((message.at.ToNanoseconds(), await _shown(call, message)))
     return watch, past
 
 
-async def _shown(call: Call, told: ContainerEvent) -> Event:
+async def _shown(call: Call, message: ContainerEvent) -> Event:
     """Convert an event. Docker's exec actions include the command line, which is hidden from unauthorized users."""
-    action = told.action.partition(":")[0]
-    if action in ("exec_create", "exec_start") and not await call.backend.may_read_commands(told.container.task):
-        told.action = f"{action}: {HIDDEN}"
-    return event_of(told)
+    action = message.action.partition(":")[0]
+    if action in ("exec_create", "exec_start") and not await call.backend.may_read_commands(message.container.task):
+        message.action = f"{action}: {HIDDEN}"
+    return event_of(message)
 
 
 async def _follow_containers(call: Call, watch: Any, out: Streaming, wanted: Filters) -> None:
     try:
-        async for told in watch:
-            event = await _shown(call, told)
+        async for message in watch:
+            event = await _shown(call, message)
             if _passes(event, wanted):
-                await out.line(event.shape(told.at.ToNanoseconds()))
+                await out.line(event.shape(message.at.ToNanoseconds()))
     finally:
         watch.cancel()
 
@@ -105,9 +105,9 @@ async def _follow_containers(call: Call, watch: Any, out: Streaming, wanted: Fil
 async def _past(call: Call, request: EventsRequest, version: int) -> list[tuple[int, Event]]:
     """Return the managers' retained swarm events with their times, up to the store version where the watch begins."""
     return [
-        (told.at.ToNanoseconds(), Event(told.kind, told.action, told.id, dict(told.attributes)))
-        async for told in call.backend.control.Events(request)
-        if told.kind in KINDS and told.version.index <= version
+        (message.at.ToNanoseconds(), Event(message.kind, message.action, message.id, dict(message.attributes)))
+        async for message in call.backend.control.Events(request)
+        if message.kind in KINDS and message.version.index <= version
     ]
 
 

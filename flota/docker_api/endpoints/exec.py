@@ -188,9 +188,9 @@ async def _start_detached(call: Call, found: Exec) -> None:
 
     async def follow() -> None:
         try:
-            async for told in conversation:
-                if told.WhichOneof("part") == "exit":
-                    found.exit_code = told.exit.code
+            async for message in conversation:
+                if message.WhichOneof("part") == "exit":
+                    found.exit_code = message.exit.code
         except grpc.aio.AioRpcError:
             # The worker is unreachable, so the exit status is lost.
             pass

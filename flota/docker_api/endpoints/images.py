@@ -54,11 +54,11 @@ def _no_tag(call: Call, reference: str) -> bool:
 async def ls(call: Call) -> web.StreamResponse:
     """List the images that match the filters. A `reference` filter also limits the names shown."""
     wanted = call.filters(selection.IMAGES)
-    there = list((await call.backend.agent.ListImages(ListImagesRequest())).images)
+    existing = list((await call.backend.agent.ListImages(ListImagesRequest())).images)
     for key in ("before", "since"):
         found = [(await _inspected(call, name)).image for name in wanted.get(key)]
         wanted.put(key, [str(image.created_at.ToNanoseconds()) for image in found])
-    images = selection.select(selection.IMAGES, wanted, there, Image())
+    images = selection.select(selection.IMAGES, wanted, existing, Image())
     if "reference" in wanted:
         for image in images:
             for names in (image.references, image.digests):
@@ -78,16 +78,16 @@ async def create(call: Call) -> web.StreamResponse:
     messages: AsyncIterator[PullImageMessage] = aiter(pull)
     try:
         # Read the first message before sending headers, so that an early error gets its own HTTP status.
-        told = await anext(messages, None)
-        async with Streaming(call, "application/json", told=True) as out:
-            while told is not None:
-                if told.HasField("image"):
+        message = await anext(messages, None)
+        async with Streaming(call, "application/json", reports_errors=True) as out:
+            while message is not None:
+                if message.HasField("image"):
                     name = shapes.familiar(reference)
-                    status = "Downloaded newer image" if told.newer else "Image is up to date"
+                    status = "Downloaded newer image" if message.newer else "Image is up to date"
                     await out.line({"status": f"Status: {status} for {name}"})
-                elif told.line:
-                    await out.line(shapes.progress(told.line, told.current_bytes, told.total_bytes))
-                told = await anext(messages, None)
+                elif message.line:
+                    await out.line(shapes.progress(message.line, message.current_bytes, message.total_bytes))
+                message = await anext(messages, None)
         return out.response
     finally:
         pull.cancel()
@@ -110,7 +110,7 @@ async def _import(call: Call) -> web.StreamResponse:
             yield ImportImageRequest(data=data)
 
     made = await call.backend.agent.ImportImage(parts())
-    async with Streaming(call, "application/json", told=True) as out:
+    async with Streaming(call, "application/json", reports_errors=True) as out:
         await out.line({"status": made.image.id})
     return out.response
 
@@ -176,14 +176,14 @@ async def push(call: Call) -> web.StreamResponse:
     )
     going = call.backend.agent.PushImage(request)
     try:
-        async with Streaming(call, "application/json", told=True) as out:
-            async for told in going:
-                if told.digest:
-                    _, _, tag = told.reference.rpartition("/")[2].partition(":")
-                    aux = {"Tag": tag or "latest", "Digest": told.digest, "Size": 0}
+        async with Streaming(call, "application/json", reports_errors=True) as out:
+            async for message in going:
+                if message.digest:
+                    _, _, tag = message.reference.rpartition("/")[2].partition(":")
+                    aux = {"Tag": tag or "latest", "Digest": message.digest, "Size": 0}
                     await out.line({"progressDetail": {}, "aux": aux})
                 else:
-                    await out.line(shapes.progress(told.line, told.current_bytes, told.total_bytes, "Pushing"))
+                    await out.line(shapes.progress(message.line, message.current_bytes, message.total_bytes, "Pushing"))
         return out.response
     finally:
         going.cancel()
@@ -202,8 +202,8 @@ async def save(call: Call) -> web.StreamResponse:
 async def prune(call: Call) -> web.StreamResponse:
     """Remove unused images: untagged ones by default, all of them with dangling=false."""
     wanted = call.filters(selection.IMAGES_PRUNE)
-    there = (await call.backend.agent.ListImages(ListImagesRequest())).images
-    chosen = selection.select(selection.IMAGES_PRUNE, wanted, there, Image())
+    existing = (await call.backend.agent.ListImages(ListImagesRequest())).images
+    chosen = selection.select(selection.IMAGES_PRUNE, wanted, existing, Image())
     request = PruneImagesRequest(
         all=wanted.flag("dangling") is False, only=Chosen(names=[image.id for image in chosen])
     )
@@ -230,7 +230,7 @@ async def load(call: Call) -> web.StreamResponse:
     # As in Docker, a corrupt archive is reported in the response stream. Other errors get their own HTTP status.
     if await loading.code() not in (grpc.StatusCode.OK, grpc.StatusCode.INVALID_ARGUMENT):
         await loading
-    async with Streaming(call, "application/json", told=True) as out:
+    async with Streaming(call, "application/json", reports_errors=True) as out:
         loaded = await loading
         # Deduplicate: some archives list an image once for each of its names.
         for line in dict.fromkeys(line for image in loaded.images for line in shapes.loaded(image)):

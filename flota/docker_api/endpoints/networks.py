@@ -65,8 +65,8 @@ async def ls(call: Call) -> web.StreamResponse:
     wanted.one_of("type", ("custom", "builtin"))
     of_swarm = await _of_swarm(call)
     used = await _used_anywhere(call, of_swarm) if "dangling" in wanted else set()
-    there = [AnyNetwork(each, each.id in used) for each in (*await local_containers.bridges(call), *of_swarm)]
-    found = selection.select(selection.NETWORKS, wanted, there, AnyNetwork(Network()))
+    existing = [AnyNetwork(each, each.id in used) for each in (*await local_containers.bridges(call), *of_swarm)]
+    found = selection.select(selection.NETWORKS, wanted, existing, AnyNetwork(Network()))
     return answer([responses.network(each.network) for each in found])
 
 
@@ -216,8 +216,8 @@ async def prune(call: Call) -> web.StreamResponse:
     deleted, refusal = [], None
     of_swarm = await _of_swarm(call)
     used = {*PREDEFINED, *await _used_anywhere(call, of_swarm)}
-    there = [AnyNetwork(each, each.id in used) for each in (*await local_containers.bridges(call), *of_swarm)]
-    for one in selection.select(selection.NETWORKS_PRUNE, wanted, there, AnyNetwork(Network())):
+    existing = [AnyNetwork(each, each.id in used) for each in (*await local_containers.bridges(call), *of_swarm)]
+    for one in selection.select(selection.NETWORKS_PRUNE, wanted, existing, AnyNetwork(Network())):
         network = one.network
         if one.is_used or network.spec.ingress:
             continue

@@ -30,12 +30,14 @@ from flota.v1.types_pb2 import Version
 async def secrets(call: Call) -> web.StreamResponse:
     """List matching secrets, without their data. A filter on the stack label excludes generated secrets."""
     wanted = call.filters(selection.FILES)
-    there = list((await call.backend.control.ListSecrets(ListSecretsRequest())).secrets)
+    existing = list((await call.backend.control.ListSecrets(ListSecretsRequest())).secrets)
     if any(label.startswith(STACK) for label in wanted.get("label")):
         # `docker stack rm` removes every secret that this filter matches, but keeps the stack's volumes. The data in
         # those volumes depends on the generated secrets, so these secrets must survive too.
-        there = [each for each in there if GENERATED not in each.spec.annotations.labels]
-    return answer([responses.secret(secret) for secret in selection.select(selection.FILES, wanted, there, Secret())])
+        existing = [each for each in existing if GENERATED not in each.spec.annotations.labels]
+    return answer(
+        [responses.secret(secret) for secret in selection.select(selection.FILES, wanted, existing, Secret())]
+    )
 
 
 async def secret(call: Call) -> web.StreamResponse:
@@ -76,12 +78,12 @@ async def configs(call: Call) -> web.StreamResponse:
     wanted = call.filters(selection.FILES)
     records = any(label.startswith((RECORD, STACK)) for label in wanted.get("label"))
     stored = (await call.backend.control.ListConfigs(ListConfigsRequest())).configs
-    there = [each for each in stored if not is_record(each)]
+    existing = [each for each in stored if not is_record(each)]
     if records:
         # The managers return stack revisions only if the request filters on the record label.
         request = ListConfigsRequest(filters=ListFilters(labels={RECORD: ""}))
-        there += (await call.backend.control.ListConfigs(request)).configs
-    found = selection.select(selection.FILES, wanted, there, Config())
+        existing += (await call.backend.control.ListConfigs(request)).configs
+    found = selection.select(selection.FILES, wanted, existing, Config())
     return answer([responses.config(each) for each in found])
 
 

@@ -194,14 +194,14 @@ async def start(call: Call) -> web.StreamResponse:
     if plain.paused:
         raise HttpFailure(409, "cannot start a paused container, try unpause instead")
     try:
-        told = await call.backend.containers.StartContainer(StartContainerRequest(id=plain.task.id))
+        response = await call.backend.containers.StartContainer(StartContainerRequest(id=plain.task.id))
     except grpc.aio.AioRpcError as error:
         failure = failure_of(error)
         for known, words in _PROGRAM_ERRORS:
             if known.search(str(failure)):
                 raise HttpFailure(failure.status, f"{failure}: {words}") from None
         raise failure from None
-    return nothing(304 if told.unchanged else 204)
+    return nothing(304 if response.unchanged else 204)
 
 
 async def restart(call: Call) -> web.StreamResponse:
@@ -291,9 +291,9 @@ async def prune(call: Call) -> web.StreamResponse:
     deleted: list[str] = []
     reclaimed = 0
     sizes = await local_containers.sizes(call)
-    there = [Container(local) for local in await local_containers.plain_ones(call)]
+    existing = [Container(local) for local in await local_containers.plain_ones(call)]
     blank = Container(container.Local(Task()))
-    for local in (one.local for one in selection.select(selection.CONTAINERS_PRUNE, wanted, there, blank)):
+    for local in (one.local for one in selection.select(selection.CONTAINERS_PRUNE, wanted, existing, blank)):
         if container.status(local) in ("running", "paused", "restarting"):
             continue
         if removed := await _removed(call, local.plain):

@@ -41,13 +41,13 @@ async def stats(call: Call) -> web.StreamResponse:
     before: TaskStats | None = None
     samples = _samples(call, local.task.id, stream=not once)
     try:
-        async for told in samples:
-            if not told.tasks:
+        async for sample in samples:
+            if not sample.tasks:
                 # The container has exited in the meantime.
                 break
             if once or before is not None:
-                return answer(shape(told.tasks[0], before, id))
-            before = told.tasks[0]
+                return answer(shape(sample.tasks[0], before, id))
+            before = sample.tasks[0]
     finally:
         samples.cancel()
     return answer(idle)
@@ -68,11 +68,11 @@ async def _stream(call: Call, out: Streaming, id: str, idle: dict[str, Any]) -> 
             continue
         samples = _samples(call, local.task.id, stream=True)
         try:
-            async for told in samples:
-                if not told.tasks:
+            async for sample in samples:
+                if not sample.tasks:
                     break
-                await out.line(shape(told.tasks[0], before, id))
-                before = told.tasks[0]
+                await out.line(shape(sample.tasks[0], before, id))
+                before = sample.tasks[0]
         except grpc.aio.AioRpcError as error:
             # These codes mean that the container has exited in the meantime.
             if error.code() not in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND):

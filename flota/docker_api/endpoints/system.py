@@ -56,9 +56,9 @@ async def version(call: Call) -> web.StreamResponse:
 
 async def info(call: Call) -> web.StreamResponse:
     """Return information about this machine and, if available, its cluster."""
-    told = await call.backend.local.Info(InfoRequest())
-    swarm = machine.swarm_of(told)
-    if machine.is_manager(told):
+    local_info = await call.backend.local.Info(InfoRequest())
+    swarm = machine.swarm_of(local_info)
+    if machine.is_manager(local_info):
         try:
             cluster = await call.backend.control.GetCluster(GetClusterRequest(), timeout=_CLUSTER_LIMIT)
             nodes = await call.backend.control.ListNodes(ListNodesRequest(), timeout=_CLUSTER_LIMIT)
@@ -69,8 +69,8 @@ async def info(call: Call) -> web.StreamResponse:
         states = [container.status(one) for one in await local_containers.all_of(call)]
     except grpc.aio.AioRpcError:
         # The worker is restarting.
-        states = ["running"] * told.containers_running
-    return answer(machine.info_of(told, swarm, states))
+        states = ["running"] * local_info.containers_running
+    return answer(machine.info_of(local_info, swarm, states))
 
 
 async def auth(call: Call) -> web.StreamResponse:
@@ -101,9 +101,9 @@ async def usage(call: Call) -> web.StreamResponse:
     if "container" in wanted:
         networks = await local_containers.networks(call)
         now = wall_time()
-        there = await local_containers.with_images(call, await local_containers.all_of(call))
+        existing = await local_containers.with_images(call, await local_containers.all_of(call))
         sizes = await local_containers.sizes(call)
-        shown["Containers"] = [container.listed(one, networks, now) | sizes(one) for one in there]
+        shown["Containers"] = [container.listed(one, networks, now) | sizes(one) for one in existing]
     if "volume" in wanted:
         volumes = (await agent.ListVolumes(ListVolumesRequest(sizes=True))).volumes
         shown["Volumes"] = [volume.shown(each, sizes=True) for each in volumes]

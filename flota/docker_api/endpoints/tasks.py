@@ -36,16 +36,16 @@ async def ls(call: Call) -> web.StreamResponse:
     for key in ("service", "node"):
         wanted.put(key, [await _id_of(call, key, word) for word in wanted.get(key)])
     filters = ListFilters(service_ids=wanted.get("service"), node_ids=wanted.get("node"))
-    there: Sequence[Task] = (await control.ListTasks(ListTasksRequest(filters=filters))).tasks
+    listed: Sequence[Task] = (await control.ListTasks(ListTasksRequest(filters=filters))).tasks
     services, nodes = {}, {}
     if "_up-to-date" in wanted:
         services = {each.id: each for each in (await control.ListServices(ListServicesRequest())).services}
         nodes = {each.id: each for each in (await control.ListNodes(ListNodesRequest())).nodes}
         if wanted.flag("_up-to-date"):
-            there = progress.with_readiness(there, services, nodes)
+            listed = progress.with_readiness(listed, services, nodes)
     candidates = (
         ServiceTask(task, progress.is_up_to_date(task, services.get(task.service_id), nodes.get(task.node_id)))
-        for task in there
+        for task in listed
     )
     tasks = [one.task for one in selection.select(selection.TASKS, wanted, candidates, ServiceTask(Task()))]
     networks = await _networks(call, tasks)

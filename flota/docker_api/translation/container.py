@@ -219,7 +219,9 @@ def log_attributes(task: Task) -> dict[str, str]:
     options = task.log_driver.options
     variables = dict(entry.split("=", 1) for entry in task.spec.container.env if "=" in entry)
     asked = (("labels", container_labels(task)), ("env", variables))
-    found = {key: there[key] for option, there in asked for key in options.get(option, "").split(",") if key in there}
+    found = {
+        key: values[key] for option, values in asked for key in options.get(option, "").split(",") if key in values
+    }
     return dict(sorted(found.items()))
 
 

@@ -79,8 +79,10 @@ def with_links(shown: Json, local: Local, names: Mapping[str, str]) -> Json:
     if plain is not None and (
         plain.links or (network_mode(local.task) == BRIDGE and not plain.task.spec.container.hosts)
     ):
-        there = [link for link in plain.links if link.container_id in names]
-        shown["HostConfig"]["Links"] = [f"/{names[link.container_id]}:/{own}/{link.alias}" for link in there] or None
+        live_links = [link for link in plain.links if link.container_id in names]
+        shown["HostConfig"]["Links"] = [
+            f"/{names[link.container_id]}:/{own}/{link.alias}" for link in live_links
+        ] or None
     return shown
 
 

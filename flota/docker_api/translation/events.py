@@ -63,22 +63,22 @@ def events_of(message: WatchMessage) -> Iterator[Event]:
     kind = message.object.WhichOneof("kind")
     if kind not in KINDS:
         return
-    thing: Any = getattr(message.object, kind)
+    obj: Any = getattr(message.object, kind)
     old: Any = getattr(message.old, kind) if message.HasField("old") else None
     action = _ACTIONS.get(message.kind)
-    if action is None or (kind == "config" and is_record(thing)):
+    if action is None or (kind == "config" and is_record(obj)):
         return
-    attributes = {"name": thing.description.hostname if kind == "node" else thing.spec.annotations.name}
+    attributes = {"name": obj.description.hostname if kind == "node" else obj.spec.annotations.name}
     if action == "update" and old is not None:
-        changed = _node_changes(old, thing) if kind == "node" else {}
-        changed |= _service_changes(old, thing) if kind == "service" else {}
-        if not changed and thing.spec == old.spec:
+        changed = _node_changes(old, obj) if kind == "node" else {}
+        changed |= _service_changes(old, obj) if kind == "service" else {}
+        if not changed and obj.spec == old.spec:
             # Docker has no event for other changes, such as assigned addresses or a renewed certificate.
             return
         attributes |= changed
     if kind == "network":
-        attributes["type"] = thing.spec.driver.name or "overlay"
-    yield Event(kind, action, thing.id, attributes)
+        attributes["type"] = obj.spec.driver.name or "overlay"
+    yield Event(kind, action, obj.id, attributes)
 
 
 def _pair(key: str, old: str, new: str) -> dict[str, str]:
@@ -109,17 +109,17 @@ def _service_changes(old: Service, new: Service) -> dict[str, str]:
     return changed | _pair("updatestate", status(old), status(new))
 
 
-def event_of(told: ContainerEvent) -> Event:
+def event_of(message: ContainerEvent) -> Event:
     """The event for a change of this node's containers, their networks, images or volumes."""
-    if told.HasField("thing"):
-        return Event(told.thing.kind, told.action, told.thing.id, dict(told.attributes), "local")
-    task = told.container.task
-    if told.HasField("network"):
-        spec = told.network.spec
+    if message.HasField("thing"):
+        return Event(message.thing.kind, message.action, message.thing.id, dict(message.attributes), "local")
+    task = message.container.task
+    if message.HasField("network"):
+        spec = message.network.spec
         about = {"container": container_id(task.id), "name": spec.annotations.name, "type": spec.driver.name}
-        return Event("network", told.action, told.network.id, about, "local")
+        return Event("network", message.action, message.network.id, about, "local")
     attributes = container_labels(task) | {"image": task.spec.container.image, "name": task_name(task)}
-    attributes |= dict(told.attributes)
-    if told.action == "die":
+    attributes |= dict(message.attributes)
+    if message.action == "die":
         attributes["exitCode"] = str(task.status.container.exit_code)
-    return Event("container", told.action, container_id(task.id), attributes, "local")
+    return Event("container", message.action, container_id(task.id), attributes, "local")

@@ -226,7 +226,7 @@ def host_config(task: Task, plain: PlainContainer | None) -> Json:
 
 def _by_its_spec(task: Task) -> Json:
     spec = task.spec.container
-    said = shown_host_config(ServiceSpec(task=task.spec)) | {
+    settings = shown_host_config(ServiceSpec(task=task.spec)) | {
         "NetworkMode": network_mode(task),
         "PortBindings": port_map(task.endpoint.ports) if not task.service_id else {},
         "Binds": _binds(spec.mounts) if not task.service_id else [],
@@ -246,8 +246,8 @@ def _by_its_spec(task: Task) -> Json:
         or next((each.tmpfs_size_bytes for each in spec.mounts if each.target == _SHM), 0),
     }
     if task.log_driver.name or task.log_driver.options:
-        said["LogConfig"] = {"Type": task.log_driver.name or "json-file", "Config": dict(task.log_driver.options)}
-    return {name: value for name, value in said.items() if value}
+        settings["LogConfig"] = {"Type": task.log_driver.name or "json-file", "Config": dict(task.log_driver.options)}
+    return {name: value for name, value in settings.items() if value}
 
 
 def _binds(mounts: Iterable[Mount]) -> list[str]:

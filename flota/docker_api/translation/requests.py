@@ -67,10 +67,10 @@ def named(given: Fields) -> types.Annotations:
 
 def _mode(given: Fields, spec: specs.ServiceSpec) -> None:
     names = ("Replicated", "Global", "ReplicatedJob", "GlobalJob")
-    there = [name for name in names if given.has(name)]
-    if len(there) > 1:
-        raise InvalidArgument.of(given.path, " and ".join(there), f"one of {', '.join(names)} is needed")
-    match there[0] if there else "Replicated":
+    present = [name for name in names if given.has(name)]
+    if len(present) > 1:
+        raise InvalidArgument.of(given.path, " and ".join(present), f"one of {', '.join(names)} is needed")
+    match present[0] if present else "Replicated":
         case "Replicated":
             spec.replicated.SetInParent()
             replicated = given.part("Replicated")

@@ -125,12 +125,12 @@ def tmpfs(target: str, options: str) -> Mount:
 
 def _option_words(given: Fields) -> list[str]:
     """Convert options such as [["exec"], ["uid", "1000"]] to mount(8) syntax: ["exec", "uid=1000"]."""
-    said = []
+    entries = []
     for one in given.items("Options"):
         if not isinstance(one, list) or not all(isinstance(word, str) for word in one) or len(one) not in (1, 2):
             raise InvalidArgument.of(given.at("Options"), one, "[KEY] or [KEY, VALUE] is needed")
-        said.append("=".join(one))
-    return said
+        entries.append("=".join(one))
+    return entries
 
 
 def _options(made: Mount, options: Iterable[str]) -> list[str]:

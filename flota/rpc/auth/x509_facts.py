@@ -51,10 +51,10 @@ def read_issuer(chain_pem: bytes) -> CertificateFacts:
     return read(chain_pem.partition(_END)[2])
 
 
-def is_issuer(root_pem: bytes, told: TlsInfo) -> bool:
+def is_issuer(root_pem: bytes, tls_info: TlsInfo) -> bool:
     """Whether the root has signed a node's certificate, according to the node's own report."""
     issuer = read(root_pem)
-    return (told.issuer_subject, told.issuer_public_key) == (issuer.subject_der, issuer.public_key_der)
+    return (tls_info.issuer_subject, tls_info.issuer_public_key) == (issuer.subject_der, issuer.public_key_der)
 
 
 def lifetime(certificate: x509.Certificate) -> tuple[datetime.datetime, datetime.datetime]:

@@ -21,13 +21,13 @@ def nanoseconds(message: Any, field: str) -> int | None:
     return nanoseconds_of(getattr(message, field)) if message.HasField(field) else None
 
 
-def head(thing: Any) -> Json:
+def head(obj: Any) -> Json:
     """The first fields of every stored object."""
     return {
-        "ID": thing.id,
-        "Version": {"Index": thing.meta.version.index},
-        "CreatedAt": time_of(thing.meta, "created_at"),
-        "UpdatedAt": time_of(thing.meta, "updated_at"),
+        "ID": obj.id,
+        "Version": {"Index": obj.meta.version.index},
+        "CreatedAt": time_of(obj.meta, "created_at"),
+        "UpdatedAt": time_of(obj.meta, "updated_at"),
     }
 
 

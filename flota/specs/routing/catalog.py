@@ -114,7 +114,9 @@ class Catalog:
         self._proxies: dict[str, tuple[str, bool]] = {}
 
     @classmethod
-    def of(cls, clusters: Iterable[Cluster], services: Iterable[Service], things: Iterable[Secret | Config]) -> Catalog:
+    def of(
+        cls, clusters: Iterable[Cluster], services: Iterable[Service], objects: Iterable[Secret | Config]
+    ) -> Catalog:
         """Build the catalog of a whole cluster."""
         catalog = cls()
         for cluster in clusters:
@@ -122,8 +124,8 @@ class Catalog:
         for service in services:
             catalog.set_service(service)
             catalog.set_reachable(service)
-        for thing in things:
-            catalog.set_thing(thing, removed=False)
+        for obj in objects:
+            catalog.set_thing(obj, removed=False)
         return catalog
 
     def set_cluster(self, cluster: Cluster) -> bool:
@@ -158,18 +160,18 @@ class Catalog:
         reachable = _Reachable(Source.of_service(service), aliases, hosts, is_offered, labelled)
         return _put(self._reachable, service.id, reachable)
 
-    def set_thing(self, thing: Secret | Config, removed: bool) -> bool:
+    def set_thing(self, obj: Secret | Config, removed: bool) -> bool:
         """Update a user list (a secret) or a middleware file (a config)."""
-        purpose = "" if removed else thing.spec.annotations.labels.get(PURPOSE)
-        source = Source.of(thing.id, thing.spec.annotations) if purpose else None
-        if isinstance(thing, Secret):
-            return _put(self._users, thing.id, source if purpose == USERS else None)
+        purpose = "" if removed else obj.spec.annotations.labels.get(PURPOSE)
+        source = Source.of(obj.id, obj.spec.annotations) if purpose else None
+        if isinstance(obj, Secret):
+            return _put(self._users, obj.id, source if purpose == USERS else None)
         defined = None
         if source is not None and purpose == MIDDLEWARES:
             # The file was validated when it got the label, unless the leader ran an earlier release.
             with suppress(SpecError):
-                defined = _Definitions(source, read_file(thing.spec.data).kinds, creation_order(thing.meta))
-        return _put(self._files, thing.id, defined)
+                defined = _Definitions(source, read_file(obj.spec.data).kinds, creation_order(obj.meta))
+        return _put(self._files, obj.id, defined)
 
     @property
     def proxy(self) -> str:
@@ -230,8 +232,8 @@ class Catalog:
 
     def users_secret(self, user: Source, name: str, scope: Scope) -> str:
         """Return the name of the secret that a middleware's usersFile refers to. Raises BadValue."""
-        there = (one for one in self._users.values() if scope.reaches("secret", name, one))
-        usable = {one.name for one in there if self._may_use(user, one)}
+        candidates = (one for one in self._users.values() if scope.reaches("secret", name, one))
+        usable = {one.name for one in candidates if self._may_use(user, one)}
         for candidate in (f"{scope.stack}_{name}", name):
             if candidate in usable:
                 return candidate
@@ -243,14 +245,14 @@ class Catalog:
 
     def service_called(self, user: Source, host: str, scope: Scope) -> Source | None:
         """Find the forward auth service addressed as NAME or tasks.NAME. Raises BadValue if several match."""
-        there = [one for one in self._reachable.values() if self._may_ask(user, host, scope, one)]
+        candidates = [one for one in self._reachable.values() if self._may_ask(user, host, scope, one)]
         name, stack = host.removeprefix("tasks."), scope.stack
-        found = [one for one in there if one.source.stack == stack and name in one.aliases] or [
-            one for one in there if one.source.name.lower() == name
+        found = [one for one in candidates if one.source.stack == stack and name in one.aliases] or [
+            one for one in candidates if one.source.name.lower() == name
         ]
         # Fall back to other stacks only if this stack has no service of that name, not even an unreachable one.
         if not found and f"{stack}_{name}".lower() not in self._names.values():
-            called = [one for one in there if name in one.aliases]
+            called = [one for one in candidates if name in one.aliases]
             # Prefer other services, but let a config outside any stack resolve to `user` itself: some login services
             # are protected by their own forward auth.
             found = [one for one in called if one.source.id != user.id] or ([] if stack else called)
@@ -260,10 +262,10 @@ class Catalog:
 
     def routes_at(self, user: Source, host: str, scope: Scope) -> list[tuple[Source, HttpRoute]]:
         """Return the routes for exactly this host, among the services that `user` may use for forward auth."""
-        there = (
+        candidates = (
             one for one in self._reachable.values() if host in one.routes and self._may_ask(user, host, scope, one)
         )
-        return [(one.source, route) for one in there for route in one.routes[host]]
+        return [(one.source, route) for one in candidates for route in one.routes[host]]
 
     def has_pages(self, user: Source, service_id: str, reference: str, scope: Scope) -> bool:
         """Whether an `errors` middleware's service `reference` resolves to `service_id`, and `scope` allows its use."""

@@ -35,10 +35,10 @@ class Request:
 
 def route_for(request: Request, routes: Iterable[HttpRoute]) -> HttpRoute | None:
     """Return the request's route, or None. Over HTTP, an HTTPS-only router matches last, in order to redirect."""
-    there = [one for one in routes if not one.auth_only and has_host(one.host, request.host)]
-    web = [one for one in there if one.protocol not in BY_SERVER_NAME]
+    candidates = [one for one in routes if not one.auth_only and has_host(one.host, request.host)]
+    web = [one for one in candidates if one.protocol not in BY_SERVER_NAME]
     if request.secure and not any(one.host == request.host and one.resolution.https for one in web):
-        by_name = [one for one in there if one.protocol in BY_SERVER_NAME and one.resolution.https]
+        by_name = [one for one in candidates if one.protocol in BY_SERVER_NAME and one.resolution.https]
         if by_name:
             return max(sorted(by_name, key=router_order), key=rank)
     own = [one for one in web if not one.HasField("router") and f"{request.path}/".startswith(_beginning(one))]

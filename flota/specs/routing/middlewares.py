@@ -51,14 +51,14 @@ def list_items(text: str) -> list[str]:
 class Options:
     """A middleware's options. Reading an option consumes it, so `left` holds the unread ones."""
 
-    def __init__(self, said: Mapping[str, str], behind_proxy: bool) -> None:
-        kinds = {key.partition(".")[0] for key in said}
+    def __init__(self, values: Mapping[str, str], behind_proxy: bool) -> None:
+        kinds = {key.partition(".")[0] for key in values}
         if len(kinds) != 1:
             raise BadValue(", ".join(sorted(kinds)), "a middleware has one type")
         self.kind = kinds.pop()
-        if said.get(self.kind, "").lower() not in ("", "true"):
-            raise BadValue(said[self.kind][:100], f"{self.kind} is switched off, so Traefik drops its routers")
-        self.left = {key.partition(".")[2]: value for key, value in said.items() if "." in key}
+        if values.get(self.kind, "").lower() not in ("", "true"):
+            raise BadValue(values[self.kind][:100], f"{self.kind} is switched off, so Traefik drops its routers")
+        self.left = {key.partition(".")[2]: value for key, value in values.items() if "." in key}
         self._behind_proxy = behind_proxy
 
     def text(self, key: str) -> str:
@@ -308,13 +308,13 @@ def _headers(options: Options) -> Iterator[RouteStep]:
 
 def _cors(options: Options, credentials: str) -> Iterator[RouteStep]:
     origins = options.items("accesscontrolalloworiginlist")
-    said = {
+    values = {
         "Access-Control-Allow-Methods": ",".join(options.items("accesscontrolallowmethods")),
         "Access-Control-Allow-Headers": ",".join(options.items("accesscontrolallowheaders")),
         "Access-Control-Allow-Credentials": credentials,
         "Access-Control-Max-Age": str(options.number("accesscontrolmaxage") or ""),
     }
-    headers = {name: value for name, value in said.items() if value}
+    headers = {name: value for name, value in values.items() if value}
     rules.check_headers("", "headers", headers)
     if not all(re.fullmatch(r"[\w.*:/\[\]-]{1,300}", origin, re.ASCII) for origin in origins):
         raise BadValue(", ".join(origins)[:100], "accessControlAllowOriginList needs origins")

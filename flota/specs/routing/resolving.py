@@ -172,16 +172,16 @@ class _Resolver:
         if self._result.https and self._route.protocol != HttpRoute.PROTOCOL_PASSTHROUGH:
             # Fail closed until the TLS options have been read successfully.
             self._result.tls = Resolution.TLS_CLOSED
-            inherited = {said["http.tls.options"] for said in entries if said.get("http.tls.options")}
+            inherited = {settings["http.tls.options"] for settings in entries if settings.get("http.tls.options")}
             for reference in [router.tls_options] if router.tls_options else sorted(inherited) or [""]:
                 self._tls_options(reference)
             self._result.tls = Resolution.TLS_MODERN if self._result.steps else Resolution.TLS_USUAL
         if router.closed:
             raise _Closed(router.closed)
         tls_steps = len(self._result.steps)
-        if self._result.http and any(key.startswith("http.redirections.") for said in entries for key in said):
+        if self._result.http and any(key.startswith("http.redirections.") for settings in entries for key in settings):
             self._result.steps.add(to_https=True)
-        first = [one for said in entries for one in said.get("http.middlewares", "").replace(",", " ").split()]
+        first = [one for settings in entries for one in settings.get("http.middlewares", "").replace(",", " ").split()]
         for reference in dict.fromkeys(first):
             self._middleware(reference, "", Scope(self._source.stack), 0)
         for reference in router.middlewares:
@@ -206,12 +206,12 @@ class _Resolver:
         ports: dict[str, int] = {}
         entries = []
         for name in router.entry_points or self._default_entry_points():
-            said = self._in_file("entry point", name) or {}
+            settings = self._in_file("entry point", name) or {}
             usual = ":80" if _HTTP.fullmatch(name) else ":443" if _HTTPS.fullmatch(name) else ""
             # An entry point bound to a single address is not public, so it does not match.
-            address = re.fullmatch(r"(?:0\.0\.0\.0|\[::\])?:(80|443)(?:/tcp)?", said.get("address", usual))
+            address = re.fullmatch(r"(?:0\.0\.0\.0|\[::\])?:(80|443)(?:/tcp)?", settings.get("address", usual))
             ports[name] = int(address[1]) if address else 0
-            entries += [said] if address else []
+            entries += [settings] if address else []
         others = ", ".join(name for name, port in ports.items() if not port)
         if not any(ports.values()):
             raise _Closed(f"its entry point {others} is not known as port 80 or 443")
@@ -247,8 +247,8 @@ class _Resolver:
             # An empty allow list denies every request.
             self._result.steps.add(name=reference).allow.SetInParent()
             return
-        name, _, said = reference.partition("@")
-        provider = said or provider
+        name, _, suffix = reference.partition("@")
+        provider = suffix or provider
         if provider == "file":
             found = self._catalog.in_file(self._source, self._kind, name)
         elif provider in ("", "docker", "swarm"):

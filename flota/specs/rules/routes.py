@@ -136,15 +136,15 @@ def _check_targets(route: HttpRoute, place: str) -> None:
 
 
 def _check_kind(route: HttpRoute, place: str) -> None:
-    said = {field.name for field, _ in route.ListFields()}
-    if "resolution" in said:
+    set_fields = {field.name for field, _ in route.ListFields()}
+    if "resolution" in set_fields:
         raise SpecError("resolution", f"route {place} has a resolution, which only managers make")
-    if route.auth_only and (other := said - {"auth_only", "allowed", "port", "maintenance", "access_log"}):
+    if route.auth_only and (other := set_fields - {"auth_only", "allowed", "port", "maintenance", "access_log"}):
         raise SpecError(min(other), f"route {place} takes no requests, so it cannot have {min(other)}")
     if route.protocol in BY_SERVER_NAME:
-        if not route.host and "router" not in said:
+        if not route.host and "router" not in set_fields:
             raise SpecError("host", f"route {place} is chosen by its TLS server name, so it needs a host")
-        if other := said - _OF_TCP:
+        if other := set_fields - _OF_TCP:
             raise SpecError(min(other), f"route {place} does not speak HTTP, so it cannot have {min(other)}")
     router = route.router
     if len(router.conditions) > MAX_CONDITIONS:
@@ -154,7 +154,7 @@ def _check_kind(route: HttpRoute, place: str) -> None:
         check_condition(condition)
     # Access rights are checked by path, so a router must not match requests outside the route's path.
     paths = (one.value.rstrip("/") for one in router.conditions if one.kind in _PATHS and not one.negated)
-    if "router" in said and route.path and route.path not in paths:
+    if "router" in set_fields and route.path and route.path not in paths:
         raise SpecError("path", f"the router of route {place} has no condition for that path")
     names = (router.name, router.tls_options, *router.entry_points, *router.middlewares)
     if len(names) > _MAX_NAMES or max(map(len, names)) > 200 or len(router.closed) > 1000:

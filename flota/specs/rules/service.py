@@ -264,15 +264,15 @@ def _check_host_address(text: str) -> None:
         raise SpecError.of("host_address", "host address", text, allowed)
 
 
-def _check_beside(port: PortConfig, there: PortConfig) -> None:
+def _check_beside(port: PortConfig, existing: PortConfig) -> None:
     """Check that two PROXY protocol ports can share a listener in the task (proxy_protocol.py).
 
     Ports share a listener if their target ports are equal modulo 4096.
     """
-    if there.target_port != port.target_port:
+    if existing.target_port != port.target_port:
         allowed = "with PROXY protocol, two of a service must not differ by a multiple of 4096"
         raise SpecError.of("target_port", "target port", port.target_port, allowed)
-    if there.proxy_protocol != port.proxy_protocol:
+    if existing.proxy_protocol != port.proxy_protocol:
         allowed = "with PROXY protocol, it has one version for all that publish it"
         raise SpecError.of("target_port", "target port", port.target_port, allowed)
 

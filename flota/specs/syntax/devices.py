@@ -60,16 +60,16 @@ def parse_gpus(text: str) -> int:
 
     In the long form, a value without a key is the count, and the count defaults to 1. Raises BadValue.
     """
-    said = {}
+    values = {}
     for field in split_fields(text) or [""]:
         key, equals, value = field.partition("=")
         if equals:
-            said[key] = value
-        elif "capabilities" not in said or key == "all" or key.lstrip("-").isdigit():
+            values[key] = value
+        elif "capabilities" not in values or key == "all" or key.lstrip("-").isdigit():
             # Other bare words belong to a list of capabilities whose quotes the shell has removed.
-            said["count"] = key
-    count = said.get("count", "1")
-    if "device" in said:
+            values["count"] = key
+    count = values.get("count", "1")
+    if "device" in values:
         raise BadValue(text, "a number or all is needed: the scheduler chooses which")
     if count in ("all", "-1"):
         return ALL_OF_NODE

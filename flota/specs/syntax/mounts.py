@@ -56,10 +56,10 @@ def parse_mount(text: str, folder: str = "", warn: Callable[[str], None] = lambd
     for field in split_fields(text):
         if (key := field.partition("=")[0]) != key.strip():
             warn(f"--mount {text!r}: the blanks around the key in {field!r} are ignored; Docker refuses them")
-    said = {}
+    values = {}
     for typed, value in read_pairs(text, _KEYS, _SWITCHES):
         key = _SYNONYMS.get(typed, typed)
-        said[key] = value.lower()
+        values[key] = value.lower()
         if key in ("volume-label", "volume-opt") and value.startswith("="):
             warn(f"--mount {text!r}: {key}={value} is ignored: it has no name")
         else:
@@ -69,11 +69,11 @@ def parse_mount(text: str, folder: str = "", warn: Callable[[str], None] = lambd
     for other in words(Mount.Type):
         if other != kind and other in prefixes:
             raise BadValue(text, f"{other}-… options do not fit type={kind}")
-    recursive = said.get("bind-recursive")
+    recursive = values.get("bind-recursive")
     if recursive == "readonly" and not mount.read_only:
         raise BadValue(text, "bind-recursive=readonly needs readonly, too")
     # With any other propagation, file systems that the node mounts there later would be writable.
-    if recursive == "readonly" and said.get("bind-propagation", "rprivate") not in ("rprivate", "private"):
+    if recursive == "readonly" and values.get("bind-propagation", "rprivate") not in ("rprivate", "private"):
         raise BadValue(text, "bind-recursive=readonly needs bind-propagation=rprivate")
     if folder and mount.type == Mount.TYPE_BIND and mount.source.startswith("."):
         mount.source = absolute(mount.source, folder)
@@ -119,13 +119,13 @@ def check_mount(mount: Mount, whole: object) -> None:
     try:
         check_form(mount)
     except SpecError as error:
-        said = {
+        values = {
             ABSOLUTE_TARGET: f"the target {mount.target!r} must be an absolute path in the container",
             ABSOLUTE_SOURCE: f"the source {mount.source!r} of a bind mount must be an absolute path",
         }
         # Name the invalid value, unless the quoted input already contains it.
         value = f"{error.value!r}: " if isinstance(error.value, str) and error.value not in str(whole) else ""
-        raise BadValue(whole, said.get(error.allowed, value + (error.allowed or str(error)))) from None
+        raise BadValue(whole, values.get(error.allowed, value + (error.allowed or str(error)))) from None
 
 
 def set_recursive(mount: Mount, word: str) -> None:

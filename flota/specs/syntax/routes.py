@@ -98,8 +98,8 @@ def parse_place(text: str, whole: object = None) -> HttpRoute:
     whole = text if whole is None else whole
     if text == AUTH_ONLY:
         return HttpRoute(auth_only=True, allowed=[LATCH])
-    scheme, there, _ = text.partition("://")
-    if there:
+    scheme, separator, _ = text.partition("://")
+    if separator:
         raise BadValue(whole, f"omit {scheme}://, as a route serves both http and https")
     host, slash, path = text.partition("/")
     if not text or "=" in host:

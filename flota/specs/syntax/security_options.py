@@ -37,7 +37,7 @@ def written(container: ContainerSpec) -> list[str]:
         f"seccomp={container.seccomp_profile}": container.seccomp_profile,
         f"apparmor={container.apparmor}": container.apparmor,
     }
-    return [text for text, said in words.items() if said]
+    return [text for text, is_set in words.items() if is_set]
 
 
 def security_options(texts: Iterable[str]) -> Security:

@@ -260,7 +260,9 @@ def _set_service(route: HttpRoute, reference: str, services: Sections) -> None:
         raise BadValue(scheme, f"the scheme is not one of {', '.join(_PROTOCOLS)}")
     route.protocol = _PROTOCOLS[scheme]
     switches = ("loadbalancer.sticky", "loadbalancer.sticky.cookie")
-    if any(key.startswith(switches[0]) and (key not in switches or is_true(said)) for key, said in options.items()):
+    if any(
+        key.startswith(switches[0]) and (key not in switches or is_true(setting)) for key, setting in options.items()
+    ):
         route.sticky_cookie = options.get("loadbalancer.sticky.cookie.name", _COOKIE)
 
 

@@ -69,8 +69,8 @@ class _Reader:
     def expect(self, kind: str) -> str:
         found, text = self._tokens.popleft() if self._tokens else ("end", "")
         if found != kind:
-            said = "it breaks off" if found == "end" else f"{text or found!r} is not understood there"
-            raise BadValue(self._rule, said)
+            reason = "it breaks off" if found == "end" else f"{text or found!r} is not understood there"
+            raise BadValue(self._rule, reason)
         return text
 
     def _takes(self, kind: str) -> bool:

@@ -244,8 +244,8 @@ def advise(acme: client.ClientV2, network: Network, ari_id: str) -> None:
     window, retry_after = None, 0.0
     if url := _advice_url(acme):
         try:
-            said = network.get(f"{url}/{ari_id}").json()["suggestedWindow"]
-            start, end = (datetime.datetime.fromisoformat(said[key]).timestamp() for key in ("start", "end"))
+            suggested = network.get(f"{url}/{ari_id}").json()["suggestedWindow"]
+            start, end = (datetime.datetime.fromisoformat(suggested[key]).timestamp() for key in ("start", "end"))
             window = (start, end) if start < end else None
         except (errors.Error, KeyError, TypeError, ValueError):
             if network.status in _BUSY:
@@ -287,8 +287,8 @@ def explained(error: Exception) -> str:
         return f"the ACME server cannot be reached: {reason}"
     if isinstance(error, requests.exceptions.RequestException | errors.ClientError):
         status = getattr(next(iter(error.args), None), "status_code", None)
-        said = f"status {status}" if status is not None else str(error)
-        return f"the server does not answer as one that speaks ACME: {said}"
+        detail = f"status {status}" if status is not None else str(error)
+        return f"the server does not answer as one that speaks ACME: {detail}"
     return f"{type(error).__name__}: {error}".removesuffix(": ")
 
 

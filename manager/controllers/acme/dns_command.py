@@ -25,12 +25,12 @@ def variables(text: str) -> dict[str, str]:
 
 async def run(command: str, action: str, record: str, value: str, environment: Mapping[str, str]) -> str:
     """Run the DNS command; return the reason for its failure, or an empty string on success."""
-    said = bytearray()
+    output = bytearray()
     try:
         async with programs.spawn(
             (command, action, record, value), timeout=LIMIT, stderr=programs.STDOUT, env=os.environ | environment
         ) as child:
-            await child.stdout.keep_tail(said)
+            await child.stdout.keep_tail(output)
             status = await child.wait()
     except TimeoutError:
         return f"the DNS command {command} {action} has not ended within {LIMIT:.0f} s"
@@ -38,5 +38,5 @@ async def run(command: str, action: str, record: str, value: str, environment: M
         return f"the DNS command {command} does not run on this manager: {error.strerror}"
     if not status:
         return ""
-    last = next((line for line in reversed(said.decode(errors="replace").splitlines()) if line.strip()), "")
+    last = next((line for line in reversed(output.decode(errors="replace").splitlines()) if line.strip()), "")
     return f"the DNS command {command} {action} ended with {status}: {last.strip()[:300] or 'no output'}"

@@ -218,9 +218,11 @@ class CertificateLoop:
             return None, self._obtain(due.host, view, settings)
         wakes = [] if due.wake_at is None else [due.wake_at]
         account = client_process.account_of(self._store, settings)
-        told = account.spec.annotations.labels.get(records.CONTACT) if account is not None else settings.contact
+        registered_contact = (
+            account.spec.annotations.labels.get(records.CONTACT) if account is not None else settings.contact
+        )
         # Skip the contact update while orders fail, since each order also attempts it.
-        if told != settings.contact and not failures.keys() - {_CONTACT}:
+        if registered_contact != settings.contact and not failures.keys() - {_CONTACT}:
             if _CONTACT not in failures or failures[_CONTACT].again_at <= now:
                 return None, self._update_contact(view, settings)
             wakes.append(failures[_CONTACT].again_at)

@@ -161,7 +161,7 @@ def successors(
 def fits(address: str, subnets: Iterable[str]) -> bool:
     """Whether one of the subnets contains the address. Nodes report subnets unchecked, so invalid ones are ignored."""
     own = _parsed(address)
-    return own is not None and any((there := _parsed(text)) and own.ip in there.network for text in subnets)
+    return own is not None and any((subnet := _parsed(text)) and own.ip in subnet.network for text in subnets)
 
 
 # Cached, because thousands of nodes share the same few subnets.

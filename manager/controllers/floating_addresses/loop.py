@@ -64,7 +64,7 @@ class FloatingAddresses(FloatingAddressesServicer):
         self._grants: Grants | None = None
         # The time of each node's last renewal request. It shows liveness even before the node has a session here.
         self._last_renewal: dict[str, float] = {}
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -89,7 +89,7 @@ class FloatingAddresses(FloatingAddressesServicer):
         for one in own:
             if one in request.released:
                 grants.release(one, now)
-                self._news.set()
+                self._changed.set()
         held = [one for one in own if grants.confirm(one, now)]
         if held:
             self._granted_at = now
@@ -99,7 +99,7 @@ class FloatingAddresses(FloatingAddressesServicer):
         while True:
             with suppress(WatchClosed), self._store.watch("node", "cluster", "service") as changes:
                 while True:
-                    self._news.set()
+                    self._changed.set()
                     await changes.next()
 
     async def _keep(self) -> None:
@@ -112,12 +112,12 @@ class FloatingAddresses(FloatingAddressesServicer):
                 self._term = leadership.led_term
                 self._grants = grants = Grants(max(self._granted_at, time() - leadership.leaderless_seconds))
                 while True:
-                    self._news.clear()
+                    self._changed.clear()
                     wake_at = await self._round(grants, time())
                     await asyncio.sleep(_BATCH_DELAY)
                     with suppress(TimeoutError):
                         async with asyncio.timeout_at(wake_at):
-                            await self._news.wait()
+                            await self._changed.wait()
             except (FlotaError, StoreError) as error:
                 # The commit's outcome is unknown, so later grants must start from fresh state.
                 self._grants = None

@@ -151,8 +151,8 @@ async def _exchange(child: programs.Child, request: ReadCommitRequest) -> ReadCo
         await cancel(reading_errors)
     if status == -signal.SIGKILL:
         raise git.GitError(PROGRAMS.explain_kill("the process that reads the commit"))
-    said = errors.decode(errors="replace").strip().rpartition("\n")[2]
-    raise git.GitError(f"the process that reads the commit ended with status {status}: {said[:300]}")
+    last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
+    raise git.GitError(f"the process that reads the commit ended with status {status}: {last_line[:300]}")
 
 
 @asynccontextmanager

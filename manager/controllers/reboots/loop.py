@@ -83,10 +83,10 @@ class Reboots(KeyedController[str]):
         return [_QUEUE]
 
     def _keys_of(self, event: Event) -> Iterator[str]:
-        thing, old = event.object, event.old
-        if isinstance(thing, Node) and (thing.reboot.phase or thing.description.reboot_required):
+        obj, old = event.object, event.old
+        if isinstance(obj, Node) and (obj.reboot.phase or obj.description.reboot_required):
             yield _QUEUE
-        if isinstance(thing, Cluster) and isinstance(old, Cluster) and thing.spec != old.spec:
+        if isinstance(obj, Cluster) and isinstance(old, Cluster) and obj.spec != old.spec:
             yield _QUEUE
 
     async def _reconcile(self, key: str) -> float | None:

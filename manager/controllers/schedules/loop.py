@@ -61,19 +61,19 @@ class Schedules(WatchLoop):
     def _on_events(self, events: Iterable[Event]) -> None:
         all_services = False
         for event in events:
-            thing, old = event.object, event.old
-            if isinstance(thing, Task):
-                is_news = is_terminal(thing) or not isinstance(old, Task) or old.desired_state != thing.desired_state
-                if thing.service_id in self._active and is_news:
-                    self._dirty[thing.service_id] = None
-            elif isinstance(thing, Service):
-                self._note_service(thing)
-                all_services |= is_swarm_cronjob(thing.spec)
-            elif isinstance(thing, Node):
-                if not isinstance(old, Node) or event.kind == StoreAction.KIND_REMOVE or is_news_for_tasks(old, thing):
+            obj, old = event.object, event.old
+            if isinstance(obj, Task):
+                is_news = is_terminal(obj) or not isinstance(old, Task) or old.desired_state != obj.desired_state
+                if obj.service_id in self._active and is_news:
+                    self._dirty[obj.service_id] = None
+            elif isinstance(obj, Service):
+                self._note_service(obj)
+                all_services |= is_swarm_cronjob(obj.spec)
+            elif isinstance(obj, Node):
+                if not isinstance(old, Node) or event.kind == StoreAction.KIND_REMOVE or is_news_for_tasks(old, obj):
                     self._dirty |= self._active
-            elif isinstance(thing, Cluster) and isinstance(old, Cluster):
-                all_services |= thing.feature_level != old.feature_level
+            elif isinstance(obj, Cluster) and isinstance(old, Cluster):
+                all_services |= obj.feature_level != old.feature_level
         for service in self._store.services if all_services else ():
             self._note_service(service)
 

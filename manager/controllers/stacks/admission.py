@@ -209,7 +209,7 @@ class Submission:
             for part in _in_batches(changes):
                 batch = StackBatch(id=self.op.new_id(), run_id=run.id, changes=part)
                 run.batch_ids.append(batch.id)
-                await commit(self.store, partial(Transaction.create, thing=batch))
+                await commit(self.store, partial(Transaction.create, obj=batch))
             if await self.op.commit(lambda tx: self._begin(tx, copy.deepcopy(run), state, note)):
                 return
         except Unavailable:

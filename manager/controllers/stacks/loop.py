@@ -56,9 +56,9 @@ class StackController(KeyedController[str]):
         await self._remove_expired()
         return None if self._next_expiry is None else self._next_expiry - self._clock.now()
 
-    def _has_expired(self, thing: Config | StackRun | StackBatch) -> bool:
-        """Whether `thing` has expired. If not, schedule the next cleanup for its expiry."""
-        at = seconds(thing.meta.updated_at) + KEEP_SECONDS
+    def _has_expired(self, obj: Config | StackRun | StackBatch) -> bool:
+        """Whether `obj` has expired. If not, schedule the next cleanup for its expiry."""
+        at = seconds(obj.meta.updated_at) + KEEP_SECONDS
         if at > self._clock.now():
             self._next_expiry = min(at, self._next_expiry or at)
             return False
@@ -94,9 +94,9 @@ class StackController(KeyedController[str]):
 
 
 def _matters(event: Event) -> bool:
-    thing, old = event.object, event.old
-    if isinstance(thing, Config):
-        return thing.spec.annotations.labels.get(RECORD) == REVISION
-    if isinstance(thing, Cluster):
-        return not isinstance(old, Cluster) or old.feature_level != thing.feature_level
-    return not isinstance(thing, StackRun) or old is None or thing.finished
+    obj, old = event.object, event.old
+    if isinstance(obj, Config):
+        return obj.spec.annotations.labels.get(RECORD) == REVISION
+    if isinstance(obj, Cluster):
+        return not isinstance(old, Cluster) or old.feature_level != obj.feature_level
+    return not isinstance(obj, StackRun) or old is None or obj.finished

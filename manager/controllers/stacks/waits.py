@@ -121,8 +121,8 @@ def _removed(id: str, name: str) -> Failure:
 
 
 def _concerns(service_ids: Container[str], event: Event) -> bool:
-    thing = event.object
-    return isinstance(thing, Node) or (thing.service_id if isinstance(thing, Task) else thing.id) in service_ids
+    obj = event.object
+    return isinstance(obj, Node) or (obj.service_id if isinstance(obj, Task) else obj.id) in service_ids
 
 
 async def until_retried(store: Store, run: StackRun) -> None:

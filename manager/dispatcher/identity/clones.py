@@ -43,18 +43,18 @@ class Machine(NamedTuple):
     hardware_id: str = ""
 
     @classmethod
-    def of(cls, told: NodeDescription | FormerMachine) -> "Machine":
+    def of(cls, description: NodeDescription | FormerMachine) -> "Machine":
         """Return the identity of the machine in a description."""
-        return cls(told.boot_id[:64], told.data_path_address[:64], told.hardware_id[:64])
+        return cls(description.boot_id[:64], description.data_path_address[:64], description.hardware_id[:64])
 
     def differs_from(self, other: "Machine") -> bool:
         """Whether `other` has a different boot id or address."""
         return _differ(self.boot_id, other.boot_id) or _differ(self.address, other.address)
 
 
-def note_machine(node: Node, told: NodeDescription, wall: float) -> None:
+def note_machine(node: Node, description: NodeDescription, wall: float) -> None:
     """Update the former machines of a node that is about to get this description."""
-    holder, successor = Machine.of(node.description), Machine.of(told)
+    holder, successor = Machine.of(node.description), Machine.of(description)
     if not successor.differs_from(holder):
         return
     formers = _formers(node, wall)
@@ -70,7 +70,7 @@ def note_machine(node: Node, told: NodeDescription, wall: float) -> None:
     # clock, so a confirmation counts as new if its value was not seen before, whatever its age.
     seen = dict.fromkeys(filter(None, [*node.former_confirmations, node.description.confirmed_at]))
     node.former_confirmations[:] = list(seen)[-_MAX_PER_NODE:]
-    if told.confirmed_at and told.confirmed_at not in seen:
+    if description.confirmed_at and description.confirmed_at not in seen:
         formers.clear()
     del node.former_machines[:]
     node.former_machines.extend(formers)
@@ -136,13 +136,13 @@ class Clones:
         rebooted = _differ(last.boot_id, claimant.boot_id)
         moved = _differ(last.address, claimant.address)
         claim = self._claim(node.id, claimant, live, now)
-        name, there = node_name(node), last.address or node.status.address
+        name, last_ip = node_name(node), last.address or node.status.address
         if live is not None and live.heartbeats >= claim.heartbeats + _PROOF:
             self.report(node.id, seen, now)
             # Drop the claim, so that a later claim needs new proof. A user may shut down the original to let the clone
             # take over.
             self._contest(node.id, now).claims.pop(claimant, None)
-            raise AlreadyExists(f"node {name} is running at {there}, and this machine has a copy of its disk")
+            raise AlreadyExists(f"node {name} is running at {last_ip}, and this machine has a copy of its disk")
         is_elsewhere = rebooted and (moved or _differ(node.status.address, seen))
         if live is not None:
             waits = is_elsewhere or not overdue
@@ -153,7 +153,7 @@ class Clones:
             waits = is_elsewhere and not is_down and now < claim.since + RETURN_WITHIN
         if waits:
             raise Unavailable(
-                f"node {name} may still be running at {there}: waiting to see whether it has moved here, or this "
+                f"node {name} may still be running at {last_ip}: waiting to see whether it has moved here, or this "
                 "machine is a clone of it"
             )
         self._hand_over(node.id, now)

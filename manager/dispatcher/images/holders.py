@@ -157,8 +157,8 @@ class ImageHolders:
     def is_lost(self, image_id: str, node_ids: Iterable[str]) -> bool:
         """Whether none of these nodes has the image. False until each of them has reported all its images."""
         for node_id in node_ids:
-            told = self._told.get(node_id)
-            if told is None or not told.port or len(told.images) >= MAX_IMAGES:
+            reported = self._told.get(node_id)
+            if reported is None or not reported.port or len(reported.images) >= MAX_IMAGES:
                 return False
             if node_id in self._by_id.get(image_id, ()):
                 return False
@@ -227,10 +227,12 @@ class ImageHolders:
     def _reachable(self, nodes: Iterable[str]) -> Iterator[Holder]:
         seen = set()
         for node_id in nodes:
-            told, host = self._told.get(node_id), self._address(node_id)
-            if told is not None and told.port and host and node_id not in seen:
+            reported, host = self._told.get(node_id), self._address(node_id)
+            if reported is not None and reported.port and host and node_id not in seen:
                 seen.add(node_id)
-                yield Holder(node_id=node_id, address=f"[{host}]:{told.port}" if ":" in host else f"{host}:{told.port}")
+                yield Holder(
+                    node_id=node_id, address=f"[{host}]:{reported.port}" if ":" in host else f"{host}:{reported.port}"
+                )
 
     def _names(self, image: HeldImage) -> Iterator[tuple[dict[str, dict[str, set[str]]], str]]:
         yield from ((self._by_name, name) for name in (*image.tags, *image.digests))

@@ -36,7 +36,7 @@ class UnreachableNodes:
         self._leader, self._here = leader, here
         self._idle_times = IdleTimes()
         self._unreachable: dict[str, float] = {}
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._polled = self._awake = time.monotonic()
 
     def poll(self, node_id: str, end_of_connection: str) -> None:
@@ -48,13 +48,13 @@ class UnreachableNodes:
         seconds = min(self._idle_times.seconds(end_of_connection), now - self._awake)
         if seconds >= _MIN_REPORTED_IDLE_TIME:
             self._unreachable[node_id] = seconds
-            self._news.set()
+            self._changed.set()
 
     async def run(self) -> None:
         """Runs until cancelled."""
         while True:
-            await self._news.wait()
-            self._news.clear()
+            await self._changed.wait()
+            self._changed.clear()
             unreachable, self._unreachable = self._unreachable, {}
             try:
                 await self._tell(unreachable)

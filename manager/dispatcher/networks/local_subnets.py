@@ -31,19 +31,19 @@ class OfferedSubnets:
         self._source = Source.of(next(iter(self._tables.clusters), None))
         self._ranges.clear()
         self._taken.clear()
-        things: tuple[Node | Network, ...] = (*self._tables.nodes, *self._tables.networks)
-        for thing in things:
-            self._set(thing.id, _ranges_of(thing))
+        objects: tuple[Node | Network, ...] = (*self._tables.nodes, *self._tables.networks)
+        for obj in objects:
+            self._set(obj.id, _ranges_of(obj))
             yield
         self._choose()
 
     def note(self, event: Event) -> bool:
         """Apply an event. Return whether `current` has changed."""
-        thing = event.object
-        if isinstance(thing, Node | Network):
-            is_news = self._set(thing.id, [] if event.kind == StoreAction.KIND_REMOVE else _ranges_of(thing))
+        obj = event.object
+        if isinstance(obj, Node | Network):
+            is_news = self._set(obj.id, [] if event.kind == StoreAction.KIND_REMOVE else _ranges_of(obj))
             return is_news and self._choose()
-        if isinstance(thing, Cluster) and (source := Source.of(thing)) != self._source:
+        if isinstance(obj, Cluster) and (source := Source.of(obj)) != self._source:
             self._source = source
             self._taken = Counter(source.span(one) for ranges in self._ranges.values() for one in ranges)
             return self._choose()
@@ -77,6 +77,6 @@ class OfferedSubnets:
         return self.current != before
 
 
-def _ranges_of(thing: Node | Network) -> list[IPv4Network]:
-    found = ranges_of(thing) if isinstance(thing, Node) else [*subnets_of(thing), *parsed(thing.retired.subnets)]
+def _ranges_of(obj: Node | Network) -> list[IPv4Network]:
+    found = ranges_of(obj) if isinstance(obj, Node) else [*subnets_of(obj), *parsed(obj.retired.subnets)]
     return [one for one in found if isinstance(one, IPv4Network)]

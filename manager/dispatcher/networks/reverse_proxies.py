@@ -40,12 +40,12 @@ class ReverseProxies:
         is_defining, is_asked = self.catalog.set_service(service), self.catalog.set_reachable(service)
         return (self.routed if is_defining else self._asking if is_asked else set()) - {service.id}
 
-    def add_routes(self, service: Service, told: NetworkService) -> None:
+    def add_routes(self, service: Service, entry: NetworkService) -> None:
         """Add the service's resolved routes to its entry for the ingress network."""
-        del told.routes[:]
-        told.routes.extend(resolve(service, self.catalog))
-        told.routed_ports[:] = sorted({backend_port(one) for one in told.routes if not one.maintenance} - {0})
-        for route in told.routes:
+        del entry.routes[:]
+        entry.routes.extend(resolve(service, self.catalog))
+        entry.routed_ports[:] = sorted({backend_port(one) for one in entry.routes if not one.maintenance} - {0})
+        for route in entry.routes:
             if is_misread(route):
                 # Workers of earlier releases would misread this route, so make them refuse all its clients. Later
                 # releases use the route's `resolution` instead.
@@ -53,8 +53,8 @@ class ReverseProxies:
             else:
                 # The route references nothing, so nodes derive the same resolution (route_order.resolution_of).
                 route.ClearField("resolution")
-        told.trusted_proxies.extend(self.catalog.trusted_proxies)
-        (self._asking.add if asks_a_service(told.routes) else self._asking.discard)(service.id)
+        entry.trusted_proxies.extend(self.catalog.trusted_proxies)
+        (self._asking.add if asks_a_service(entry.routes) else self._asking.discard)(service.id)
 
     def needs(self, node_id: str) -> list[Key]:
         """Return the keys that the node's reverse proxy currently needs."""
@@ -86,9 +86,9 @@ class ReverseProxies:
             self._open.remove(node.id)
         return True
 
-    def set_thing(self, key: Key, thing: Secret | Config, removed: bool) -> None:
+    def set_thing(self, key: Key, obj: Secret | Config, removed: bool) -> None:
         """Handle a secret or config that was created, relabelled or removed."""
-        is_needed = not removed and thing.spec.annotations.labels.get(PURPOSE) in SHOWN
+        is_needed = not removed and obj.spec.annotations.labels.get(PURPOSE) in SHOWN
         if is_needed and key not in self._needed:
             self._needed.add(key)
             self._give(self._open, (key,))
@@ -114,12 +114,12 @@ class ReverseProxies:
         else:
             self.routed.discard(service_id)
 
-    def _give(self, nodes: Collection[str], things: Collection[Key]) -> None:
+    def _give(self, nodes: Collection[str], objects: Collection[Key]) -> None:
         for node_id in sorted(nodes) if self.routed else ():
-            for key in sorted(things):
+            for key in sorted(objects):
                 self._hold(node_id, key)
 
-    def _take(self, nodes: Collection[str], things: Collection[Key]) -> None:
+    def _take(self, nodes: Collection[str], objects: Collection[Key]) -> None:
         for node_id in sorted(nodes) if self.routed else ():
-            for key in sorted(things):
+            for key in sorted(objects):
                 self._release(node_id, key)

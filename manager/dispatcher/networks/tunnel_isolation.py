@@ -12,9 +12,9 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
 
 def without_way(peer: NetworkPeer) -> NetworkPeer:
     """Return the peer as sent to an isolated node: without an endpoint, and excluded from name resolution."""
-    told = copy.deepcopy(peer)
-    told.vtep, told.ready, told.canary, told.starting = "", False, False, False
-    return told
+    result = copy.deepcopy(peer)
+    result.vtep, result.ready, result.canary, result.starting = "", False, False, False
+    return result
 
 
 class NodesApart:

@@ -53,7 +53,7 @@ class WanNodes:
     def set_node(self, node: Node, removed: bool) -> None:
         """Handle a node that was added, changed or removed."""
         was_active, old = bool(self._outside), self._nodes.get(node.id)
-        new = self._told(node) if not removed and _takes_part(node, self.policy) else None
+        new = self._wan_node_of(node) if not removed and _takes_part(node, self.policy) else None
         if new is None:
             self._nodes.pop(node.id, None)
         else:
@@ -82,7 +82,7 @@ class WanNodes:
             change.wan_node.relay = other == self._relay
             yield change
 
-    def _told(self, node: Node) -> WanNode:
+    def _wan_node_of(self, node: Node) -> WanNode:
         reach = node.description.reach
         return WanNode(
             id=node.id,
@@ -95,12 +95,12 @@ class WanNodes:
             required=self.policy == NodeTunnels.NODE_TUNNELS_REQUIRED,
         )
 
-    def _note_relays(self, node: Node, told: WanNode | None) -> None:
+    def _note_relays(self, node: Node, wan_node: WanNode | None) -> None:
         self._candidates.pop(node.id, None)
         self._complaints.subtract(self._unreached.pop(node.id, ()))
-        if told is None or node.status.state == NodeState.NODE_STATE_DOWN:
+        if wan_node is None or node.status.state == NodeState.NODE_STATE_DOWN:
             return
-        if told.open_address:
+        if wan_node.open_address:
             self._candidates[node.id] = node.HasField("manager_status")
         else:
             self._unreached[node.id] = tuple(set(node.description.reach.unreached))

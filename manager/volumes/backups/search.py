@@ -54,15 +54,15 @@ class BackupSearches(KeyedController[str]):
         return list(self._pending)
 
     def _keys_of(self, event: Event) -> list[str]:
-        thing, old = event.object, event.old
-        if isinstance(thing, BackupTarget):
+        obj, old = event.object, event.old
+        if isinstance(obj, BackupTarget):
             return self._all_keys()
-        if isinstance(thing, Task):
-            if not _is_pending(thing) or thing.id in self._pending or not len(self._store.backup_targets):
+        if isinstance(obj, Task):
+            if not _is_pending(obj) or obj.id in self._pending or not len(self._store.backup_targets):
                 return []
-            self._pending[thing.id] = None
-            return [thing.id]
-        if isinstance(thing, Node) and isinstance(old, Node) and is_ready(thing) and not is_ready(old):
+            self._pending[obj.id] = None
+            return [obj.id]
+        if isinstance(obj, Node) and isinstance(old, Node) and is_ready(obj) and not is_ready(old):
             return list(self._pending)
         return [id for id in self._pending if self._lacks_search(id)]
 

@@ -183,9 +183,9 @@ def same_set(series: Series, tables: ReadTables) -> list[Series]:
 def running_task(series: Series, tables: ReadTables) -> Task | None:
     """The task in which the plan's commands run."""
     tasks = tables.tasks.by("service", series.service.id) if series.service is not None else []
-    there = (task for task in tasks if task.node_id == series.node_id and _runs(task))
+    running = (task for task in tasks if task.node_id == series.node_id and _runs(task))
     # Prefer a replica, because a canary may be removed between the plan's before and after commands.
-    return min(mounting(series.volume, there), key=lambda task: not is_replica(task), default=None)
+    return min(mounting(series.volume, running), key=lambda task: not is_replica(task), default=None)
 
 
 def _runs(task: Task) -> bool:

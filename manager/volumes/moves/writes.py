@@ -248,7 +248,7 @@ def _tell_tasks(tx: Transaction, group: Group, text: str, now: float) -> None:
     """Add a note to the group's tasks for `service explain`."""
     for task in filter(None, (tx.tasks.get(one.id) for one in group.tasks if is_live(one))):
         if not any(one.text == text[: len(one.text)] for one in task.decisions[-1:]):
-            told = Task()
-            told.CopyFrom(task)
-            note(told, MOVE, text, now)
-            tx.update(told)
+            updated = Task()
+            updated.CopyFrom(task)
+            note(updated, MOVE, text, now)
+            tx.update(updated)

@@ -55,8 +55,10 @@ def reported(texts: Iterable[str]) -> list[str]:
 
 def ranges_of(node: Node) -> list[Range]:
     """Return a node's ranges plus its address, which behind NAT is on no interface. Older workers report no routes."""
-    told = node.description
-    return parsed((*told.address_ranges, *told.subnets, told.data_path_address, node.status.address))
+    description = node.description
+    return parsed(
+        (*description.address_ranges, *description.subnets, description.data_path_address, node.status.address)
+    )
 
 
 def first_free(pools: Iterable[Range], length: int, taken: Iterable[Range]) -> Range | None:

@@ -22,8 +22,8 @@ def vlan_of(name: str) -> tuple[str, int] | None:
 
 def reported(names: Collection[str]) -> list[str]:
     """Return the devices that a node reports to the managers."""
-    told = sorted(filter(_is_reported, names))
-    return told if len(told) <= MAX_DEVICES else []
+    reported = sorted(filter(_is_reported, names))
+    return reported if len(reported) <= MAX_DEVICES else []
 
 
 def has_device(devices: Collection[str], parent: str) -> bool:

@@ -90,7 +90,7 @@ def test_a_secret_without_data_blocks_the_services_that_use_it() -> None:
 
 def test_existing_objects_are_left_unchanged() -> None:
     made = planned(network={"back"}, config={"page"}, secret={"password"}, service={"db"})
-    assert [step.there for step in made.steps] == [True] * 4
+    assert [step.exists for step in made.steps] == [True] * 4
     assert made.blocked == []
 
 
@@ -124,7 +124,7 @@ def test_mirrors_and_insecure_registries_become_swarm_settings() -> None:
         "IndexConfigs": {"docker.io": {"Secure": True}, "plain.test:5000": {"Secure": False}},
     }
     made = plan(DockerSwarm(info={"RegistryConfig": config}), {"registry mirror": {"http://known.test:5000"}}, {})
-    assert [(step.name, step.spec, step.there) for step in made.steps] == [
+    assert [(step.name, step.spec, step.exists) for step in made.steps] == [
         ("https://mirror.test", ClusterSpec(registry_mirrors=["https://mirror.test"]), False),
         ("http://known.test:5000", None, True),
         ("old.test", None, False),

@@ -241,11 +241,11 @@ class _Attempts:
 
     async def failed(self, holder: Holder | None, error: BaseException) -> None:
         """Record a failure and wait before the next attempt. Raises NodesUnavailable after the timeout."""
-        said = error_from(error) if isinstance(error, grpc.aio.AioRpcError) else error
-        busy = isinstance(said, ResourceExhausted)
+        cause = error_from(error) if isinstance(error, grpc.aio.AioRpcError) else error
+        busy = isinstance(cause, ResourceExhausted)
         if asyncio.get_running_loop().time() - self._began > (_LONG_TIMEOUT if busy else _TIMEOUT):
             where = f"node {holder.node_id} ({holder.address}): " if holder is not None else ""
-            words = str(said) or f"no answer within {_ANSWER_LIMIT:g} s"
+            words = str(cause) or f"no answer within {_ANSWER_LIMIT:g} s"
             raise NodesUnavailable(f"image {self._id} is only on other nodes, which do not serve it: {where}{words}")
         if holder is not None:
             self.passed.add(holder.node_id)

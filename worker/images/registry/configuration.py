@@ -105,8 +105,8 @@ class Configuration:
             return [Endpoint(name.host, name.path, is_insecure(name.host, insecure))]
         length, rule = best
         if rule.blocked:
-            said = "registries.conf(5) on this machine blocks it"
-            raise RegistryBlocked(f"{name.familiar} is not pulled: {said}", said)
+            reason = "registries.conf(5) on this machine blocks it"
+            raise RegistryBlocked(f"{name.familiar} is not pulled: {reason}", reason)
         unwanted = "tag-only" if name.digest else "digest-only"
         places = [one for one in rule.mirrors if one.which != unwanted] + [rule.place]
         found = []
@@ -188,10 +188,10 @@ def _rules(document: Mapping[str, Any]) -> list[_Rule]:
 
 
 def _place(entry: Mapping[str, Any], which: str = "all") -> _Place:
-    said = _text(entry, "pull-from-mirror") or which
-    if said not in _WHICH:
-        raise ValueError(f"invalid pull-from-mirror {said!r}: {', '.join(_WHICH)} are allowed")
-    return _Place(_text(entry, "location").rstrip("/"), _flag(entry, "insecure"), said)
+    setting = _text(entry, "pull-from-mirror") or which
+    if setting not in _WHICH:
+        raise ValueError(f"invalid pull-from-mirror {setting!r}: {', '.join(_WHICH)} are allowed")
+    return _Place(_text(entry, "location").rstrip("/"), _flag(entry, "insecure"), setting)
 
 
 def _tables(document: Mapping[str, Any], key: str) -> list[Mapping[str, Any]]:

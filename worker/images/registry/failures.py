@@ -52,34 +52,34 @@ class Failures:
         self._is_pull = not doing
         self._doing = doing or f"pulling {image} from"
 
-    def refusal(self, said: str) -> PullRefused:
+    def refusal(self, reason: str) -> PullRefused:
         """Return the error for denied access to the image."""
         # Docker Hub and GHCR answer for a missing repository as for a private one.
         doubt = "the image may not exist, or may need " if self._is_pull else ""
-        message = f"registry {self._host} refuses {self._image}: {said} ({doubt}{_LOGIN_HINT})"
-        return PullRefused(message, said)
+        message = f"registry {self._host} refuses {self._image}: {reason} ({doubt}{_LOGIN_HINT})"
+        return PullRefused(message, reason)
 
-    def other(self, said: str) -> RegistryUnavailable:
+    def other(self, reason: str) -> RegistryUnavailable:
         """Return the error for a failing registry or an invalid response."""
-        return RegistryUnavailable(self._failed(said))
+        return RegistryUnavailable(self._failed(reason))
 
-    def broken(self, said: str) -> TemporaryFailure:
+    def broken(self, reason: str) -> TemporaryFailure:
         """Return the error for an interrupted transfer."""
-        return TemporaryFailure(self._failed(said))
+        return TemporaryFailure(self._failed(reason))
 
     def answer(self, status: int, body: bytes, *, wait: float = 0.0, manifest: bool = False) -> FlotaError:
         """The error for an HTTP status that is not a success."""
-        code, said = _said(status, body)
+        code, reason = _parse_error(status, body)
         if status == 429 or code == "toomanyrequests":
             again = f" (try again in {wait:.0f} s)" if wait else ""
-            return TooManyRequests(self._failed(f"{said}{again}"), wait=wait)
+            return TooManyRequests(self._failed(f"{reason}{again}"), wait=wait)
         if status in (401, 403):
-            return self.refusal(said)
+            return self.refusal(reason)
         if manifest and (status == 404 or code in _NOT_THERE):
             return ImageNotFound(f"no such image: {self._image} (registry {self._host} has none of that name)")
-        if status in _TRANSIENT and _FULL not in said:
-            return TemporaryFailure(self._failed(said), wait=wait)
-        return self.other(said)
+        if status in _TRANSIENT and _FULL not in reason:
+            return TemporaryFailure(self._failed(reason), wait=wait)
+        return self.other(reason)
 
     def connection_error(
         self, error: OSError | http.client.HTTPException | ConnectionFailed, timeout_factor: float = 1
@@ -96,8 +96,8 @@ class Failures:
             return self.broken("the connection ended too early")
         if isinstance(error, ssl.SSLError):
             if error.reason in _NO_TLS:
-                said = "it speaks plain HTTP, which is only trusted if `swarm update --insecure-registry` names it"
-                return self.other(said)
+                reason = "it speaks plain HTTP, which is only trusted if `swarm update --insecure-registry` names it"
+                return self.other(reason)
             return self.other(f"TLS with it fails: {error.reason or error}")
         if isinstance(error, http.client.RemoteDisconnected):
             return self.broken("the connection ended too early")
@@ -105,14 +105,16 @@ class Failures:
             return self.broken((os.strerror(error.errno) if error.errno else str(error)).lower())
         return self.broken(f"its response is not valid HTTP ({error!r})"[:_LONGEST])
 
-    def _certificate(self, said: str) -> str:
-        return f"its certificate is not trusted: {said} (is its authority in /etc/docker/certs.d/{self._host}/ca.crt?)"
+    def _certificate(self, reason: str) -> str:
+        return (
+            f"its certificate is not trusted: {reason} (is its authority in /etc/docker/certs.d/{self._host}/ca.crt?)"
+        )
 
-    def _failed(self, said: str) -> str:
-        return f"{self._doing} registry {self._host} failed: {said}"
+    def _failed(self, reason: str) -> str:
+        return f"{self._doing} registry {self._host} failed: {reason}"
 
 
-def _said(status: int, body: bytes) -> tuple[str, str]:
+def _parse_error(status: int, body: bytes) -> tuple[str, str]:
     """The error code, and a text for users, from the JSON of a registry or of a gateway in front of it."""
     with suppress(ValueError):
         document = from_json(body)

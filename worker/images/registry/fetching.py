@@ -67,10 +67,10 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
                 await _read(transport, digest, size, part, note)
             if part.digest == digest:
                 return
-            said = f"layer {digest} is damaged: the received data has the digest {part.digest}"
+            message = f"layer {digest} is damaged: the received data has the digest {part.digest}"
             await part.empty()
             if not mixed or restarted:
-                raise BadImage(said)
+                raise BadImage(message)
             mixed, restarted = False, True
             note(0, "The partial download is damaged, restarting")
         except (TemporaryFailure, RegistryUnreachable) as error:

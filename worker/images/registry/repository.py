@@ -172,7 +172,7 @@ class Repository:
 
     async def _first(self, ask: Callable[[Transport], Awaitable[T]]) -> T:
         """The result of the first endpoint that succeeds; if all fail, the registry's own error is raised."""
-        said: FlotaError | None = None
+        failure: FlotaError | None = None
         # Try the last successful endpoint first, so that all parts of an image come from the same endpoint.
         for endpoint in sorted(self._endpoints, key=lambda one: one != self._chosen):
             try:
@@ -180,13 +180,13 @@ class Repository:
             except FlotaError as error:
                 if endpoint is not self._endpoints[-1] and not isinstance(error, ImageNotFound):
                     _log.warning("a mirror fails", mirror=endpoint.host, reason=str(error))
-                if said is None or endpoint is self._endpoints[-1]:
-                    said = error
+                if failure is None or endpoint is self._endpoints[-1]:
+                    failure = error
             else:
                 self._chosen = endpoint
                 return found
-        assert said is not None
-        raise said
+        assert failure is not None
+        raise failure
 
     async def _ask_endpoint(self, endpoint: Endpoint, ask: Callable[[Transport], Awaitable[T]]) -> T:
         """Ask with the credentials, and then without: token servers refuse a stale login even for a public image."""

@@ -154,23 +154,23 @@ class Transport:
         """
         base = await self._opened()
         url = path if "://" in path else f"{base}/v2/{self._endpoint.path}/{path}"
-        said = b""
+        error_body = b""
         for _ in range(_MAX_ANSWERS):
             used = {origin: await one.value() for origin, one in list(self._authorizations.items())}
             async with self._following(method, url, headers, body, used, timeout_factor) as answer:
                 if answer.status == 401:
-                    said, origin = await self._refusal(answer), _origin(urlsplit(answer.url))
+                    error_body, origin = await self._refusal(answer), _origin(urlsplit(answer.url))
                     asked = challenges.parse(answer.headers("WWW-Authenticate"))
                     if asked and await (await self._authorization(origin)).answer(asked, used.get(origin, "")):
                         continue
-                    raise self.failures.answer(401, said)
+                    raise self.failures.answer(401, error_body)
                 if answer.status >= 400 and answer.status not in also:
-                    said, wait = await self._refusal(answer), _wait(answer)
+                    error_body, wait = await self._refusal(answer), _wait(answer)
                     manifest = method == "GET" and path.startswith("manifests/")
-                    raise self.failures.answer(answer.status, said, wait=wait, manifest=manifest)
+                    raise self.failures.answer(answer.status, error_body, wait=wait, manifest=manifest)
                 yield answer
                 return
-        raise self.failures.answer(401, said)
+        raise self.failures.answer(401, error_body)
 
     async def check(self) -> None:
         """Check that the registry grants access at all. Raises PullRefused, RegistryUnavailable."""
@@ -232,8 +232,8 @@ class Transport:
         with suppress(FlotaError):
             async with self._following("GET", f"{self._base}/v2/", {}, None, {}) as answer:
                 await self._refusal(answer)
-                there = urlsplit(answer.url)
-                return _origin(there) == origin and there.path.rstrip("/").endswith("/v2")
+                answer_url = urlsplit(answer.url)
+                return _origin(answer_url) == origin and answer_url.path.rstrip("/").endswith("/v2")
         return False
 
     @asynccontextmanager
@@ -292,16 +292,16 @@ class Transport:
 
     async def _refusal(self, answer: Answer) -> bytes:
         """The body of an error response."""
-        said = bytearray()
+        error_body = bytearray()
 
         def take(part: bytes) -> bool:
             # Read a short body to its end, so that the connection can be reused.
-            said.extend(part)
-            return len(said) < _MAX_REFUSAL
+            error_body.extend(part)
+            return len(error_body) < _MAX_REFUSAL
 
         with suppress(FlotaError):
             await answer.into(take)
-        return bytes(said)
+        return bytes(error_body)
 
     async def _ask_for_token(
         self, realm: str, parameters: Mapping[str, str], headers: Mapping[str, str], posted: bool

@@ -68,7 +68,7 @@ class Source:
         self.order = order
         self.spool = spool
         self.ended = ended
-        self.news = True
+        self.has_unread = True
         # Whether the log is complete and the collector has received all of it.
         self.arrived = False
         self.watched = ExitStack()
@@ -79,7 +79,7 @@ class Source:
         """Rewind to the last saved position."""
         self.spool.close()
         self.spool = Spool(self.spool.path, self.spool.memory)
-        self.news = True
+        self.has_unread = True
 
     def close(self) -> None:
         """Stop watching and reading the log."""
@@ -129,7 +129,7 @@ class Destination:
                     self._remember(source)
                 if not read:
                     await self.woken.wait()
-                elif not any(source.news for source in self.sources.values()):
+                elif not any(source.has_unread for source in self.sources.values()):
                     # Pause, so that the lines of low-volume logs are batched.
                     await self._pause(_GATHERED)
         finally:
@@ -140,7 +140,7 @@ class Destination:
         """Read one batch. Stacks take turns, and so do the logs of each stack."""
         read: list[tuple[Source, list[Line]]] = []
         size = 0
-        waiting = [(name, source) for name, source in self.sources.items() if source.news]
+        waiting = [(name, source) for name, source in self.sources.items() if source.has_unread]
         waiting.sort(key=lambda entry: self._last_turn.get(entry[1].order.owner, 0))
         self._last_turn = {one.order.owner: self._last_turn.get(one.order.owner, 0) for one in self.sources.values()}
         for name, source in round_robin(waiting, lambda entry: entry[1].order.owner):
@@ -154,7 +154,7 @@ class Destination:
         return read
 
     def _lines(self, source: Source, most: int) -> list[Line]:
-        """Read about `most` bytes from one log. Clears `source.news` at the current end of the log."""
+        """Read about `most` bytes from one log. Clears `source.has_unread` at the current end of the log."""
         lines: list[Line] = []
         while most > 0:
             ended = source.ended
@@ -164,7 +164,7 @@ class Destination:
                 _log.warning("cannot read a log for its collector", log=str(source.spool.path), error=str(error))
                 more = None
             if more is None:
-                source.news = False
+                source.has_unread = False
                 break
             lines += more
             most -= sum(len(line.text) for line in more)

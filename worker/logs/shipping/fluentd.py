@@ -29,8 +29,8 @@ class Fluentd:
     def __init__(self, order: Order) -> None:
         address = log_drivers.fluentd_address(order.options)
         self._wire = Stream(address, trusted("", "", "") if address.scheme == "tls" else None)
-        self._acknowledges = _said(order, "fluentd-request-ack")
-        self._precise = _said(order, "fluentd-sub-second-precision")
+        self._acknowledges = _is_enabled(order, "fluentd-request-ack")
+        self._precise = _is_enabled(order, "fluentd-sub-second-precision")
         # The last batch, and how many of its parts the collector has acknowledged.
         self._asked: object = None
         self._taken = 0
@@ -75,7 +75,7 @@ async def _until(reader: asyncio.StreamReader, chunk: bytes) -> None:
             raise ConnectionResetError("the collector did not acknowledge the lines")
 
 
-def _said(order: Order, option: str) -> bool:
+def _is_enabled(order: Order, option: str) -> bool:
     return log_drivers.switch(option, order.options.get(option, ""))
 
 

@@ -130,12 +130,12 @@ def order_of(
     )
 
 
-def _chosen(options: Mapping[str, str], option: str, there: Mapping[str, str]) -> dict[str, str]:
-    """Return the entries of `there` that `option` lists by name, or that its "-regex" option matches."""
-    named = [name for name in options.get(option, "").split(",") if name in there]
+def _chosen(options: Mapping[str, str], option: str, values: Mapping[str, str]) -> dict[str, str]:
+    """Return the entries of `values` that `option` lists by name, or that its "-regex" option matches."""
+    named = [name for name in options.get(option, "").split(",") if name in values]
     if pattern := options.get(f"{option}-regex"):
-        named += [name for name in there if re.search(pattern, name)]
-    return {name: there[name] for name in named}
+        named += [name for name in values if re.search(pattern, name)]
+    return {name: values[name] for name in named}
 
 
 def _loki_labels(

@@ -66,12 +66,12 @@ class Loki:
             raise OSError(str(error)) from None
         if answer.status < 300:
             return
-        said = f"{answer.status}: {answer.data[:_SHOWN].decode(errors='replace').strip()}"
+        reason = f"{answer.status}: {answer.data[:_SHOWN].decode(errors='replace').strip()}"
         if 400 <= answer.status < 500 and answer.status not in (401, 403, 404, _TOO_MANY):
             # A retry would be rejected too: the lines are too old or too long.
-            _log.warning("Loki rejected some lines", url=self._url, answer=said)
+            _log.warning("Loki rejected some lines", url=self._url, answer=reason)
             return
-        raise OSError(f"Loki answers {said}")
+        raise OSError(f"Loki answers {reason}")
 
 
 def _value(line: Line) -> list[str]:

@@ -90,15 +90,15 @@ class Spool(LogFile):
             self._was_finished = place["finished"]
 
     def _open(self) -> None:
-        there = self._later()
+        later_files = self._later()
         begin = 0
         if self._head:
-            known = [index for index, (_, path) in enumerate(there) if _begins(path, self._head)]
+            known = [index for index, (_, path) in enumerate(later_files) if _begins(path, self._head)]
             if known:
-                there, begin = there[known[0] :], self._offset
-            elif there and not self._was_finished:
+                later_files, begin = later_files[known[0] :], self._offset
+            elif later_files and not self._was_finished:
                 self.lost = True
-        for number, path in there:
+        for number, path in later_files:
             if self._take(number, path, begin):
                 return
             # The file has just been removed, so read the next one from its beginning.

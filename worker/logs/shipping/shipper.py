@@ -205,7 +205,7 @@ class _ShippingLoop:
         """Record that the container will write nothing more."""
         if known := self._sources.get(container_id):
             source, destination = known
-            source.ended = source.news = True
+            source.ended = source.has_unread = True
             destination.woken.set()
 
     def detach(self, container_id: str, log: Path) -> None:
@@ -237,7 +237,7 @@ class _ShippingLoop:
 
     def _watch(self, source: Source, destination: Destination) -> None:
         def wake() -> None:
-            source.news = True
+            source.has_unread = True
             destination.woken.set()
 
         if self._listens:

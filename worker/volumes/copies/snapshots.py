@@ -57,9 +57,9 @@ class Snapshot:
 
     async def answer(self) -> dict[str, Any]:
         """Raises Unavailable."""
-        if not (said := await self.helper.answer()):
+        if not (reply := await self.helper.answer()):
             raise Unavailable("the process that copies the volume has ended")
-        return said
+        return reply
 
     async def close(self) -> None:
         """Stop the helper, and wait until it can no longer write files or freeze containers."""

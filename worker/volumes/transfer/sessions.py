@@ -64,9 +64,9 @@ class Sender:
         Serial 0 means that the source is changing, so the result is inconsistent. For `settle`, see Differ.changes.
         """
         await self._helper.send({"epoch": epoch, "serial": serial, "settle": settle})
-        while said := await self._helper.answer():
-            yield PassProgress(**said)
-            if said.get("done"):
+        while reply := await self._helper.answer():
+            yield PassProgress(**reply)
+            if reply.get("done"):
                 return
         raise Unavailable("the transfer has ended")
 
@@ -92,10 +92,10 @@ class Receiver:
 
     async def messages(self) -> AsyncIterator[ReceiveVolumeMessage]:
         """Yield the listening address, and then each stored state until the sender disconnects. Raises Unavailable."""
-        while said := await self.helper.answer():
-            if "port" in said:
-                self._peer.port = said["port"]
-            yield ReceiveVolumeMessage(peer=self._peer) if "port" in said else ReceiveVolumeMessage(**said)
+        while reply := await self.helper.answer():
+            if "port" in reply:
+                self._peer.port = reply["port"]
+            yield ReceiveVolumeMessage(peer=self._peer) if "port" in reply else ReceiveVolumeMessage(**reply)
 
 
 @asynccontextmanager

@@ -65,7 +65,7 @@ async def test_registry_credentials_are_not_shown(cluster: ControlPlane) -> None
 
 async def test_a_long_list_is_complete_and_does_not_block_the_event_loop(cluster: ControlPlane, tmp_path: Path) -> None:
     tasks = [Task(id=f"t{number:04}", slot=number, desired_state=RUNNING) for number in range(5000)]
-    await cluster.store.batch([partial(Transaction.create, thing=task) for task in tasks])
+    await cluster.store.batch([partial(Transaction.create, obj=task) for task in tasks])
     server = local_server(tmp_path / "socket")
     add_ControlServicer_to_server(cluster.control, server)
     await server.start()

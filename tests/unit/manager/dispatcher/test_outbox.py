@@ -55,7 +55,7 @@ class Bench:
 
         with self.store.watch() as changes:
             for thing in things:
-                await self.store.update(partial(Transaction.create, thing=thing))
+                await self.store.update(partial(Transaction.create, obj=thing))
             self.assignments.note(changes.drain())
 
 

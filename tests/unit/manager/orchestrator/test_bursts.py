@@ -135,7 +135,7 @@ async def test_a_new_leader_sends_full_assignments_to_only_a_few_workers_at_a_ti
     store, rounds = Store(), Rounds(monkeypatch)
     LocalProposer(store)
     names = [f"n{number}" for number in range(50)]
-    await store.batch([partial(Transaction.create, thing=Node(id=name)) for name in names])
+    await store.batch([partial(Transaction.create, obj=Node(id=name)) for name in names])
     rounds.count(Assignments, "complete")
     term = Term(store, SystemClock(), Random(1), list, lambda: b"", "m1")
     running = [asyncio.create_task(work) for work in (rounds.run(), term.run())]
@@ -161,7 +161,7 @@ async def test_a_deposed_leader_closes_its_sessions_in_batches(
     store, rounds = Store(), Rounds(monkeypatch)
     LocalProposer(store)
     names = [f"n{number}" for number in range(200)]
-    await store.batch([partial(Transaction.create, thing=Node(id=name)) for name in names])
+    await store.batch([partial(Transaction.create, obj=Node(id=name)) for name in names])
     term = Term(store, SystemClock(), Random(1), list, lambda: b"", "m1")
     sessions = [term.open_session(Caller(Kind.CALLER_WORKER, name), SessionRequest()) for name in names]
     rounds.count(Session, "end")
