@@ -29,7 +29,7 @@ class Watcher:
 
     def __init__(self, hub: "WatchHub", words: frozenset[str]) -> None:
         self._hub = hub
-        self._words = words
+        self.words = words
         self._waiting: deque[list[Event] | PackedEvents] = deque()
         self._wakeup: asyncio.Future[None] | None = None
         self._closed = False
@@ -63,7 +63,9 @@ class Watcher:
 
     def drain(self) -> list[Event]:
         """Return the pending events of all transactions, without waiting."""
-        return [event for batch in self.take() for event in batch()]
+        events = [event for batch in self._waiting for event in _unpacked(batch)]
+        self._waiting.clear()
+        return events
 
     def take(self) -> list[Callable[[], list[Event]]]:
         """Like `drain`, but return one lazy function per transaction, since unpacking a long backlog is expensive."""
@@ -83,12 +85,12 @@ class Watcher:
 
     def offer(self, events: list[Event] | PackedEvents) -> None:
         """Called by the hub with the events of one transaction."""
-        if not self._words:
+        if not self.words:
             mine = events
         elif isinstance(events, PackedEvents):
-            mine = events.of(self._words)
+            mine = events.of(self.words)
         else:
-            mine = [event for event in events if event.word in self._words]
+            mine = [event for event in events if event.word in self.words]
         if mine:
             self._waiting.append(mine)
             self._wake()
@@ -178,8 +180,10 @@ class WatchHub:
             self._kept -= len(packed)
             self._complete_since = packed.index
             self._packer.forget(packed.events)
+        words = {event.word for event in events}
         for watcher in self._watchers:
-            watcher.offer(events)
+            if not watcher.words or not words.isdisjoint(watcher.words):
+                watcher.offer(events)
 
     def reset(self, index: int) -> None:
         """Drop all events and close all watchers, because the store was replaced by a snapshot at `index`."""

@@ -61,6 +61,9 @@ class Copies(KeyedController[_Key]):
         # The groups that the last poll found, and the ids of their homes.
         self._groups: dict[Hashable, plan.Group] = {}
         self._copied: set[str] = set()
+        # The store's index at the last poll, and each group's holders at that index.
+        self._polled_index: int | None = None
+        self._holders: dict[Hashable, list[Node]] = {}
         self._rounds: dict[Hashable, Rounds] = {}
         # By group: when this leader first saw the group's home as lost, and why automatic promotion was refused.
         self._lost_since: dict[Hashable, float] = {}
@@ -84,6 +87,7 @@ class Copies(KeyedController[_Key]):
             await asyncio.gather(*(one.stop() for one in rounds.values()))
 
     def _all_keys(self) -> list[_Key]:
+        self._polled_index = None
         return [_POLL]
 
     def _keys_of(self, event: Event) -> list[_Key]:
@@ -114,7 +118,9 @@ class Copies(KeyedController[_Key]):
         return None
 
     def _poll(self) -> float | None:
-        self._groups = {group.key: group for group in self.groups()}
+        if self._polled_index != self._store.index:
+            self._polled_index, self._holders = self._store.index, {}
+            self._groups = {group.key: group for group in self.groups()}
         for group_key in self._rounds | self._groups:
             self.enqueue((_Job.REPLICATE, group_key))
         self._copied = {home.id for group in self._groups.values() for home in group.homes}
@@ -134,7 +140,7 @@ class Copies(KeyedController[_Key]):
             if any(home.id in ids for other in self._rounds.values() for home in other.group.homes):
                 return
             rounds = self._rounds[group.key] = Rounds(self._store, self._clock, self._nodes, group)
-        holders = plan.copy_holders(group, self._store, now, rounds.failing)
+        holders = self._holders_of(group, now, rounds.failing)
         await rounds.follow(group, holders if self._promoted.isdisjoint(home.id for home in group.homes) else [])
         if self._is_failover_due(group):
             self.enqueue((_Job.FAIL_OVER, group.key))
@@ -149,6 +155,14 @@ class Copies(KeyedController[_Key]):
             text = f"its home is lost, and no copy is promoted: {refusal}"
         if any(home.copy_trouble != text for home in group.homes):
             await self._store.update(partial(plan.set_problem, group=group, text=text))
+
+    def _holders_of(self, group: plan.Group, now: float, failing: set[str]) -> list[Node]:
+        """Return `plan.copy_holders`, which changes only with the store while no holder is failing or away."""
+        if failing or self._polled_index != self._store.index:
+            return plan.copy_holders(group, self._store, now, failing)
+        if group.key not in self._holders or not all(map(plan.is_ready, self._holders[group.key])):
+            self._holders[group.key] = plan.copy_holders(group, self._store, now)
+        return self._holders[group.key]
 
     def _is_failover_due(self, group: plan.Group) -> bool:
         """Whether a lost home has had a full lease period to return.

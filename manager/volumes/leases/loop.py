@@ -56,16 +56,16 @@ class WriterLeases(WriterLeasesServicer):
         asked = dict.fromkeys(task_ids)
         # A quorum confirms that this manager still leads, so no later leader has started to time the leases.
         await self._store.catch_up()
-        # The node's other leases must not wait for a disk. The write goes on, and the node asks again.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(deadlines.FIRST_LEASE_TIMEOUT):
-                await self._acquire(self._own(node_id, asked))
+        await self._acquire(self._own(node_id, asked))
         grants, now = self._current(), asyncio.get_running_loop().time()
         return [task.id for task in self._own(node_id, asked) if grants.grant(task, self._store, now)]
 
     async def _acquire(self, tasks: list[Task]) -> None:
-        new = [task for task in tasks if not task.holds_lease and rules.is_free_for(task, self._store)]
-        await self._store.batch(partial(rules.acquire, task_id=task.id) for task in new)
+        if new := [task for task in tasks if not task.holds_lease and rules.is_free_for(task, self._store)]:
+            # The node's other leases must not wait for a disk. The write goes on, and the node asks again.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(deadlines.FIRST_LEASE_TIMEOUT):
+                    await self._store.batch(partial(rules.acquire, task_id=task.id) for task in new)
 
     def _own(self, node_id: str, task_ids: Iterable[str]) -> list[Task]:
         return [task for task in map(self._store.tasks.get, task_ids) if task is not None and task.node_id == node_id]
@@ -102,8 +102,8 @@ class WriterLeases(WriterLeasesServicer):
                 await self._end(task)
 
     async def _until_any(self) -> None:
-        with suppress(WatchClosed), self._store.watch("task") as changes:
-            while not self._store.tasks.by("lease", ANY_LEASE):
+        while not self._store.tasks.count("lease", ANY_LEASE):
+            with suppress(WatchClosed), self._store.watch("task") as changes:
                 await changes.next()
 
     async def _end(self, task: Task) -> None:
