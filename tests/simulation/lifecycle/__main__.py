@@ -4,18 +4,14 @@ python -m tests.simulation.lifecycle 0 20000
 python -m tests.simulation.lifecycle 'create slow --publish; scale 3'
 """
 
-import gc
-import logging
-import os
 import sys
 import traceback
 from collections import defaultdict
 
-import structlog
-
 from tests.simulation.lifecycle.commands import play
 from tests.simulation.lifecycle.guarantees import violations
 from tests.simulation.lifecycle.histories import History, generate, parse, shrink
+from tests.simulation.seed_runs import prepare_process
 
 # The number of failing seeds that are shrunk for each check.
 _EXAMPLES = 1
@@ -55,12 +51,7 @@ def show(history: History) -> bool:
 
 
 if __name__ == "__main__":
-    if sys.flags.hash_randomization:
-        # The order of a set of ids may decide a tie, and a seed must give the same result in every process.
-        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
-    gc.freeze()
-    gc.set_threshold(100_000)
+    prepare_process()
     match sys.argv[1:]:
         case [first, end]:
             sys.exit(not check_seeds(range(int(first), int(end))))
