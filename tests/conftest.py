@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from flota.manager.raft import disk_reserve
+from flota.v1.enums import settle_enums
 from tests import needs, suites
 from tests.examples import EXPLORED
 from tests.runner import summary
@@ -102,6 +103,7 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
+        settle_enums()
         gc.freeze()
 
 

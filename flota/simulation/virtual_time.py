@@ -27,8 +27,9 @@ class _NoWait(selectors.SelectSelector):
         self.now = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if timeout == 0 and len(self.get_map()) == 1:
-            # Only the loop's own wake-up socket is registered, and the loop is awake.
+        if timeout is not None and len(self.get_map()) == 1:
+            # Only the loop's own wake-up socket is registered, and the loop does not sleep.
+            self.now += timeout
             return []
         ready = super().select(0)
         if not ready:

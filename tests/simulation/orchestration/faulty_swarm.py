@@ -52,9 +52,14 @@ class FaultySwarm(World):
 
         with patch.multiple(controller, wall_time=wall_time, wall_time_ns=lambda: int(wall_time() * 1e9)):
             async with super().alive(nodes, cpus, memory):
-                self.spawn(self.promises.watch())
+                self._checker = self.spawn(self.promises.watch())
                 await asyncio.sleep(1)
                 yield self
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the simulation is being cancelled, so that `spawn` would fail."""
+        return self._checker.done() or bool(self._checker.cancelling())
 
     def spawn(self, work: Coroutine) -> asyncio.Task:
         """Start a background task that is cancelled when the simulation ends."""

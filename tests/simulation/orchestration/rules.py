@@ -54,6 +54,8 @@ class Rules:
         self._breaking: dict[tuple[str, str], float] = {}
         # By node id: the node and its tasks at the last check. A write replaces an object in the store.
         self._checked: dict[str, list[Node | Task]] = {}
+        # By id: each service and task at the last check, with its addresses as (network id, address).
+        self._addresses: dict[str, tuple[Service | Task, list[tuple[str, str]]]] = {}
 
     def check(self) -> None:
         """Check all invariants. Raises BrokenRule."""
@@ -172,17 +174,22 @@ class Rules:
 
     def _check_addresses(self) -> None:
         seen: dict[tuple[str, str], str] = {}
-        for service in self._world.store.services:
-            for vip in service.endpoint.virtual_ips:
-                seen[vip.network_id, vip.address] = service.id
-        for task in self._world.store.tasks:
-            if is_terminal(task):
-                continue
-            for attachment in task.networks:
-                for address in attachment.addresses:
-                    other = seen.setdefault((attachment.network_id, address), task.id)
-                    if other != task.id:
-                        raise self._broken(f"{address} belongs to {other} and {task.id}")
+        for owner in (*self._world.store.services, *self._world.store.tasks):
+            id = owner.id
+            checked, addresses = self._addresses.get(id, (None, []))
+            if checked is not owner:
+                addresses = _addresses_of(owner)
+                self._addresses[id] = owner, addresses
+            for address in addresses:
+                if (other := seen.setdefault(address, id)) != id:
+                    raise self._broken(f"{address[1]} belongs to {other} and {id}")
+
+
+def _addresses_of(owner: Service | Task) -> list[tuple[str, str]]:
+    if isinstance(owner, Service):
+        return [(vip.network_id, vip.address) for vip in owner.endpoint.virtual_ips]
+    attachments = () if is_terminal(owner) else owner.networks
+    return [(attachment.network_id, address) for attachment in attachments for address in attachment.addresses]
 
 
 def _starts_first(service: Service) -> bool:

@@ -24,6 +24,7 @@ from tests.simulation.volumes.stories import begin_move
 
 _MOUNTS = {"plain": "", "copied": "copies=2,every=15s"}
 _BURSTS, _ACTIONS_PER_BURST = 6, 4
+_ACTIONS = ("update", "add_secret", "reschedule", "back_up", "move", "change_leader", "change_volume", *["restore"] * 2)
 
 
 class World(disasters.World):
@@ -71,9 +72,7 @@ class User:
     def __init__(self, world):
         self.world, self.rng, self.record = world, world.rng, world.promises
 
-    async def spend_month(self, with_jobs, bursts=_BURSTS):
-        actions = [self.update, self.add_secret, self.reschedule, self.back_up, self.move, self.change_leader]
-        actions += [self.change_volume, self.restore, self.restore]
+    async def spend_month(self, with_jobs, bursts=_BURSTS, actions=_ACTIONS):
         for name, mount in _MOUNTS.items():
             self.record.branches[name].append(Branch(name, []))
             await self.world.deploy_database(name, mount, "schedule=@hourly,keep-last=3")
@@ -84,7 +83,7 @@ class User:
             self.world.clock.offset += self.rng.uniform(0.5, 1.5) * 30 * DAY / _BURSTS
             for _ in range(_ACTIONS_PER_BURST):
                 await asyncio.sleep(self.rng.choice([1, 1, 5, 15, 70]))
-                await self.rng.choice(actions)(self.rng.choice(list(_MOUNTS)))
+                await getattr(self, self.rng.choice(actions))(self.rng.choice(list(_MOUNTS)))
 
     async def pass_midnight(self):
         """Return while jobs are active or have just completed."""

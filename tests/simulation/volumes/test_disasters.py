@@ -21,6 +21,7 @@ SERVICES = {
     "copied": {"mount": "copies=2,every=8s", "plan": ""},
     "both": {"mount": "copies=2,every=8s"},
 }
+KINDS = ("lose_node", "unmount_disk", "unmount_data", "roll_back", "new_swarm", "move")
 _MAX_REMEDIES = 25
 
 
@@ -28,11 +29,10 @@ class Disasters:
     def __init__(self, world):
         self.world, self.rng = world, world.rng
 
-    async def strike(self):
-        kinds = [self.lose_node, self.unmount_disk, self.unmount_data, self.roll_back, self.new_swarm, self.move]
+    async def strike(self, kinds):
         name = self.rng.choice(list(SERVICES))
         await asyncio.sleep(self.rng.uniform(10, 30))
-        await self.rng.choice(kinds)(name, self.world.home_of(name))
+        await getattr(self, self.rng.choice(kinds))(name, self.world.home_of(name))
         await self.recover()
 
     async def lose_node(self, name, machine):
@@ -105,7 +105,7 @@ class Disasters:
             self.world.start_leader()
 
 
-async def storm(seed, disasters=5):
+async def storm(seed, kinds=KINDS, disasters=5):
     async with World(seed).alive(3) as world:
         world.ledger.latency, world.ledger.fails = (0.001, 0.1), 0.02
         for name, settings in SERVICES.items():
@@ -114,34 +114,38 @@ async def storm(seed, disasters=5):
         faults = Disasters(world)
         world.spawn(faults.change_leaders())
         for _ in range(disasters):
-            await faults.strike()
+            await faults.strike(kinds)
         await asyncio.sleep(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_no_task_starts_on_less_data_than_flota_knows_of(seed):
     run(storm(seed))
 
 
-# Name → the first seed to try, and the patches.
+# Name → the disaster that shows the bug, and the patches.
 BUGS = {
-    "DoesNotSearchBackups": (13, [(homes, "backup_searches", lambda *_: ())]),
-    "IgnoresForgottenCopies": (10, [(forgotten_copies, "holders", lambda *_: [])]),
-    "IgnoresMarks": (0, [(storage_markers, "fault", lambda _: "")]),
-    "IgnoresLineage": (42, [(lineages, "difference", lambda *_: ""), (identities, "difference", lambda *_: "")]),
+    "DoesNotSearchBackups": ("lose_node", [(homes, "backup_searches", lambda *_: ())]),
+    "IgnoresForgottenCopies": ("lose_node", [(forgotten_copies, "holders", lambda *_: [])]),
+    "IgnoresMarks": ("unmount_data", [(storage_markers, "fault", lambda _: "")]),
+    "IgnoresLineage": (
+        "roll_back",
+        [(lineages, "difference", lambda *_: ""), (identities, "difference", lambda *_: "")],
+    ),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_storm_finds_the_bug(bug, monkeypatch):
-    first, replacements = BUGS[bug]
+    kind, replacements = BUGS[bug]
     for replacement in replacements:
         monkeypatch.setattr(*replacement)
-    for seed in range(first, first + 80):
+    for seed in range(40):
         found = ""
         try:
-            run(storm(seed))
+            run(storm(seed, [kind]))
         except* BrokenRule as errors:
             found = str(errors.exceptions[0])
         except* AssertionError:

@@ -165,6 +165,7 @@ async def month(seed, only_plans=False, **options):
         return losses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_each_service_gets_the_newest_data_that_was_in_use_or_the_plan_asks(seed):
     losses = run(month(seed))
@@ -185,17 +186,21 @@ BUGS = {
     "IgnoresSurvivors": (0, "older data", [(Catalog, "survivors")]),
     "ForgetsRestores": (1, "given up", [(in_place, "_request_backups"), (inventory, "_trace")]),
 }
+# The user's actions, for a bug that most other actions would hide by causing a backup.
+ACTIONS = {"ServicesAreNoChange": ["update"], "IgnoresLaterBackups": ["change_volume"], "ForgetsRestores": ["restore"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_month_finds_the_bug(bug, monkeypatch):
     first, words, functions = BUGS[bug]
     for owner, name in functions:
         monkeypatch.setattr(owner, name, _nothing)
+    options = {"actions": ACTIONS[bug]} if bug in ACTIONS else {}
     for seed in range(first, first + 20):
         found = ""
         try:
-            run(month(seed, bursts=0) if bug == "RepeatsRuns" else month(seed, only_plans=True))
+            run(month(seed, bursts=0) if bug == "RepeatsRuns" else month(seed, only_plans=True, **options))
         except* BrokenRule as errors:
             found = str(errors.exceptions[0])
         if words in found:

@@ -30,7 +30,7 @@ from flota.manager.volumes.moves import nodes as move_nodes
 from flota.manager.volumes.moves.loop import Moves
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.specs.volumes.free_space import Size
-from flota.worker.runtime import network_shares
+from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.volumes import copy_store, space
 from flota.worker.volumes.calls import all_described
@@ -224,7 +224,7 @@ class Calls(NodeCalls):
         if all(one.id != node_id for one in self._world.machines):
             raise Unavailable("the node is not in the swarm")
         machine, loop = self._world.machine(node_id), asyncio.get_running_loop()
-        if not machine.is_reachable:
+        if not machine.is_reachable or self._world.has_ended:
             await asyncio.sleep(self._world.rng.uniform(0, _BROKEN_AFTER))
             raise Unavailable("the node cannot be reached")
         serving, answers = machine.serve(method, requests)
@@ -272,6 +272,9 @@ class World(FaultySwarm):
                 *((module, "sessions", sessions) for module in (copy_store, round_calls, transfer_calls)),
                 (asyncio, "to_thread", _at_once),
                 (network_shares, "call", lambda key, function: _at_once(function)),
+                # Simulated machines mount nothing, and the host's mount table is long while labs run.
+                (mounts, "below", lambda directory: []),
+                (mounts, "is_mounted", lambda path: False),
                 (os, "fsync", lambda descriptor: None),
                 (system, "sync_file_system", lambda descriptor: None),
                 (space, "room", lambda place: Size(1 << 40, 1 << 40)),
