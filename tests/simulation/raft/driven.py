@@ -33,12 +33,13 @@ from tests.simulation.raft.members import PIECE, State, Watched, Wire
 from tests.simulation.raft.mistakes import MISTAKES
 from tests.simulation.raft.power import Disks
 from tests.simulation.raft.storm import Storm
-from tests.simulation.raft.threads import Loop, Thread
+from tests.simulation.raft.threads import InlineExecutor, Loop, Thread
 
 STORM, CALM = 10.0, 12.0
 CLIENTS = 4
 CONFIG = RaftConfig(snapshot_entries=25, keep_entries=5)
 LEASING = RaftConfig(snapshot_entries=25, keep_entries=5, lease=0.4)
+_METRICS = RaftMetrics(CollectorRegistry())
 
 
 class DrivenWorld:
@@ -156,7 +157,7 @@ class DrivenWorld:
             node = await Watched.open(
                 self.directory / name, node_id=name, address=name, state_machine=state, transport=wire,  # type: ignore[arg-type]
                 join=join, config=self._config, random=Random(self.random.getrandbits(32)),
-                metrics=RaftMetrics(CollectorRegistry()), **options,
+                metrics=_METRICS, **options,
             )  # fmt: skip
         except FlotaError:
             self._up.discard(name)
@@ -260,6 +261,7 @@ def live(world: DrivenWorld, story: Callable[[], Coroutine[Any, Any, None]], pat
             patch.setattr(f"flota.manager.raft.{module}.SystemRandom", lambda: world.random)
         patch.setattr("flota.manager.raft.log_writer.BlockingThread", Thread)
         patch.setattr("flota.manager.raft.snapshotter.ThreadPoolExecutor", Thread)
+        patch.setattr("flota.manager.raft.storage.ThreadPoolExecutor", lambda _: InlineExecutor())
         world.disks.take_over(patch)
         runner.run(story())
 

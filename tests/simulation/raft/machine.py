@@ -7,6 +7,7 @@ The interrupted write is then complete, absent, or torn at a random byte.
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -113,8 +114,8 @@ class Machine:
         self.busy = self.snapshotting = False
         self.writing: Callable[[], None] | None = None
         # The file sizes at the last sync. `unsynced` is for seeded bugs that skip the sync.
-        self.synced: dict[Path, int] = {}
-        self.unsynced: dict[Path, int] | None = None
+        self.synced: dict[str, int] = {}
+        self.unsynced: dict[str, int] | None = None
         self.up = True
         self.life += 1
         self.world.trace(f"{self.id} starts in term {self.core.term}, log {log.first_index}…{log.last_index}")
@@ -310,7 +311,7 @@ class Machine:
         self.storage.save_snapshot(meta, [data], KEEP_SNAPSHOTS)
         # A snapshot is synced separately from other writes.
         newest = self.storage.snapshots.paths()[-1]
-        self.synced[newest] = newest.stat().st_size
+        self.synced[str(newest)] = newest.stat().st_size
         if meta.index <= log.snapshot.index:
             return
         log.took_snapshot(meta)
@@ -323,7 +324,7 @@ class Machine:
 
     def _write(self, write: Callable[[], None], done: Callable[[], None]) -> None:
         """Write now; after a delay the write is durable and `done` is called."""
-        before = self.synced = self._sizes()
+        before = self.synced = _sizes(self.directory)
         write()
         if getattr(self.core, "skips_the_sync", False):
             # The kernel flushes it eventually, and nothing waits for the disk.
@@ -341,13 +342,10 @@ class Machine:
 
         self._later(self.world.disk_delay(self.id), finished)
 
-    def _sizes(self) -> dict[Path, int]:
-        return {path: path.stat().st_size for path in self.directory.rglob("*") if path.is_file()}
-
-    def _tear(self, before: dict[Path, int]) -> None:
+    def _tear(self, before: dict[str, int]) -> None:
         random = self.world.random
-        for path in sorted(path for path in self.directory.rglob("*") if path.is_file()):
-            old, new = before.get(path, 0), path.stat().st_size
+        for name, new in sorted(_sizes(self.directory).items()):
+            path, old = Path(name), before.get(name, 0)
             if new <= old or random.random() < 0.3:
                 continue
             if path.suffix == ".snap":
@@ -371,3 +369,10 @@ class Machine:
     @property
     def leads(self) -> bool:
         return self.up and self.core.role is Role.LEADER
+
+
+def _sizes(directory: os.PathLike[str]) -> dict[str, int]:
+    sizes: dict[str, int] = {}
+    for entry in os.scandir(directory):
+        sizes |= _sizes(entry) if entry.is_dir() else {entry.path: entry.stat().st_size}
+    return sizes

@@ -14,7 +14,6 @@ import json
 import os
 import shutil
 import sys
-import tempfile
 from contextlib import suppress
 from pathlib import Path
 
@@ -28,13 +27,14 @@ from flota.rpc.errors import FlotaError
 from flota.v1.raft_pb2 import Entry
 from tests.simulation.raft.driven import DrivenWorld, live
 from tests.simulation.raft.machine import Registers
+from tests.simulation.raft.seeds import directory_in_memory
 
 STEPS, CALM = 10, 40.0
 
 
 class _NoInvariants:
     def __getattr__(self, name):
-        return lambda *arguments: None
+        return vars(self).setdefault(name, lambda *arguments: None)
 
 
 class RestoredWorld(DrivenWorld):
@@ -49,6 +49,7 @@ class RestoredWorld(DrivenWorld):
         self._numbers = itertools.count()
         self._rejoining = {}
         self._read_only = set()
+        self._snapshots = {}
 
     def born(self, node):
         return 1
@@ -86,21 +87,24 @@ class RestoredWorld(DrivenWorld):
     def snapshot(self, *names):
         self.trace(f"snapshots of {names}")
         for name in names:
-            _copy(self.directory / name, self.directory / f"snapshot-{name}")
+            self._snapshots[name] = _read_tree(self.directory / name)
 
     async def restore(self, *names):
         self.trace(f"{names} are restored")
         for name in names:
             await self.crash(name)
-            _copy(self.directory / f"snapshot-{name}", self.directory / name)
+            _write_tree(self.directory / name, self._snapshots[name])
             self.disks.sync_tree(self.directory / name)
         if not self.follows_manual:
-            self.rows &= self.rows_on_disks(only_committed=True)
+            self.rows = self.rows_on_disks(only_committed=True)
 
     def rows_on_disks(self, only_committed=False):
-        rows = set()
-        for log in sorted(self.directory.glob("m*/**/log")):
-            _copy(log.parent, self.directory / "inspected")
+        """Those of `rows` that are on a disk."""
+        missing = set(self.rows)
+        for log in self.directory.glob("m*/**/log"):
+            if not missing:
+                break
+            _write_tree(self.directory / "inspected", _read_tree(log.parent))
             (self.directory / "inspected/successor.json").unlink(missing_ok=True)
             storage, loaded = Storage.open(self.directory / "inspected")
             state = Registers()
@@ -110,8 +114,8 @@ class RestoredWorld(DrivenWorld):
                 counts = entry.index <= loaded.hard_state.commit or not only_committed
                 if counts and entry.type == Entry.TYPE_NORMAL and entry.data:
                     state.apply(entry.data)
-            rows |= set(state.values)
-        return rows
+            missing -= set(state.values)
+        return self.rows - missing
 
     async def converges(self):
         """End all faults, and return whether all managers become voters of one leader, with its rows."""
@@ -211,9 +215,20 @@ class RestoredWorld(DrivenWorld):
         assert await self.converges(), "the forced cluster does not converge"
 
 
-def _copy(source, target):
-    shutil.rmtree(target, ignore_errors=True)
-    shutil.copytree(source, target)
+def _read_tree(directory):
+    return {
+        entry.name: _read_tree(entry) if entry.is_dir() else Path(entry).read_bytes() for entry in os.scandir(directory)
+    }
+
+
+def _write_tree(directory, tree):
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir()
+    for name, content in tree.items():
+        if isinstance(content, dict):
+            _write_tree(directory / name, content)
+        else:
+            (directory / name).write_bytes(content)
 
 
 def run_restores(seed, directory, story=RestoredWorld.run):
@@ -230,10 +245,12 @@ def run_restores(seed, directory, story=RestoredWorld.run):
 
 
 def main(first, end=None):
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    structlog.configure(processors=[], logger_factory=structlog.ReturnLoggerFactory())
     failed = rejoined = forced = 0
     for seed in range(first, end or first + 1):
-        with tempfile.TemporaryDirectory() as directory:
+        if seed > first and seed % 100 == 0:
+            print(f"at seed {seed}: {failed} failed", flush=True)
+        with directory_in_memory() as directory:
             try:
                 world = run_restores(seed, Path(directory))
             except AssertionError as error:

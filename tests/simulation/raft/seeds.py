@@ -1,7 +1,6 @@
 """Runs seeds and reports their failures."""
 
 import os
-import shutil
 import tempfile
 from pathlib import Path
 from unittest.mock import patch
@@ -12,6 +11,11 @@ from tests.simulation.raft.world import World
 
 # Syncs are real system calls, and their cost is irrelevant here.
 _MEMORY = Path("/dev/shm")
+
+
+def directory_in_memory() -> tempfile.TemporaryDirectory[str]:
+    """A temporary directory, on a disk only if the machine has no shared memory."""
+    return tempfile.TemporaryDirectory(prefix="flota-raft-", dir=_MEMORY if os.access(_MEMORY, os.W_OK) else None)
 
 
 def size_of(seed: int) -> int:
@@ -28,9 +32,8 @@ def core_class(bug: str = "") -> type[Raft]:
 @patch("flota.manager.raft.disk_reserve._MAX_BYTES", 64 << 10)
 def run_seed(seed: int, bug: str = "") -> World:
     """Run one seed. Raises an AssertionError that ends with the command to replay it."""
-    where = _MEMORY if os.access(_MEMORY, os.W_OK) else None
-    directory = Path(tempfile.mkdtemp(prefix="flota-raft-", dir=where))
-    world = World(seed, size_of(seed), directory, core_class(bug))
+    directory = directory_in_memory()
+    world = World(seed, size_of(seed), Path(directory.name), core_class(bug))
     try:
         world.run()
     except Exception as error:
@@ -41,5 +44,5 @@ def run_seed(seed: int, bug: str = "") -> World:
         for machine in world.machines.values():
             if machine.up:
                 machine.storage.close()
-        shutil.rmtree(directory)
+        directory.cleanup()
     return world

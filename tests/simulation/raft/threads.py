@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import Executor, Future
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,6 +29,14 @@ class Loop(virtual_time.VirtualLoop):
         self._jobs: list[Job] = []
         # When each single-thread executor becomes free.
         self._busy_until: dict[Any, float] = {}
+        self._virtual.select = self._skip_to_next_timer  # type: ignore[method-assign]
+
+    def _skip_to_next_timer(self, timeout: float | None = None) -> list[Any]:
+        """Without real sockets and threads, there is nothing to poll."""
+        if timeout is None:
+            raise virtual_time.Deadlock("all tasks wait, and no timer is set")
+        self._virtual.now += timeout
+        return []
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
         job = Job(executor, lambda: func(*args), self.create_future())
@@ -96,6 +105,15 @@ class Thread:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, Loop)
         loop.finish(self)
+
+
+class InlineExecutor(Executor):
+    """Replaces the thread pool of a call that already runs in a simulated thread."""
+
+    def submit(self, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+        future.set_result(call(*args, **kwargs))
+        return future
 
 
 def _break(future: "asyncio.Future[Any]") -> None:

@@ -12,6 +12,7 @@ import itertools
 import json
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 
@@ -23,6 +24,8 @@ from tests.simulation.raft.invariants import Invariants
 from tests.simulation.raft.machine import ELECTION_TICKS, LEASE_TICKS, Machine
 
 STORM, CALM = 12.0, 15.0
+# Seconds after the storm by which its last delayed message has arrived.
+IN_FLIGHT = 3.0
 CLIENTS, KEYS = 4, ("x", "y")
 OF_NO_INTEREST = b'{"kind": "write", "key": "nobody\'s", "value": 1}'
 # A client that has no answer by then never learns how its call ended.
@@ -105,9 +108,16 @@ class World:
         self.after(1.0, self._fault)
         self._live_until(STORM)
         self._end_of_storm()
-        self._live_until(STORM + CALM)
-        self._check_agreement()
+        self._live_until_agreement()
         check(self.history)
+
+    def _live_until_agreement(self) -> None:
+        while self.now < STORM + CALM:
+            self._live_until(self.now + 0.5)
+            with suppress(Stuck):
+                self._check_agreement()
+                return
+        self._check_agreement()
 
     def _end_of_storm(self) -> None:
         self.trace("the storm is over")
@@ -120,7 +130,7 @@ class World:
             machine.pace, machine.stalled_until = 1.0, 0.0
             if not machine.up and not machine.removed:
                 machine.start()
-        self.after(CALM / 2, lambda: self._write_until_done())
+        self.after(IN_FLIGHT, self._write_until_done)
 
     def _write_until_done(self) -> None:
         """Once the faults are over, a write must succeed."""
