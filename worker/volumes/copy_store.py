@@ -56,8 +56,6 @@ class Copies:
         self.volumes = volumes
         self._only_reads = only_reads
         self._receivers: dict[str, sessions.Receiver] = {}
-        # The marks of `mark_as_sent` that a read-only disk has refused: each volume's record, and the move's epoch.
-        self._unwritten_marks: dict[str, tuple[Volume | None, int]] = {}
 
     def obstacle(self, volume: Volume, as_copy: bool = False) -> str:
         """Return why a volume can be neither moved nor replaced; empty if it can."""
@@ -96,16 +94,20 @@ class Copies:
         After the move, `retire` turns only a marked volume into a copy. That protects a newer volume of the same name.
         """
         async with self.volumes.lock(name):
-            if await asyncio.to_thread(self.volumes.is_read_only):
-                self._unwritten_marks[name] = await asyncio.to_thread(self.volumes.get, name), epoch
-            else:
+            if not await asyncio.to_thread(self.volumes.is_read_only):
                 await asyncio.to_thread(write_durably, self.volumes.directory / name / _SENT, str(epoch).encode())
 
     def _was_sent(self, name: str, epoch: int) -> bool:
-        if self._unwritten_marks.get(name) == (self.volumes.get(name), epoch):
-            return True
+        """Whether the volume is the move's source. Raises FailedPrecondition if the disk does not show that.
+
+        A read-only disk takes no mark. After the error, the managers have the volume renamed once that is possible.
+        """
         with suppress(FileNotFoundError):
-            return (self.volumes.directory / name / _SENT).read_text() == str(epoch)
+            if (self.volumes.directory / name / _SENT).read_text() == str(epoch):
+                return True
+        retired = self.volumes.get(copy_name(name))
+        if retired is None or retired.epoch < epoch:
+            raise FailedPrecondition(f"the move could not mark volume {name} as sent, as on a read-only disk")
         return False
 
     async def _holders(self, name: str) -> set[str]:
