@@ -121,8 +121,8 @@ class BackupJobs:
                 # Read these first: the backup may lack a change that is made while it runs.
                 changes = [await self._latest_change(one) for one in members]
                 if not series.volume and lineages.compares_histories(self.store):
-                    await self.note(series, self._branches.advance)
-                made = await self._save(node_id, requests, self._status(series).history)
+                    await self.note(series, partial(self._branches.advance, self.store))
+                made = await self._save(node_id, requests, swarm_history.history_of(self._status(series), self.store))
                 if missing := [one.volume for one in members[1:] if one.volume not in made.others]:
                     raise FailedPrecondition(f"the node cannot back up {missing[0]} under the same freeze: upgrade it")
                 for one, request, change in zip(members, requests, changes, strict=True):
@@ -286,7 +286,8 @@ class BackupJobs:
         # restored from an older backup does not know the later ones.
         earlier = (one.last.generation + 1 for one in self.store.backup_statuses if not one.volume)
         snapshot.generation = max([snapshot.time.seconds, *earlier])
-        snapshot.branch_id, snapshot.branch_count = head(history).id, head(history).count
+        if head(history).id:
+            snapshot.branch_id, snapshot.branch_count = head(history).id, head(history).count
         snapshot.cluster_id = snapshot.origin = request.cluster_id
         snapshot.node = own.description.hostname if own is not None else ""
         # Buffer the whole file first, because restic would store a broken pipe's data as a complete file.

@@ -6,6 +6,7 @@ so it goes back in time with the managers.
 
 import secrets
 
+from flota.manager.store import ReadTables
 from flota.specs.volumes.history import advanced, contains, head
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
 from flota.v1.types_pb2 import VolumeHistory
@@ -17,16 +18,27 @@ class SwarmBranches:
     def __init__(self) -> None:
         self._heads: dict[str, VolumeHistory.Branch] = {}
 
-    def advance(self, status: BackupStatus, now: float) -> None:
+    def advance(self, tables: ReadTables, status: BackupStatus, now: float) -> None:
         """Add the state of the next backup to `status`."""
-        if not status.history.branches:
-            # Counting from the time puts the backups of an earlier history before this one's beginning.
-            status.history.branches.add(count=int(now))
-        last = head(status.history)
+        history = history_of(status, tables)
+        last = head(history)
         branch_id = last.id if self._heads.get(status.id) == last else secrets.randbits(48)
-        history = advanced(status.history, branch_id)
+        history = advanced(history, branch_id)
         status.history.CopyFrom(history)
         self._heads[status.id] = head(history)
+
+
+def history_of(status: BackupStatus, tables: ReadTables) -> VolumeHistory:
+    """Return the stored history, or the beginning of one.
+
+    A history counts from the time at which a user added the target or recovered the swarm. That puts the backups of an
+    earlier history before its beginning, and restored managers arrive at the same beginning again.
+    """
+    if status.history.branches:
+        return status.history
+    times = [target.meta.created_at for target in tables.backup_targets if target.name == status.target]
+    times += [cluster.recovery.began_at for cluster in tables.clusters]
+    return VolumeHistory(branches=[VolumeHistory.Branch(count=max(time.seconds for time in times))])
 
 
 def lacks(history: VolumeHistory, backup: BackupSnapshot) -> bool:

@@ -6,7 +6,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from flota.rpc.errors import FailedPrecondition
 from flota.specs.volumes import history
+from flota.v1.volume_transfers_pb2 import RetireVolumeRequest
+from flota.worker.volumes.copy_store import Copies
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.scenes import in_scene, on_virtual_time
@@ -78,15 +81,16 @@ async def test_retention_keeps_the_backups_that_a_restored_volume_lacks(world, h
     assert any(last.id[:8] in status.warning for status in world.store.backup_statuses)
 
 
+@pytest.mark.parametrize("seconds_before_snapshot", [0, 28])
 @on_virtual_time
-async def test_retention_keeps_the_backups_that_restored_managers_lack():
+async def test_retention_keeps_the_backups_that_restored_managers_lack(seconds_before_snapshot):
     async with World(1).alive(1) as world:
         target = copy.deepcopy(world.store.backup_targets.get("nas"))
         target.swarm.schedule, target.swarm.keep_last = "@every 10s", 1
         await world.store.update(lambda tx: tx.update(target))
-        await asyncio.sleep(28)
+        await asyncio.sleep(seconds_before_snapshot)
         snapshots = world.take_snapshots()
-        await asyncio.sleep(20)
+        await asyncio.sleep(48 - seconds_before_snapshot)
         [[last]] = world.restic.kept.values()
         await world.restore(snapshots, [], managers=True)
         await asyncio.sleep(48)
@@ -122,6 +126,10 @@ async def test_a_volume_without_a_copy_moves_off_a_read_only_disk(world, home, o
     await begin_move(world, "db", other.id)
     await asyncio.sleep(30)
     assert rows(home) < rows(other)
+    [stored] = world.store.volume_homes
+    with pytest.raises(FailedPrecondition, match="read-only"):
+        # A restarted worker must not report that it has retired the volume.
+        await Copies(home.volumes).retire(RetireVolumeRequest(name="db", home_id=stored.id, epoch=stored.epoch - 1))
     assert not (home.volumes.directory / "db/sent").exists()
     home.set_read_only(False)
     await asyncio.sleep(10)
