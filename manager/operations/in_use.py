@@ -81,7 +81,7 @@ def check_unused(word: str, name: str, id: str, uses: Sequence[Use], claims: Cla
     if claims.is_held(id):
         raise FailedPrecondition(f"{word} {name} is in use by a service that is being created or updated")
     if uses and not force:
-        advice = f"to remove it anyway: flota {word} rm --force {name}"
+        advice = f"change what uses it first, or remove it anyway: flota {word} rm --force {name}"
         raise FailedPrecondition(f"{word} {name} is in use by {described(uses)}; {advice}")
 
 

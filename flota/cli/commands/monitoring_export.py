@@ -58,7 +58,7 @@ def _write(directory: Path, files: dict[str, str], force: bool) -> None:
     for name, text in files.items():
         path = directory / name
         if not force and path.exists() and path.read_bytes() != text.encode():
-            raise CommandFailed(f"{path} exists with other content: --force overwrites it")
+            raise CommandFailed(f"{path} exists with other content: move it away; --force overwrites it")
     directory.mkdir(parents=True, exist_ok=True)
     for name, text in files.items():
         (directory / name).write_text(text)

@@ -52,7 +52,9 @@ def test_modified_files_are_overwritten_only_with_force(flota: Flota, tmp_path: 
     (tmp_path / "compose.yml").unlink()
     refused = flota("monitoring", "export", str(tmp_path))
     assert (refused.status, refused.out) == (1, "")
-    assert refused.err == f"flota: {tmp_path}/rules.yml exists with other content: --force overwrites it\n"
+    assert (
+        refused.err == f"flota: {tmp_path}/rules.yml exists with other content: move it away; --force overwrites it\n"
+    )
     assert not (tmp_path / "compose.yml").exists()
     assert flota("monitoring", "export", "--force", str(tmp_path)).status == 0
     assert (tmp_path / "rules.yml").read_text() == RULES
