@@ -167,7 +167,9 @@ class ClusterComponents:
         self._images.nodes = OtherNodes(
             self.identity, self.session.image_holders, self.session.claim_layer, self._network.wan.way_to
         )
-        self._images.ask_for_needs(self.session.needed_images, self.session.image_users)
+        self._images.ask_for_needs(
+            self.session.needed_images, self.session.image_users, self.session.raise_image_checkpoint
+        )
         stack.callback(self._images.leave_cluster)
         await self._logs.start()
         stack.push_async_callback(self._logs.stop)

@@ -10,7 +10,7 @@ from typing import Any
 from flota.manager.clock import Clock
 from flota.manager.dispatcher.images.grants import is_granted
 from flota.manager.dispatcher.images.holders import ImageHolders
-from flota.manager.dispatcher.images.needed import NeededImages
+from flota.manager.dispatcher.images.needed import NeededImages, raise_checkpoint
 from flota.manager.dispatcher.images.registry_auth import Helpers
 from flota.manager.dispatcher.liveness.late_nodes import Probe
 from flota.manager.dispatcher.reports import ReportStream, heartbeat_response
@@ -59,6 +59,8 @@ from flota.v1.images_pb2 import (
     GetImageHoldersResponse,
     GetNeededImagesRequest,
     GetNeededImagesResponse,
+    RaiseImageCheckpointRequest,
+    RaiseImageCheckpointResponse,
 )
 from flota.v1.objects_pb2 import NodeUsage
 from flota.v1.types_pb2 import NodeState, Peer
@@ -281,6 +283,14 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         if request.for_users:
             return GetNeededImagesResponse(users=described(uses_of_image(self._store.trial(), request.references)))
         return GetNeededImagesResponse(references=await self._needed_images.among(request.references))
+
+    async def RaiseImageCheckpoint(
+        self, request: RaiseImageCheckpointRequest, context: Any
+    ) -> RaiseImageCheckpointResponse:
+        """Raises Unavailable, NotFound (the node was removed)."""
+        await self._fresh()
+        write = partial(raise_checkpoint, node_id=current_caller().node_id, at_least=request.at_least)
+        return RaiseImageCheckpointResponse(checkpoint=await self._store.update(write))
 
     async def GetVolumeUsers(self, request: GetVolumeUsersRequest, context: Any) -> GetVolumeUsersResponse:
         """Raises Unavailable."""

@@ -241,6 +241,14 @@ class Membership:
             _log.warning("cannot ask the managers which images services need", reason=str(error))
             return None
 
+    async def raise_image_checkpoint(self, at_least: int) -> int | None:
+        """Raise and return `Node.image_checkpoint`; None if no manager of 0.6.0 or later responds."""
+        try:
+            return await self._now().raise_image_checkpoint(at_least)
+        except FlotaError as error:
+            _log.debug("cannot ask the managers for the checkpoint of images", reason=str(error))
+            return None
+
     async def image_users(self, references: list[str]) -> str:
         """Describe the services that use any of the references; empty if none does or no manager responds."""
         try:

@@ -48,6 +48,7 @@ from flota.v1.images_pb2 import (
     GetImageHoldersResponse,
     GetNeededImagesRequest,
     HeldImages,
+    RaiseImageCheckpointRequest,
 )
 from flota.v1.objects_pb2 import NodeDescription
 from flota.worker.agent.assignments import Assembly, Assigned, Gap
@@ -179,6 +180,11 @@ class Session:
         """Return the references that services use or can be rolled back to. Raises FlotaError."""
         request = GetNeededImagesRequest(references=references)
         return list((await reply(self._stub.GetNeededImages(request, timeout=_RESPONSE_LIMIT))).references)
+
+    async def raise_image_checkpoint(self, at_least: int) -> int:
+        """Raise and return `Node.image_checkpoint`. Raises FlotaError."""
+        request = RaiseImageCheckpointRequest(at_least=at_least)
+        return int((await reply(self._stub.RaiseImageCheckpoint(request, timeout=_RESPONSE_LIMIT))).checkpoint)
 
     async def image_users(self, references: list[str]) -> str:
         """Describe the services that currently use any of the references. Raises FlotaError."""

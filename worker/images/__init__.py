@@ -9,6 +9,6 @@ the mount:
     layers              each missing layer, once ──► unpack (chunks, attributes) ──► a directory
     adding              an image with its layers ──► the index (exporting: the reverse, to an archive or a registry)
     index_store         the stored images (index ──► index.json; catalogue: by name, digest, id)
-    garbage_collection  reference counts, and removal (gc_policy: automatic)
+    garbage_collection  reference counts, and removal (gc_policy: automatic; checkpoints: under restored managers)
     pull_policy         whether the local copy suffices; otherwise sources: a registry or other nodes (pull)
 """

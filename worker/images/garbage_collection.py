@@ -5,7 +5,7 @@
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
@@ -17,7 +17,7 @@ from flota.base.background import reason
 from flota.base.wall_time import wall_time
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import PruneImagesResponse, RemoveImageResponse
-from flota.worker.images import gc_policy
+from flota.worker.images import checkpoints, gc_policy
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.errors import ImageInUse, as_api_errors
 from flota.worker.images.gc_policy import CacheMount, Disk, Needed, Rules
@@ -53,6 +53,8 @@ class CacheMounts(Protocol):
 Needs = Callable[[list[str]], Awaitable[Collection[str] | None]]
 # Describes the services that currently use any of the given IDs, digests and full names; empty if none is known.
 ServicesOf = Callable[[list[str]], Awaitable[str]]
+# Raises the node's counter in the managers' store to at least the given value, and returns it; None if that fails.
+RaiseCheckpoint = Callable[[int], Awaitable[int | None]]
 
 
 async def no_services(references: list[str]) -> str:
@@ -87,6 +89,8 @@ class ImageReferences:
         self.cache_mounts: CacheMounts | None = None
         self.needs: Needs = no_needs
         self.services_of: ServicesOf = no_services
+        # None outside a cluster.
+        self.raise_checkpoint: RaiseCheckpoint | None = None
         # Size in bytes of the largest layer that is cached, or that a build has created since this process started.
         self._largest_step = 0
 
@@ -220,9 +224,36 @@ class ImageReferences:
             await asyncio.sleep(pause)
             try:
                 await self.collect(rules)
+                await self.record_needs()
             except Exception as error:  # noqa: BLE001 - reported, and tried again next time
                 _log.exception("collecting unused images failed")
                 conditions.report(conditions.Code.COMPONENT_FAILING, "image cleanup", reason(error), ttl=3 * pause)
+
+    async def record_needs(self) -> None:
+        """Give a checkpoint to each irreplaceable image that services have begun to need. Raises OSError."""
+        raise_checkpoint = self.raise_checkpoint
+        if raise_checkpoint is None or not checkpoints.is_due(self._index.newest(), self._held(), wall_time()):
+            return
+        if (needed := await self._needed()) is None or (stored := await raise_checkpoint(0)) is None:
+            return
+        index = self._index.catalogue.index
+        irreplaceable = gc_policy.irreplaceable(index, needed)
+        await self._write_checkpoints(checkpoints.before_raise(index, irreplaceable, stored))
+        if (lacking := checkpoints.lacking(index, irreplaceable, stored)) and await raise_checkpoint(stored + 1):
+            await self._write_checkpoints(dict.fromkeys(lacking, stored + 1))
+
+    async def _write_checkpoints(self, values: Mapping[str, int]) -> None:
+        async with self._index.changing:
+            index = self._index.catalogue.index
+            if (changed := checkpoints.with_checkpoints(index, values)) != index:
+                await self._index.change(changed)
+
+    async def _forgotten(self) -> set[str]:
+        """The images that the managers may have needed before they were restored."""
+        index = self._index.catalogue.index
+        if self.raise_checkpoint is None or not checkpoints.forgotten(index, 0):
+            return set()
+        return checkpoints.forgotten(index, await self.raise_checkpoint(0) or 0)
 
     async def prune_steps(self) -> int:
         """Remove all cached build steps, and return the bytes freed. Raises OSError."""
@@ -265,10 +296,11 @@ class ImageReferences:
         # Query the managers only if an image would be removed.
         at_stake = gc_policy.garbage(self._index.newest(), self._held(), mounts, rules, disk, now).images
         needed = await self._needed() if at_stake else None
+        forgotten = await self._forgotten() if needed is not None else set()
         async with self._index.changing:
             index = self._index.newest()
             kept = gc_policy.irreplaceable(index, needed) if needed is None or urgent else set(needed.images)
-            gone = gc_policy.garbage(index, self._held() | kept, mounts, rules, disk, now)
+            gone = gc_policy.garbage(index, self._held() | kept | forgotten, mounts, rules, disk, now)
             if gone.images or gone.steps:
                 size = gc_policy.freed(index, gone.images, gone.steps)
                 _log.info("removing unused images", images=gone.images, build_steps=len(gone.steps), bytes=size)

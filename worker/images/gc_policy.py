@@ -88,11 +88,7 @@ def garbage(
     users = Counter(chain_id for one in index.images.values() for chain_id in one.layers)
     users.update(one.layer for one in index.steps.values())
     candidates = [
-        *(
-            (one.used, image_id)
-            for image_id, one in index.images.items()
-            if _is_removable(one) and image_id not in held
-        ),
+        *((one.used, image_id) for image_id, one in index.images.items() if is_removable(one) and image_id not in held),
         *((one.used, key) for key, one in index.steps.items()),
         *((one.used, name) for name, one in mounts.items()),
     ]
@@ -154,5 +150,6 @@ def freed(index: Index, image_ids: Sequence[str], keys: Sequence[str] = ()) -> i
     return sum(layer.size for chain_id, layer in index.layers.items() if chain_id not in left)
 
 
-def _is_removable(image: ImageRecord) -> bool:
+def is_removable(image: ImageRecord) -> bool:
+    """Whether the image may be removed automatically once it is unused."""
     return bool(image.pulled or image.built or not image.tags) and not image.removed

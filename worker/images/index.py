@@ -89,6 +89,8 @@ class ImageRecord:
     # Tag → when the image was last built, loaded or tagged with that tag on this node (Unix time; see naming.py).
     named: Mapping[str, float] = field(default_factory=dict, hash=False)
     provenance: Provenance = field(default_factory=Provenance)
+    # The managers' counter since which services need the image (checkpoints.py); 0 if none is recorded.
+    checkpoint: int = 0
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
@@ -148,6 +150,7 @@ class Index:
                     used=one.get("used", 0.0),
                     replaced=one.get("replaced", False),
                     built=one.get("built", 0.0),
+                    checkpoint=one.get("checkpoint", 0),
                     named=one.get("named", {}),
                     provenance=_provenance(one.get("provenance", {})),
                     rest=_unknown(one, ImageRecord),

@@ -37,6 +37,7 @@ from flota.worker.images.garbage_collection import (
     CacheMounts,
     ImageReferences,
     Needs,
+    RaiseCheckpoint,
     ServicesOf,
     needs_unknown,
     no_services,
@@ -266,9 +267,12 @@ class ImageStore:
         self._index.changed = changed
         changed()
 
-    def ask_for_needs(self, needs: Needs, services_of: ServicesOf = no_services) -> None:
+    def ask_for_needs(
+        self, needs: Needs, services_of: ServicesOf = no_services, raise_checkpoint: RaiseCheckpoint | None = None
+    ) -> None:
         """Set the callbacks that report which images services need, and which services use an image."""
         self._references.needs, self._references.services_of = needs, services_of
+        self._references.raise_checkpoint = raise_checkpoint
 
     def use_registries(self, mirrors: Sequence[str], insecure: Collection[str]) -> None:
         """Apply the swarm's settings for Docker Hub mirrors and insecure registries."""

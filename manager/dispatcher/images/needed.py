@@ -1,12 +1,14 @@
 """Lists the images that nodes must keep: those that services use, or that a service or stack can be rolled back to."""
 
 import asyncio
+import copy
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from flota.manager.store import Store
+from flota.manager.store import Store, Transaction
+from flota.rpc.errors import NotFound
 from flota.specs.services.task_images import images_of
 from flota.stacks import records
 from flota.v1.image_references import ImageReference
@@ -49,6 +51,17 @@ class NeededImages:
     def _uses(self, specs: list[ServiceSpec], packed: list[bytes]) -> set[Use]:
         self._unpacked = unpacked = {data: self._unpacked.get(data) or _of_revision(data) for data in packed}
         return set(_images(specs)).union(*unpacked.values())
+
+
+def raise_checkpoint(tx: Transaction, node_id: str, at_least: int) -> int:
+    """Raise and return the counter by which a node notices that the managers were restored."""
+    if (node := tx.nodes.get(node_id)) is None:
+        raise NotFound(f"node {node_id} not found")
+    if at_least > node.image_checkpoint:
+        node = copy.deepcopy(node)
+        node.image_checkpoint = at_least
+        tx.update(node)
+    return node.image_checkpoint
 
 
 def _among(references: Sequence[str], uses: Iterable[Use]) -> list[str]:

@@ -263,6 +263,11 @@ class DispatcherStub:
                 request_serializer=flota_dot_v1_dot_images__pb2.GetNeededImagesRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_images__pb2.GetNeededImagesResponse.FromString,
                 _registered_method=True)
+        self.RaiseImageCheckpoint = channel.unary_unary(
+                '/flota.v1.Dispatcher/RaiseImageCheckpoint',
+                request_serializer=flota_dot_v1_dot_images__pb2.RaiseImageCheckpointRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_images__pb2.RaiseImageCheckpointResponse.FromString,
+                _registered_method=True)
         self.GetImageAccess = channel.unary_unary(
                 '/flota.v1.Dispatcher/GetImageAccess',
                 request_serializer=flota_dot_v1_dot_images__pb2.GetImageAccessRequest.SerializeToString,
@@ -394,6 +399,13 @@ class DispatcherServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RaiseImageCheckpoint(self, request, context):
+        """Raises and returns the caller's Node.image_checkpoint. Since 0.6.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetImageAccess(self, request, context):
         """Returns whether a node that requests an image from the caller is allowed to have it.
         """
@@ -485,6 +497,11 @@ def add_DispatcherServicer_to_server(servicer, server):
                     servicer.GetNeededImages,
                     request_deserializer=flota_dot_v1_dot_images__pb2.GetNeededImagesRequest.FromString,
                     response_serializer=flota_dot_v1_dot_images__pb2.GetNeededImagesResponse.SerializeToString,
+            ),
+            'RaiseImageCheckpoint': grpc.unary_unary_rpc_method_handler(
+                    servicer.RaiseImageCheckpoint,
+                    request_deserializer=flota_dot_v1_dot_images__pb2.RaiseImageCheckpointRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_images__pb2.RaiseImageCheckpointResponse.SerializeToString,
             ),
             'GetImageAccess': grpc.unary_unary_rpc_method_handler(
                     servicer.GetImageAccess,
@@ -902,6 +919,33 @@ class Dispatcher:
             '/flota.v1.Dispatcher/GetNeededImages',
             flota_dot_v1_dot_images__pb2.GetNeededImagesRequest.SerializeToString,
             flota_dot_v1_dot_images__pb2.GetNeededImagesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RaiseImageCheckpoint(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Dispatcher/RaiseImageCheckpoint',
+            flota_dot_v1_dot_images__pb2.RaiseImageCheckpointRequest.SerializeToString,
+            flota_dot_v1_dot_images__pb2.RaiseImageCheckpointResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -163,6 +163,8 @@ class DispatcherStub:
     """Returns the services that use the caller's volumes. The node must not remove those volumes."""
     GetNeededImages: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetNeededImagesRequest, _images_pb2.GetNeededImagesResponse]
     """Returns which of the caller's images are still needed and must not be removed."""
+    RaiseImageCheckpoint: _grpc.UnaryUnaryMultiCallable[_images_pb2.RaiseImageCheckpointRequest, _images_pb2.RaiseImageCheckpointResponse]
+    """Raises and returns the caller's Node.image_checkpoint. Since 0.6.0."""
     GetImageAccess: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetImageAccessRequest, _images_pb2.GetImageAccessResponse]
     """Returns whether a node that requests an image from the caller is allowed to have it."""
     ReportClone: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.ReportCloneRequest, _dispatcher_pb2.ReportCloneResponse]
@@ -223,6 +225,8 @@ class DispatcherAsyncStub(DispatcherStub):
     """Returns the services that use the caller's volumes. The node must not remove those volumes."""
     GetNeededImages: _aio.UnaryUnaryMultiCallable[_images_pb2.GetNeededImagesRequest, _images_pb2.GetNeededImagesResponse]  # type: ignore[assignment]
     """Returns which of the caller's images are still needed and must not be removed."""
+    RaiseImageCheckpoint: _aio.UnaryUnaryMultiCallable[_images_pb2.RaiseImageCheckpointRequest, _images_pb2.RaiseImageCheckpointResponse]  # type: ignore[assignment]
+    """Raises and returns the caller's Node.image_checkpoint. Since 0.6.0."""
     GetImageAccess: _aio.UnaryUnaryMultiCallable[_images_pb2.GetImageAccessRequest, _images_pb2.GetImageAccessResponse]  # type: ignore[assignment]
     """Returns whether a node that requests an image from the caller is allowed to have it."""
     ReportClone: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.ReportCloneRequest, _dispatcher_pb2.ReportCloneResponse]  # type: ignore[assignment]
@@ -370,6 +374,14 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_images_pb2.GetNeededImagesResponse, _abc.Awaitable[_images_pb2.GetNeededImagesResponse]]:
         """Returns which of the caller's images are still needed and must not be removed."""
+
+    @_abc_1.abstractmethod
+    def RaiseImageCheckpoint(
+        self,
+        request: _images_pb2.RaiseImageCheckpointRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_images_pb2.RaiseImageCheckpointResponse, _abc.Awaitable[_images_pb2.RaiseImageCheckpointResponse]]:
+        """Raises and returns the caller's Node.image_checkpoint. Since 0.6.0."""
 
     @_abc_1.abstractmethod
     def GetImageAccess(

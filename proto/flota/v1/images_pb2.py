@@ -27,7 +27,7 @@ from flota.v1 import types_pb2 as flota_dot_v1_dot_types__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66lota/v1/images.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/types.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf2\x02\n\tHeldImage\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04tags\x18\x02 \x03(\t\x12$\n\x08platform\x18\x03 \x01(\x0b\x32\x12.flota.v1.Platform\x12.\n\ncreated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07\x64igests\x18\x05 \x03(\t\x12\x0e\n\x06\x63opied\x18% \x01(\x08\x12\x13\n\x0bpulled_tags\x18\n \x03(\t\x12\x32\n\x08named_at\x18\x0b \x03(\x0b\x32 .flota.v1.HeldImage.NamedAtEntry\x12\x11\n\tbuilt_for\x18\x0c \x01(\t\x12\x0e\n\x06public\x18\r \x01(\x08\x12\x1c\n\x14private_repositories\x18\x0e \x03(\t\x1aJ\n\x0cNamedAtEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp:\x02\x38\x01\"?\n\nHeldImages\x12\x0c\n\x04port\x18\x01 \x01(\r\x12#\n\x06images\x18\x02 \x03(\x0b\x32\x13.flota.v1.HeldImage\"R\n\x16GetImageHoldersRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x11\n\tor_pulled\x18\n \x01(\x08\x12\x12\n\nservice_id\x18\x0b \x01(\t\"\xc2\x03\n\x17GetImageHoldersResponse\x12\n\n\x02id\x18\x01 \x01(\t\x12\x39\n\x07holders\x18\x02 \x03(\x0b\x32(.flota.v1.GetImageHoldersResponse.Holder\x12\x19\n\x11several_platforms\x18\x03 \x01(\x08\x12$\n\x08platform\x18\x04 \x01(\x0b\x32\x12.flota.v1.Platform\x12,\n\x08named_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tbuilt_for\x18\x06 \x01(\t\x12\x38\n\x06\x61\x63\x63\x65ss\x18\x07 \x01(\x0e\x32(.flota.v1.GetImageHoldersResponse.Access\x12\x1c\n\x14private_repositories\x18\x08 \x03(\t\x1a*\n\x06Holder\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"Z\n\x06\x41\x63\x63\x65ss\x12\x16\n\x12\x41\x43\x43\x45SS_UNSPECIFIED\x10\x00\x12\x11\n\rACCESS_PUBLIC\x10\x01\x12\x12\n\x0e\x41\x43\x43\x45SS_GRANTED\x10\x02\x12\x11\n\rACCESS_DENIED\x10\x03\"?\n\x16GetNeededImagesRequest\x12\x12\n\nreferences\x18\x01 \x03(\t\x12\x11\n\tfor_users\x18\x02 \x01(\x08\"<\n\x17GetNeededImagesResponse\x12\x12\n\nreferences\x18\x01 \x03(\t\x12\r\n\x05users\x18\x02 \x01(\t\"M\n\x15GetImageAccessRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x10\n\x08image_id\x18\x02 \x01(\t\x12\x11\n\treference\x18\n \x01(\t\")\n\x16GetImageAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\"H\n\x11\x43laimLayerRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x10\n\x08image_id\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\t\"O\n\x12\x43laimLayerResponse\x12\x39\n\x07sources\x18\x01 \x03(\x0b\x32(.flota.v1.GetImageHoldersResponse.Holder\"o\n\x11RelayLayerRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x11\n\tmanifests\x18\x03 \x03(\x0c\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x14\n\x0cplain_offset\x18\x05 \x01(\x04\"*\n\x0bRelayedPart\x12\r\n\x05plain\x18\x01 \x01(\x08\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"!\n\x13GetHeldImageRequest\x12\n\n\x02id\x18\x01 \x01(\t\"U\n\x14GetHeldImageResponse\x12\x11\n\tmanifests\x18\x03 \x03(\x0c\x12\x15\n\rconfiguration\x18\x01 \x01(\x0c\x12\x13\n\x0blayer_sizes\x18\x02 \x03(\x04\"E\n\x10ReadLayerRequest\x12\x0f\n\x07\x64iff_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x10\n\x08image_id\x18\x03 \x01(\t\"\x19\n\tLayerPart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32\xfd\x01\n\nNodeImages\x12W\n\x0cGetHeldImage\x12\x1d.flota.v1.GetHeldImageRequest\x1a\x1e.flota.v1.GetHeldImageResponse\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x12H\n\tReadLayer\x12\x1a.flota.v1.ReadLayerRequest\x1a\x13.flota.v1.LayerPart\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x30\x01\x12L\n\nRelayLayer\x12\x1b.flota.v1.RelayLayerRequest\x1a\x15.flota.v1.RelayedPart\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66lota/v1/images.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/types.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf2\x02\n\tHeldImage\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04tags\x18\x02 \x03(\t\x12$\n\x08platform\x18\x03 \x01(\x0b\x32\x12.flota.v1.Platform\x12.\n\ncreated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07\x64igests\x18\x05 \x03(\t\x12\x0e\n\x06\x63opied\x18% \x01(\x08\x12\x13\n\x0bpulled_tags\x18\n \x03(\t\x12\x32\n\x08named_at\x18\x0b \x03(\x0b\x32 .flota.v1.HeldImage.NamedAtEntry\x12\x11\n\tbuilt_for\x18\x0c \x01(\t\x12\x0e\n\x06public\x18\r \x01(\x08\x12\x1c\n\x14private_repositories\x18\x0e \x03(\t\x1aJ\n\x0cNamedAtEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp:\x02\x38\x01\"?\n\nHeldImages\x12\x0c\n\x04port\x18\x01 \x01(\r\x12#\n\x06images\x18\x02 \x03(\x0b\x32\x13.flota.v1.HeldImage\"R\n\x16GetImageHoldersRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x11\n\tor_pulled\x18\n \x01(\x08\x12\x12\n\nservice_id\x18\x0b \x01(\t\"\xc2\x03\n\x17GetImageHoldersResponse\x12\n\n\x02id\x18\x01 \x01(\t\x12\x39\n\x07holders\x18\x02 \x03(\x0b\x32(.flota.v1.GetImageHoldersResponse.Holder\x12\x19\n\x11several_platforms\x18\x03 \x01(\x08\x12$\n\x08platform\x18\x04 \x01(\x0b\x32\x12.flota.v1.Platform\x12,\n\x08named_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tbuilt_for\x18\x06 \x01(\t\x12\x38\n\x06\x61\x63\x63\x65ss\x18\x07 \x01(\x0e\x32(.flota.v1.GetImageHoldersResponse.Access\x12\x1c\n\x14private_repositories\x18\x08 \x03(\t\x1a*\n\x06Holder\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"Z\n\x06\x41\x63\x63\x65ss\x12\x16\n\x12\x41\x43\x43\x45SS_UNSPECIFIED\x10\x00\x12\x11\n\rACCESS_PUBLIC\x10\x01\x12\x12\n\x0e\x41\x43\x43\x45SS_GRANTED\x10\x02\x12\x11\n\rACCESS_DENIED\x10\x03\"?\n\x16GetNeededImagesRequest\x12\x12\n\nreferences\x18\x01 \x03(\t\x12\x11\n\tfor_users\x18\x02 \x01(\x08\"<\n\x17GetNeededImagesResponse\x12\x12\n\nreferences\x18\x01 \x03(\t\x12\r\n\x05users\x18\x02 \x01(\t\"/\n\x1bRaiseImageCheckpointRequest\x12\x10\n\x08\x61t_least\x18\x01 \x01(\x04\"2\n\x1cRaiseImageCheckpointResponse\x12\x12\n\ncheckpoint\x18\x01 \x01(\x04\"M\n\x15GetImageAccessRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x10\n\x08image_id\x18\x02 \x01(\t\x12\x11\n\treference\x18\n \x01(\t\")\n\x16GetImageAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\"H\n\x11\x43laimLayerRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x10\n\x08image_id\x18\x02 \x01(\t\x12\x0e\n\x06\x64igest\x18\x03 \x01(\t\"O\n\x12\x43laimLayerResponse\x12\x39\n\x07sources\x18\x01 \x03(\x0b\x32(.flota.v1.GetImageHoldersResponse.Holder\"o\n\x11RelayLayerRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x11\n\tmanifests\x18\x03 \x03(\x0c\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x12\x14\n\x0cplain_offset\x18\x05 \x01(\x04\"*\n\x0bRelayedPart\x12\r\n\x05plain\x18\x01 \x01(\x08\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"!\n\x13GetHeldImageRequest\x12\n\n\x02id\x18\x01 \x01(\t\"U\n\x14GetHeldImageResponse\x12\x11\n\tmanifests\x18\x03 \x03(\x0c\x12\x15\n\rconfiguration\x18\x01 \x01(\x0c\x12\x13\n\x0blayer_sizes\x18\x02 \x03(\x04\"E\n\x10ReadLayerRequest\x12\x0f\n\x07\x64iff_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x10\n\x08image_id\x18\x03 \x01(\t\"\x19\n\tLayerPart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32\xfd\x01\n\nNodeImages\x12W\n\x0cGetHeldImage\x12\x1d.flota.v1.GetHeldImageRequest\x1a\x1e.flota.v1.GetHeldImageResponse\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x12H\n\tReadLayer\x12\x1a.flota.v1.ReadLayerRequest\x1a\x13.flota.v1.LayerPart\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x30\x01\x12L\n\nRelayLayer\x12\x1b.flota.v1.RelayLayerRequest\x1a\x15.flota.v1.RelayedPart\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -60,26 +60,30 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETNEEDEDIMAGESREQUEST']._serialized_end=1149
   _globals['_GETNEEDEDIMAGESRESPONSE']._serialized_start=1151
   _globals['_GETNEEDEDIMAGESRESPONSE']._serialized_end=1211
-  _globals['_GETIMAGEACCESSREQUEST']._serialized_start=1213
-  _globals['_GETIMAGEACCESSREQUEST']._serialized_end=1290
-  _globals['_GETIMAGEACCESSRESPONSE']._serialized_start=1292
-  _globals['_GETIMAGEACCESSRESPONSE']._serialized_end=1333
-  _globals['_CLAIMLAYERREQUEST']._serialized_start=1335
-  _globals['_CLAIMLAYERREQUEST']._serialized_end=1407
-  _globals['_CLAIMLAYERRESPONSE']._serialized_start=1409
-  _globals['_CLAIMLAYERRESPONSE']._serialized_end=1488
-  _globals['_RELAYLAYERREQUEST']._serialized_start=1490
-  _globals['_RELAYLAYERREQUEST']._serialized_end=1601
-  _globals['_RELAYEDPART']._serialized_start=1603
-  _globals['_RELAYEDPART']._serialized_end=1645
-  _globals['_GETHELDIMAGEREQUEST']._serialized_start=1647
-  _globals['_GETHELDIMAGEREQUEST']._serialized_end=1680
-  _globals['_GETHELDIMAGERESPONSE']._serialized_start=1682
-  _globals['_GETHELDIMAGERESPONSE']._serialized_end=1767
-  _globals['_READLAYERREQUEST']._serialized_start=1769
-  _globals['_READLAYERREQUEST']._serialized_end=1838
-  _globals['_LAYERPART']._serialized_start=1840
-  _globals['_LAYERPART']._serialized_end=1865
-  _globals['_NODEIMAGES']._serialized_start=1868
-  _globals['_NODEIMAGES']._serialized_end=2121
+  _globals['_RAISEIMAGECHECKPOINTREQUEST']._serialized_start=1213
+  _globals['_RAISEIMAGECHECKPOINTREQUEST']._serialized_end=1260
+  _globals['_RAISEIMAGECHECKPOINTRESPONSE']._serialized_start=1262
+  _globals['_RAISEIMAGECHECKPOINTRESPONSE']._serialized_end=1312
+  _globals['_GETIMAGEACCESSREQUEST']._serialized_start=1314
+  _globals['_GETIMAGEACCESSREQUEST']._serialized_end=1391
+  _globals['_GETIMAGEACCESSRESPONSE']._serialized_start=1393
+  _globals['_GETIMAGEACCESSRESPONSE']._serialized_end=1434
+  _globals['_CLAIMLAYERREQUEST']._serialized_start=1436
+  _globals['_CLAIMLAYERREQUEST']._serialized_end=1508
+  _globals['_CLAIMLAYERRESPONSE']._serialized_start=1510
+  _globals['_CLAIMLAYERRESPONSE']._serialized_end=1589
+  _globals['_RELAYLAYERREQUEST']._serialized_start=1591
+  _globals['_RELAYLAYERREQUEST']._serialized_end=1702
+  _globals['_RELAYEDPART']._serialized_start=1704
+  _globals['_RELAYEDPART']._serialized_end=1746
+  _globals['_GETHELDIMAGEREQUEST']._serialized_start=1748
+  _globals['_GETHELDIMAGEREQUEST']._serialized_end=1781
+  _globals['_GETHELDIMAGERESPONSE']._serialized_start=1783
+  _globals['_GETHELDIMAGERESPONSE']._serialized_end=1868
+  _globals['_READLAYERREQUEST']._serialized_start=1870
+  _globals['_READLAYERREQUEST']._serialized_end=1939
+  _globals['_LAYERPART']._serialized_start=1941
+  _globals['_LAYERPART']._serialized_end=1966
+  _globals['_NODEIMAGES']._serialized_start=1969
+  _globals['_NODEIMAGES']._serialized_end=2222
 # @@protoc_insertion_point(module_scope)

@@ -337,6 +337,46 @@ class GetNeededImagesResponse(_message.Message):
 Global___GetNeededImagesResponse: _TypeAlias = GetNeededImagesResponse  # noqa: Y015
 
 @_typing.final
+class RaiseImageCheckpointRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AT_LEAST_FIELD_NUMBER: _builtins.int
+    at_least: _builtins.int
+    """0 only reads the checkpoint."""
+    def __init__(
+        self,
+        *,
+        at_least: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_least", b"at_least"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RaiseImageCheckpointRequest: _TypeAlias = RaiseImageCheckpointRequest  # noqa: Y015
+
+@_typing.final
+class RaiseImageCheckpointResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKPOINT_FIELD_NUMBER: _builtins.int
+    checkpoint: _builtins.int
+    """The stored value."""
+    def __init__(
+        self,
+        *,
+        checkpoint: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RaiseImageCheckpointResponse: _TypeAlias = RaiseImageCheckpointResponse  # noqa: Y015
+
+@_typing.final
 class GetImageAccessRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -811,6 +811,7 @@ class Node(_message.Message):
     FORMER_CONFIRMATIONS_FIELD_NUMBER: _builtins.int
     OBSOLETE_COPIES_FIELD_NUMBER: _builtins.int
     REBOOT_FIELD_NUMBER: _builtins.int
+    IMAGE_CHECKPOINT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _types_pb2.NodeRole.ValueType
     """The node's current role, which follows spec.desired_role."""
@@ -818,6 +819,8 @@ class Node(_message.Message):
     """Since the node joined or returned, services with the rebalance policy on-join have been asked to move tasks to it."""
     replaced_node_id: _builtins.str
     """The node with the same hostname and address that this node replaced, and whose labels it took, when it joined."""
+    image_checkpoint: _builtins.int
+    """A counter that only the node raises, to notice restored managers (worker/images/checkpoints.py)."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -882,10 +885,11 @@ class Node(_message.Message):
         former_confirmations: _abc.Iterable[_builtins.int] | None = ...,
         obsolete_copies: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
         reboot: _reboots_pb2.NodeReboot | None = ...,
+        image_checkpoint: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "displaced_machine", b"displaced_machine", "manager_status", b"manager_status", "meta", b"meta", "reboot", b"reboot", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "displaced_machine", b"displaced_machine", "former_confirmations", b"former_confirmations", "former_machines", b"former_machines", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "obsolete_copies", b"obsolete_copies", "reboot", b"reboot", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "displaced_machine", b"displaced_machine", "former_confirmations", b"former_confirmations", "former_machines", b"former_machines", "id", b"id", "image_checkpoint", b"image_checkpoint", "manager_status", b"manager_status", "meta", b"meta", "obsolete_copies", b"obsolete_copies", "reboot", b"reboot", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
