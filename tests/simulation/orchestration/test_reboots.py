@@ -458,3 +458,19 @@ async def test_the_maintenance_plan_is_read_only_and_matches_the_outcome(fleet, 
     assert (db.outcome, db.volumes) == (PlannedTask.OUTCOME_MOVES if drain else PlannedTask.OUTCOME_AWAY, ["db"])
     await (fleet.set_availability(fleet.ids["w1"], DRAIN) if drain else fleet.request("w1"))
     await fleet.until(lambda: fleet.places(service) == {"w2": 2})
+
+
+@story(managers=1, workers=1, cpus=4)
+async def test_the_plan_of_a_drain_says_which_global_services_no_other_node_may_run(fleet):
+    await fleet.deploy(web(1, "batch"), on="m1")
+    for name, constraints in (("anywhere", []), ("apart", ["service.batch==other-node"])):
+        spec = web(1, name)
+        getattr(spec, "global").SetInParent()
+        spec.task.placement.constraints.extend(constraints)
+        service_id = await fleet.create(spec)
+    await fleet.until(lambda: fleet.up(service_id))
+    plan = await fleet.plan("w1", drain=True)
+    assert {(task.service_id == service_id, task.has_no_other_node) for task in plan.tasks} == {
+        (True, True),
+        (False, False),
+    }
