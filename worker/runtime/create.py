@@ -169,6 +169,8 @@ class Maker:
         restricted = _on_host(account, users) if account.uid else None
         if fault := self._lookups.program_fault(container, paths.rootfs, targets, restricted):
             config["annotations"] |= start_failures.annotations(container, fault)
+        if self.program.name == "crun" and "seccomp" in config["linux"] and not spec.seccomp_profile:
+            self.filters.compile_default(config["process"]["capabilities"]["bounding"])
         small_files.write(paths.config, self.filters.text(config).encode())
         if container.log.kept:
             _prepare_log(container, paths)

@@ -51,6 +51,7 @@ from flota.worker.runtime import (
     start_failures,
     user_namespace,
 )
+from flota.worker.runtime.capabilities import effective
 from flota.worker.runtime.cgroups import Cgroups
 from flota.worker.runtime.commands import Commands
 from flota.worker.runtime.container import (
@@ -199,17 +200,8 @@ class Runtime:
         self._compiling = asyncio.create_task(self._compile(filters))
 
     async def _compile(self, filters: Filters) -> None:
-        scratch = self._run / "filter"
-        try:
-            await filters.forget(self._program, scratch)
-            await self._in_thread(unmount_and_delete, scratch)
-            await filters.compile(self._program, self._machine, scratch)
-        except (ContainerError, OSError, TimeoutError) as error:
-            _log.warning(
-                "the first containers will start later, as their seccomp profile is not compiled", reason=str(error)
-            )
-        finally:
-            await self._in_thread(unmount_and_delete, scratch)
+        if self._program.name == "crun" and self._machine.seccomp:
+            await self._mounter.call(filters.compile_default, effective((), (), self._machine.capabilities))
 
     async def repair_cgroups(self) -> str:
         """Restore the parent groups and their controllers, and describe what is still missing. Raises OSError."""

@@ -31,8 +31,6 @@ async def runtime(world: RuntimeHost) -> AsyncIterator[Runtime]:
     """A started Runtime; at the end all containers are removed, and nothing of them may be left."""
     started = world.runtime()
     await started.start()
-    # Compiling the seccomp filter creates a temporary container, which tests must not see.
-    await started._compiling
     try:
         yield started
     finally:

@@ -16,8 +16,6 @@ async def main(directory: Path, cgroup_parent: str, lines: list[str]) -> None:
     world = RuntimeHost(directory, cgroup_parent, made=True)
     runtime = world.runtime()
     await runtime.start()
-    # A kill during the compilation would leave its temporary container until the next start.
-    await runtime._compiling
     for line in lines:
         container = world.container("/bin/sh", "-c", line.removeprefix("create:"))
         await runtime.create(container)

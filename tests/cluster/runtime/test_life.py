@@ -320,16 +320,3 @@ async def test_the_log_survives_a_reboot(world: RuntimeHost, runtime: Runtime) -
     await runtime.start()
     assert await runtime.adopt() == {container.id: ContainerState(Phase.ENDED, exit=Exit(None, by_reboot=True))}
     assert world.output(container) == ["said"]
-
-
-async def test_the_default_seccomp_filter_is_compiled_before_the_first_container(
-    world: RuntimeHost, runtime: Runtime
-) -> None:
-    await runtime._compiling
-    known = runtime._maker.filters._known
-    ahead = list(known.values())
-    known.clear()
-    await runtime.create(world.container("true"))
-    assert len(ahead) == 1
-    # The precompiled filter equals the one that crun compiled for a real container.
-    assert list(known.values()) == ahead

@@ -1,9 +1,7 @@
 """The runtime's requirements on the machine, and the errors when they are not met. Needs root."""
 
-import asyncio
 import os
 import shutil
-import time
 
 import pytest
 
@@ -12,8 +10,7 @@ from flota.worker.runtime import cgroup_tuning, machine, mounts
 from flota.worker.runtime.container import BadContainer, Exit, Phase
 from flota.worker.runtime.machine import CGROUPS, RuntimeUnavailable
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import RuntimeHost, eventually
-from tests.cluster.worker.leaks import programs_below
+from tests.cluster.runtime.world import RuntimeHost
 from tests.needs import TOOLS, require
 
 
@@ -26,23 +23,6 @@ async def test_hybrid_control_groups_are_one_clear_error(world: RuntimeHost) -> 
             await world.runtime().start()
     finally:
         mounts.unmount(CGROUPS / "unified")
-
-
-@pytest.mark.slow
-async def test_a_stop_at_any_moment_of_compiling_the_seccomp_profile_leaves_no_process(world: RuntimeHost) -> None:
-    async def stop_after(limit: float | None) -> float:
-        runtime = world.runtime()
-        await runtime.start()
-        begun = time.monotonic()
-        await asyncio.wait([runtime._compiling], timeout=limit)
-        took = time.monotonic() - begun
-        await runtime.stop()
-        await eventually(lambda: not programs_below(world.directory), 10)
-        return took
-
-    whole = await stop_after(None)
-    for percent in range(100):
-        await stop_after(whole * percent / 100)
 
 
 async def test_a_missing_program_is_named_in_the_error(world: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,8 +6,6 @@ The task's program never starts twice, its exit code is preserved, and nothing l
 import asyncio
 import os
 from collections.abc import AsyncIterator
-from contextlib import suppress
-from pathlib import Path
 
 import grpc.aio
 import pytest
@@ -196,31 +194,5 @@ async def test_a_task_survives_a_worker_kill_at_any_point(
             await eventually(lambda: left(cluster) == before)
         except TimeoutError:
             assert left(cluster) == before
-    finally:
-        await machine.end()
-
-
-async def test_a_worker_killed_while_compiling_a_seccomp_filter_leaks_no_process(
-    scene: tuple[OneWorkerCluster, dict[str, object]],
-) -> None:
-    cluster, _ = scene
-    machine = cluster.machine
-
-    def waiting() -> list[Path]:
-        """Return the processes of the temporary container that is created, but never started, for the filter."""
-        found = []
-        for process in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):
-                words = (process / "cmdline").read_bytes().split(b"\0")
-                if any(word.startswith(bytes(machine.directory)) for word in words) and b"filter" in words:
-                    found.append(process)
-        return found
-
-    await machine.start(cluster.config(), "flota.worker.runtime.seccomp_cache:Filters._learn:before")
-    await eventually(lambda: not machine.runs)
-    assert waiting()
-    try:
-        await cluster.boot()
-        await eventually(lambda: not waiting())
     finally:
         await machine.end()
