@@ -52,9 +52,14 @@ def listed(choices: Collection[str], conjunction: str = "and") -> str:
     return f"{', '.join(front)} {conjunction} {last}" if front else last
 
 
+@cache
+def _values(enum: "Enum[Any]") -> frozenset[int]:
+    return frozenset(enum.values())
+
+
 def check_word(path: str, field: str, value: V, enum: "Enum[V]", but: Collection[str] = ()) -> None:
     """Raise SpecError unless the value exists in the enum and its word is not in `but`."""
-    if value not in enum.values() or word(enum, value) in but:
+    if value not in _values(enum) or (but and word(enum, value) in but):
         shown = word(enum, value) if value in enum.values() else value
         allowed = listed([each for each in words(enum) if each not in but])
         raise SpecError.of(path, field, shown, f"allowed are {allowed}")

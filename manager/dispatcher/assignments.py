@@ -50,6 +50,7 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkServic
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
 from flota.v1.store_pb2 import StoreAction
+from flota.v1.target_ports import has_same_target_ports
 from flota.v1.task_states import is_presumed_lost, is_ready, is_replica
 from flota.v1.types_pb2 import NodeState, TaskState
 
@@ -591,7 +592,7 @@ def _concerns_peers(old: Task, new: Task) -> bool:
     """Whether a change that leaves the task's placement alone may change its traffic."""
     return (
         (is_presumed_lost(old) and not is_presumed_lost(new))
-        or old.target_ports != new.target_ports
+        or not has_same_target_ports(old, new)
         or old.status.boot_id != new.status.boot_id
         or awaits_ports(old)
         or (is_presumed_lost(new) and classify(as_sent(old)) is not classify(as_sent(new)))
@@ -610,7 +611,7 @@ def _differs(old: Task | None, new: Task | None) -> bool:
         or old.spec != new.spec
         or old.measured != new.measured
         or old.must_listen != new.must_listen
-        or old.target_ports != new.target_ports
+        or not has_same_target_ports(old, new)
         # Any change resends an open confirmation request: a newer status may have replaced the worker's queued answer.
         or is_asked(old)
         or is_asked(new)

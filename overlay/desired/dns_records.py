@@ -18,8 +18,8 @@ Names are compared in lower case. A known name without ready tasks gets an empty
 NXDOMAIN.
 """
 
-from collections.abc import Container, Iterable, Iterator, Mapping
-from functools import lru_cache
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from functools import cache, lru_cache
 from typing import NamedTuple, TypeVar
 
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
@@ -52,7 +52,7 @@ class NameTable:
         self._reverse: dict[str, dict[str, str]] = {}
         # `_ports` holds the ports of each service name. `_ready` holds the names of the ready tasks behind each DNS
         # name.
-        self._ports: dict[str, dict[str, tuple[ServicePort, ...]]] = {}
+        self._ports: dict[str, dict[str, Callable[[], tuple[ServicePort, ...]]]] = {}
         self._ready: dict[str, dict[str, str]] = {}
         # Task addresses by hostname, starting tasks by slot name, and starting tasks by hostname.
         self._hosts: dict[str, dict[str, tuple[str, ...]]] = {}
@@ -121,7 +121,7 @@ class NameTable:
         numbers = {
             port.target
             for ports in (self._of(self._ports, name, stacks) or {}).values()
-            for port in ports
+            for port in ports()
             if not asked or (f"_{port.name}", f"_{port.protocol}") == (asked, protocol)
         }
         ready = self._of(self._ready, name, stacks) or {}
@@ -187,7 +187,8 @@ class NameTable:
         self._owners[service.service_id] = service.stack, service.service_id
         self._claims[service.service_id] = service.name_claims
         addresses = virtual_addresses(service)
-        ports = tuple(map(_port, service.ports))
+        # A service may have thousands of ports, and only SRV queries need them.
+        ports = cache(lambda: tuple(map(_port, service.ports)))
         for name in _service_names(service.service_name, service.aliases):
             self._virtual.setdefault(name, {})[service.service_id] = addresses
             self._ports.setdefault(name, {})[service.service_id] = ports
@@ -206,8 +207,12 @@ class NameTable:
 
 
 def _port(config: PortConfig) -> ServicePort:
-    protocol = PortConfig.Protocol.Name(config.protocol).removeprefix("PROTOCOL_").lower()
-    return ServicePort(config.name.lower() or str(config.target_port), protocol, config.target_port)
+    return ServicePort(config.name.lower() or str(config.target_port), _protocol(config.protocol), config.target_port)
+
+
+@cache
+def _protocol(protocol: PortConfig.Protocol.ValueType) -> str:
+    return PortConfig.Protocol.Name(protocol).removeprefix("PROTOCOL_").lower()
 
 
 def virtual_addresses(service: NetworkService) -> tuple[str, ...]:

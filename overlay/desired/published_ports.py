@@ -15,8 +15,8 @@ namespace, because other tasks of that network may use the same port on other no
 import operator
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
 from random import Random
+from typing import NamedTuple
 
 from flota.overlay.addresses import version_of
 from flota.overlay.desired.port_ranges import PortRange, split_ranges
@@ -43,8 +43,7 @@ _HOLD = f"tcp flags syn limit rate {MAX_HELD_RATE}/second burst {MAX_HELD_RATE} 
 _RANGES_HOOK = "{ type nat hook prerouting priority dstnat + 1; policy accept; }"
 
 
-@dataclass(frozen=True)
-class Target:
+class Target(NamedTuple):
     """The backends of a port: the IPv4 and IPv6 addresses of ready tasks, and the port that they listen on.
 
     `at` lists the node addresses on which the port is published; empty means all. With `sticky`, a client always
@@ -60,7 +59,7 @@ class Target:
     # The networks of the clients that may connect (allow_lists.py); empty if all may.
     allow: tuple[str, ...] = ()
     # By address: the ports of the tasks whose version does not listen on `port`.
-    other_ports: Mapping[str, int] = field(default_factory=dict)
+    other_ports: Mapping[str, int] = {}
     # Whether new TCP connections wait, instead of being refused, while there is no task.
     is_held: bool = False
 
@@ -96,6 +95,7 @@ def ingress_ports(services: Iterable[NetworkService], peers: Iterable[NetworkPee
 def _service_ports(service: NetworkService, ready: Mapping[str, NetworkPeer]) -> Ports:
     configs = [port for port in service.ports if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS]
     addresses, retargeted = tuple(sorted(ready)), _retargeted(service, ready)
+    is_sticky, is_held = service.balance == Balance.BALANCE_STICKY, service.holds_connections
     ports: Ports = {}
     for config in filter(operator.attrgetter("published_port"), configs):
         port = port_of(config)
@@ -105,11 +105,11 @@ def _service_ports(service: NetworkService, ready: Mapping[str, NetworkPeer]) ->
             addresses,
             leads_to(config),
             (*earlier, config.host_address) if config.host_address else (),
-            service.balance == Balance.BALANCE_STICKY,
+            is_sticky,
             config.interface,
-            tuple(config.allow),
+            tuple(config.allow[:]),
             _other_ports(config, retargeted) if retargeted else {},
-            service.holds_connections,
+            is_held,
         )
     return ports
 
@@ -138,6 +138,8 @@ class IngressPorts:
 
 
 def _retargeted(service: NetworkService, peers: Mapping[str, NetworkPeer]) -> dict[str, NetworkPeer]:
+    if not any(peer.target_ports for peer in peers.values()):
+        return {}
     published = published_target_ports(service.ports)
     return {address: peer for address, peer in peers.items() if is_retargeted(peer, published)}
 
@@ -227,7 +229,7 @@ def without(old: Mapping[Port, Target], wanted: Mapping[Port, Target]) -> Ports 
         stay = tuple(address for address in target.addresses if address in wanted[port].addresses)
         if wanted[port].addresses and not stay:
             return None
-        rest[port] = replace(target, addresses=stay, is_held=wanted[port].is_held)
+        rest[port] = target._replace(addresses=stay, is_held=wanted[port].is_held)
     return rest
 
 

@@ -338,9 +338,9 @@ class Publisher:
         self, wanted: dict[str, Ports], node: dict[NodePort, tuple[str, ...]], mesh: Mapping[str, Ports], ways: Uplinks
     ) -> None:
         """Add the ports that are bound to one address. Each keeps its inner number unless another port needs it."""
-        taken = {port for ports in wanted.values() for port in ports}
         known, self._inner = self._inner, {}
         local = [(port, holders[0]) for port, holders in self._held.items() if len(port) == 3]
+        taken = set[Port]().union(*wanted.values()) if local else set()
         # Ports that already have an inner number go first, so that they keep it.
         for port, holder in sorted(local, key=lambda one: one[0] not in known):
             kind, version = port[0], version_of(port[2])

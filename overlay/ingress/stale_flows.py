@@ -30,6 +30,8 @@ class _Swept:
     tasks: dict[bytes, str | None] = field(default_factory=dict)
     # The target port and the service of each UDP port. None if the entries are unknown.
     udp: dict[int, tuple[int, str | None]] | None = field(default_factory=dict)
+    # What `udp` was derived from. A range has thousands of ports, and most changes concern other networks.
+    inputs: tuple[Ports, dict[str, str]] | None = None
 
 
 class PortFlows:
@@ -90,12 +92,14 @@ class PortFlows:
     async def _follow_network(self, network_id: str, ports: Ports, desired: DesiredState) -> None:
         services = desired.living(network_id)
         living = {packed_address(address): service_id for address, service_id in services.items()}
-        udp = {
-            number: (target.port, services.get(target.addresses[0]) if target.addresses else None)
-            for (protocol, number), target in ports.items()
-            if protocol == "udp"
-        }
         swept = self._networks.setdefault(network_id, _Swept())
+        udp = swept.udp
+        if udp is None or swept.inputs != (ports, services):
+            udp = {
+                number: (target.port, services.get(target.addresses[0]) if target.addresses else None)
+                for (protocol, number), target in ports.items()
+                if protocol == "udp"
+            }
         tasks = set(swept.tasks)
         if swept.udp != udp or not swept.tasks.items() <= living.items():
             swept.udp = None
@@ -108,6 +112,7 @@ class PortFlows:
             backends.update(desired.local_addresses(network_id))
         tasks.update(map(packed_address, backends))
         swept.tasks, swept.udp = {address: living.get(address) for address in tasks}, udp
+        swept.inputs = ports, services
         if not ports and not tasks:
             del self._networks[network_id]
 
@@ -123,17 +128,17 @@ def _sweep_network(ports: Ports, living: Mapping[bytes, str]) -> set[tuple[bytes
 
 
 def _sweep_node(node: NodePorts, serving: set[bytes], exempt_nodes: set[bytes], vxlan_port: int) -> None:
-    # By (node address, port). The unspecified address stands for all addresses of its IP version.
-    targets: dict[tuple[bytes, int], tuple[bytes, int]] = {}
-    for port, values in node.items():
-        for value in values if port[0] == "udp" else ():
-            address, _, inner = value.partition(" . ")
-            uplink = packed_address(address)
-            at = packed_address(port[2]) if len(port) == 3 else bytes(len(uplink))
-            targets[at, port[1]] = uplink, int(inner or port[1])
+    at_addresses = {(packed_address(port[2]), port[1]): port for port in node if len(port) == 3 and port[0] == "udp"}
 
+    @cache
     def udp_target(address: bytes, number: int) -> tuple[bytes, int] | None:
-        target = targets.get((address, number)) or targets.get((bytes(len(address)), number))
+        target = None
+        # The unspecified address stands for all addresses of its IP version.
+        bound = at_addresses.get((address, number)) or at_addresses.get((bytes(len(address)), number))
+        for value in node.get(bound or ("udp", number), ()):
+            way, _, inner = value.partition(" . ")
+            if len(uplink := packed_address(way)) == len(address):
+                target = uplink, int(inner or number)
         return None if target == (address, number) else target
 
     def is_stale(flow: conntrack.Flow) -> bool:

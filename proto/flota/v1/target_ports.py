@@ -29,6 +29,12 @@ def published_target_ports(ports: Iterable[PortConfig]) -> dict[str, int]:
     return {_published_key(port): port.target_port for port in ports}
 
 
+def has_same_target_ports(task: Task, other: Task) -> bool:
+    """Like `==` for the two maps, which would copy both into dictionaries."""
+    ports, others = task.target_ports, other.target_ports
+    return len(ports) == len(others) and list(map(ports.get, ports)) == list(map(others.get, ports))
+
+
 def peer_target_ports(task: Task) -> dict[str, int]:
     """Return `NetworkPeer.target_ports`. Every node receives every peer, so large port ranges are left out."""
     ports = dict(task.target_ports)
