@@ -89,7 +89,7 @@ def port_name(task_id: str) -> str:
 
 @lru_cache(maxsize=4096)
 def task_namespace(run_directory: Path, task_id: str) -> Path:
-    return run_directory / "netns" / task_id
+    return run_directory.joinpath("netns", task_id)
 
 
 def network_namespace(run_directory: Path, network_id: str) -> Path:

@@ -14,6 +14,7 @@ takes it over. This module never chooses addresses, and never talks to a manager
 import asyncio
 import os
 import socket
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -22,6 +23,7 @@ from random import Random, SystemRandom
 import structlog
 
 from flota.base.background import cancel, essential, lasting
+from flota.base.message_cache import MessageCache
 from flota.overlay.addresses import task_namespace
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.node_state import DesiredState
@@ -102,6 +104,7 @@ class Network:
         self._model = Model()
         self.encryption = Encryption(self._model, key_life, key_settle)
         self._tasks: dict[str, Task] = {}
+        self._udp_ports = defaultdict[str, MessageCache[Task, set[int]]](lambda: MessageCache(_published_udp_ports))
         self._preparing: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -129,7 +132,7 @@ class Network:
         segments = self._segments = Segments(run, underlay, tunnels, self._linger if self._node_id else 0.0)
         segments.networks = self._model.networks
         threads = self._threads = NamespaceThreads(underlay.home)
-        balancer, publisher = Balancer(run, threads, SystemRandom()), Publisher(run, threads, SystemRandom())
+        balancer, publisher = Balancer(run, threads, Random()), Publisher(run, threads, SystemRandom())
         wanted = self._wanted = DesiredState(
             self._model, self._tasks, self.encryption.keys_with_session, underlay, self._node_id
         )
@@ -269,7 +272,10 @@ class Network:
 
     async def detach(self, task_id: str) -> None:
         """Remove the task's namespace and interfaces. An unknown id is no error."""
-        await self._attached.detach(task_id)
+        try:
+            await self._attached.detach(task_id)
+        finally:
+            self._udp_ports.pop(task_id, None)
 
     async def adopt(self, task_ids: set[str], known: Iterable[Task] = ()) -> None:
         """Take over these tasks after a worker restart, and remove the namespaces of all other tasks."""
@@ -293,7 +299,7 @@ class Network:
 
     async def _ports_of(self, task: Task, pids: Collection[int], *, on_loopback: bool) -> set[int]:
         # An unpublished UDP socket may be a client's.
-        published = {port - UDP for port in exposed_ports(task) if port >= UDP}
+        published = self._udp_ports[task.id].value(task) if task.id in self._tasks else _published_udp_ports(task)
 
         def sockets() -> dict[int, int]:
             bound = sock_diag.udp_sockets(on_loopback) if published else {}
@@ -459,3 +465,7 @@ class Network:
         if not checks:
             _log.warning("the kernel lacks nftables' netdev family: this node enforces no network policy")
         return Underlay(home, self._local_address, self._vxlan_port, mtu, namespaces.has_ipv6(), is_translated, checks)
+
+
+def _published_udp_ports(task: Task) -> set[int]:
+    return {port - UDP for port in exposed_ports(task) if port >= UDP}

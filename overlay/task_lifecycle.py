@@ -121,7 +121,7 @@ class AttachedTasks:
             server.follow(stays, has_uplink=had_uplink and has_uplink)
             kept = old
             try:
-                rules = wanted.balance_of(new, wanted.balances(joined)), wanted.paths(joined)
+                rules = wanted.balance_of(task_id, joined, wanted.balances(joined)), wanted.paths(joined)
                 if errors := await self.balancer.update({task_id: rules}):
                     raise errors[task_id]
                 await self.kernel.call(self.segments.change, old, new, plans, joined, forwardings)
@@ -292,7 +292,7 @@ class AttachedTasks:
             try:
                 await self.policies.add(kept)
                 await self.balancer.add(
-                    task.id, wanted.balance_of(kept, wanted.balances(networks)), wanted.paths(networks)
+                    task.id, wanted.balance_of(task.id, networks, wanted.balances(networks)), wanted.paths(networks)
                 )
                 await self.proxies.add(kept)
             except BaseException:

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
-from flota.base import conditions
+from flota.base import conditions, small_files
 from flota.base.background import cancel, essential, lasting
 from flota.base.conditions import Code
 from flota.overlay import Network
@@ -315,5 +315,5 @@ def _serving(tasks: Tasks) -> Iterator[str]:
 
 def _network_devices() -> list[str]:
     # Netlink also lists them, but blocks for 20 ms or more while containers' interfaces are being created.
-    lines = _DEVICES.read_text(errors="surrogateescape").splitlines()[2:]
+    lines = small_files.read(_DEVICES).decode(errors="surrogateescape").splitlines()[2:]
     return reported([line.partition(":")[0].strip() for line in lines])

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from flota.base.background import until_any_set
+from flota.base.timer_alignment import aligned
 from flota.v1.types_pb2 import GenericResource, RemovedVolume, Volume
 from flota.worker.calls.reboots import installs_packages, is_reboot_required
 from flota.worker.runtime import cdi
@@ -54,7 +55,7 @@ class DiskFactsReader:
     async def run(self, changed: Callable[[], None]) -> None:
         """Call `changed` after each change, until cancelled. Raises OSError."""
         while True:
-            await until_any_set(self._volumes_changed, limit=_POLL_INTERVAL)
+            await until_any_set(self._volumes_changed, limit=aligned(_POLL_INTERVAL))
             if self._volumes_changed.is_set():
                 await asyncio.sleep(_DEBOUNCE)
             before = self.current

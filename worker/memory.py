@@ -6,13 +6,17 @@ kernel kills processes. Every few seconds it also measures the containers, for t
 """
 
 import asyncio
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import structlog
 
 from flota.base.memory_budgets import total_memory
+from flota.base.message_cache import MessageCache
+from flota.base.timer_alignment import aligned
 from flota.specs.node_memory import system_reserve
 from flota.specs.syntax.units import format_size
 from flota.v1.objects_pb2 import Task
@@ -30,6 +34,21 @@ _SAMPLES_PER_SECOND = 2
 _NOTABLE_SHARE = 0.05
 
 
+class _Settings(NamedTuple):
+    """What the guard reads from a task."""
+
+    task_id: str
+    reserved: int
+    swap: int
+    given_score: int
+    volumes: set[tuple[str, str, int]]
+
+    @classmethod
+    def of(cls, task: Task) -> "_Settings":
+        swap = limits.own_swap(task.spec.resources, most=sys.maxsize)
+        return cls(task.id, _reserved(task), swap, task.spec.container.oom_score_adj, _volumes_of(task))
+
+
 class MemoryGuard:
     """Maintains the containers' memory limits and OOM scores, one instance per worker."""
 
@@ -41,6 +60,7 @@ class MemoryGuard:
         self._running = running
         self._is_manager = is_manager
         self._is_limited = True
+        self._settings = MessageCache(_Settings.of)
         # Container ID → the OOM score that all its processes were last found to have.
         self._scores: dict[str, int] = {}
         self._sample: dict[str, int] | None = None
@@ -50,22 +70,23 @@ class MemoryGuard:
         """Runs until cancelled. Raises OSError."""
         while True:
             await asyncio.to_thread(self.adjust, self._running(), is_manager=self._is_manager())
-            await asyncio.sleep(_INTERVAL)
+            await asyncio.sleep(aligned(_INTERVAL))
 
     def adjust(self, tasks: Sequence[Task], *, is_manager: bool) -> None:
         """Update the OOM scores, the total limit and the protection once. Blocks. Raises OSError."""
-        self._rank(tasks)
+        containers = self._settings.values(tasks)
+        self._rank(containers)
         if time.monotonic() >= self._sample_at:
             self._sample_at = time.monotonic() + max(_SAMPLE_INTERVAL, len(tasks) / _SAMPLES_PER_SECOND)
             self._sample = {task.id: self._groups.used(task.id) for task in tasks}
         total = total_memory()
         limit = total - system_reserve(total, is_manager=is_manager)
-        swap = sum(limits.own_swap(task.spec.resources, most=limit) for task in tasks)
+        swap = min(limit, sum(container.swap for container in containers))
         was_limited = self._is_limited
         self._is_limited = self._groups.limit_all(limit) and self._groups.limit_swap(limit, swap)
         if was_limited and not self._is_limited:
             _log.warning("containers use the system's reserve, and are limited once they use less", limit=limit)
-        self._groups.protect_all(min(limit, sum(map(_reserved, tasks))))
+        self._groups.protect_all(min(limit, sum(container.reserved for container in containers)))
 
     def take_sample(self) -> dict[str, int] | None:
         """Return the bytes that each container uses, or None if nothing was measured since the last call."""
@@ -81,23 +102,21 @@ class MemoryGuard:
         _, limit = self._groups.left_and_limit()
         return f"{name} uses {format_size(used)}" if used - _reserved(task) > limit * _NOTABLE_SHARE else ""
 
-    def _rank(self, tasks: Sequence[Task]) -> None:
-        volumes = {task.id: _volumes_of(task) for task in tasks}
-        writers = Counter(name for names in volumes.values() for name in names)
+    def _rank(self, containers: Sequence[_Settings]) -> None:
+        writers = Counter(name for container in containers for name in container.volumes)
         known, self._scores = self._scores, {}
-        for task in tasks:
-            if task.spec.container.oom_score_adj < 0:
+        for task_id, reserved, _, given_score, volumes in containers:
+            if given_score < 0:
                 continue
-            reserved = _reserved(task)
-            outgrown = bool(reserved) and self._groups.exceeds(task.id, reserved)
-            is_only_writer = any(writers[name] == 1 for name in volumes[task.id])
-            score = oom_order.score(task.spec, exceeds=outgrown or not reserved, is_only_writer=is_only_writer)
+            outgrown = bool(reserved) and self._groups.exceeds(task_id, reserved)
+            is_only_writer = 1 in map(writers.get, volumes)
+            score = oom_order.score(given_score, exceeds=outgrown or not reserved, is_only_writer=is_only_writer)
             # A process that forks during the update passes on the old score, so repeat until no score changes. A
             # container above its reservation is always updated, because runc gives each exec the container's initial
             # score.
-            is_settled = known.get(task.id) == score and not outgrown
-            if is_settled or not self._groups.set_oom_score(task.id, score):
-                self._scores[task.id] = score
+            is_settled = known.get(task_id) == score and not outgrown
+            if is_settled or not self._groups.set_oom_score(task_id, score):
+                self._scores[task_id] = score
 
 
 def _reserved(task: Task) -> int:

@@ -443,7 +443,7 @@ class Worker:
     # Callbacks for the components.
 
     def _running(self) -> list[Task]:
-        return [task for task in self._index.all() if self._runtime.runs(task.id)]
+        return self._index.snapshots(self._runtime.runs)
 
     def _has_dns_clients(self) -> bool:
         # After a handover, namespaces of ended tasks would keep the standby server alive beyond flota's removal.

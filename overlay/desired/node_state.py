@@ -6,6 +6,7 @@ Changes nothing, and never reads the kernel's state.
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
+from flota.base.message_cache import MessageCache
 from flota.overlay.desired import published_ports as publish
 from flota.overlay.desired import virtual_addresses as balance
 from flota.overlay.desired.assignments import Model
@@ -36,6 +37,7 @@ class DesiredState:
     _revision: int = -1
     _ingress_ports: publish.IngressPorts = field(default_factory=publish.IngressPorts)
     _lost: frozenset[str] = frozenset()
+    _network_ids: MessageCache[Task, frozenset[str]] = field(default_factory=lambda: MessageCache(_networks_of))
 
     def set_lost(self, task_ids: frozenset[str]) -> bool:
         """Replace the withdrawn tasks that have stopped answering. Returns whether they have changed."""
@@ -47,12 +49,15 @@ class DesiredState:
 
     def in_use(self) -> set[str]:
         """Return the networks that this node needs: ingress networks, and networks with an attached task."""
-        attached = {attachment.network_id for task in self.tasks.values() for attachment in task.networks}
-        return attached | self.ingress().keys()
+        return set(self.ingress()).union(*self._network_ids.values(self.tasks.values()))
+
+    def networks_by_task(self) -> dict[str, frozenset[str]]:
+        """Return the IDs of each local task's networks."""
+        return dict(zip(self.tasks, self._network_ids.values(self.tasks.values()), strict=True))
 
     def tasks_on(self, network_id: str) -> list[Task]:
         """Return the local tasks that are attached to a network."""
-        return [task for task in self.tasks.values() if any(one.network_id == network_id for one in task.networks)]
+        return [self.tasks[task_id] for task_id, networks in self.networks_by_task().items() if network_id in networks]
 
     def ingress(self) -> dict[str, Network]:
         """The networks that publish ports."""
@@ -67,11 +72,13 @@ class DesiredState:
         states = {one: self._state(one) for one in network_ids}
         return {one: (state.balance, state.sticky) for one, state in states.items()}
 
-    def balance_of(self, task: Task, balances: Mapping[str, tuple[Balance, set[str]]]) -> Balance:
-        """Return the backends of the virtual addresses that a task can reach on the networks in `balances`."""
+    def balance_of(
+        self, task_id: str, network_ids: Iterable[str], balances: Mapping[str, tuple[Balance, set[str]]]
+    ) -> Balance:
+        """Return the backends of the virtual addresses that a task on these networks can reach."""
         result: Balance = {}
-        for network_id in balances.keys() & {attachment.network_id for attachment in task.networks}:
-            result |= balance.for_client(task.id, *balances[network_id])
+        for network_id in balances.keys() & network_ids:
+            result |= balance.for_client(task_id, *balances[network_id])
         return result
 
     def paths(self, network_ids: Iterable[str]) -> Paths:
@@ -134,8 +141,12 @@ class DesiredState:
         """Like `living`, for the attached tasks."""
         return {
             address.partition("/")[0]: task.service_id
-            for task in self.tasks.values()
+            for task in self.tasks_on(network_id)
             for attachment in task.networks
             if attachment.network_id == network_id
             for address in attachment.addresses
         }
+
+
+def _networks_of(task: Task) -> frozenset[str]:
+    return frozenset(attachment.network_id for attachment in task.networks)

@@ -18,6 +18,7 @@ import ipaddress
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
@@ -50,7 +51,7 @@ class OwnKey:
     private: bytes
     made: float
 
-    @property
+    @cached_property
     def public(self) -> bytes:
         return X25519PrivateKey.from_private_bytes(self.private).public_key().public_bytes_raw()
 

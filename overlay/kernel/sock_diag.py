@@ -23,7 +23,8 @@ _SOCKET = struct.Struct("!4xH2x16s48x")
 # For a listener: the connections that wait for accept(2), and its backlog.
 _QUEUE = struct.Struct("=56xII")
 _INODE = struct.Struct("=68xI")
-_TIMEOUT = 2.0
+# ::1, and the prefix of ::ffff:127.0.0.0/104.
+_IPV6_LOOPBACK = bytes(15) + b"\1", bytes(10) + b"\xff\xff\x7f"
 ANY_ADDRESS = "0.0.0.0"
 
 
@@ -43,8 +44,7 @@ def ipv4_listeners() -> dict[Listener, bool]:
         # With SO_REUSEPORT, several sockets share the port.
         found[listener] = found.get(listener, False) or waiting > backlog
 
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink:
-        netlink.settimeout(_TIMEOUT)
+    with _open() as netlink:
         for message in _dump(netlink, socket.AF_INET):
             port, address = _SOCKET.unpack_from(message)
             add(address[:4], port, message)
@@ -59,8 +59,7 @@ def ipv4_listeners() -> dict[Listener, bool]:
 def listening_sockets(on_loopback: bool = False) -> dict[int, int]:
     """Return inode → port for the sockets that listen on loopback, or on other addresses. Raises OSError."""
     found = {}
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink:
-        netlink.settimeout(_TIMEOUT)
+    with _open() as netlink:
         for family in (socket.AF_INET, socket.AF_INET6):
             for message in _dump(netlink, family):
                 port, address = _SOCKET.unpack_from(message)
@@ -80,8 +79,7 @@ def servers() -> tuple[dict[int, tuple[str, int]], dict[int, tuple[str, int]]]:
     """Return inode → (address, port) for TCP listeners and unconnected UDP sockets. "" is the wildcard address."""
     tcp = {}
     try:
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink:
-            netlink.settimeout(_TIMEOUT)
+        with _open() as netlink:
             for family in (socket.AF_INET, socket.AF_INET6):
                 for message in _dump(netlink, family):
                     port, address = _SOCKET.unpack_from(message)
@@ -131,8 +129,12 @@ def socket_inodes(pids: Iterable[int]) -> set[int]:
 def _is_loopback(family: int, address: bytes) -> bool:
     if family == socket.AF_INET:
         return address[0] == 127
-    parsed = IPv6Address(address)
-    return (parsed.ipv4_mapped or parsed).is_loopback
+    return address.startswith(_IPV6_LOOPBACK)
+
+
+def _open() -> socket.socket:
+    # No call has to wait, because the kernel queues each part of a dump during the call before.
+    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, _NETLINK_SOCK_DIAG)
 
 
 def _dump(netlink: socket.socket, family: int) -> Iterator[bytes]:

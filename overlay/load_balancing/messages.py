@@ -103,15 +103,12 @@ def messages(commands: Iterable[Command]) -> Iterator[bytes]:
         elif do is Do.CLEAR_PLACES:
             yield from nft.remove_from_row(version, row, tasks)
         elif do is Do.SET_RULE and len(tasks) > 1:
-            flush, new_row, rule = _rule_with_row(address, len(tasks), number)
-            yield flush
-            yield new_row
-            yield from nft.add_to_row(version, _ANONYMOUS_ROW, tasks, number)
-            yield rule
+            yield from _rule_with_row(address, tuple(tasks.values()), number)
         else:
             yield from _constant(do, address, tasks.get(0, ""), length)
 
 
+@lru_cache(maxsize=1024)
 def _names(address: str) -> tuple[int, str, str]:
     """Return a virtual address's IP version, chain name and backend map name. The names contain no colons."""
     name = address.replace(":", "-")
@@ -120,8 +117,15 @@ def _names(address: str) -> tuple[int, str, str]:
 
 # Cached, because every task of a node gets the same messages when a backend is added or removed.
 @lru_cache(maxsize=1024)
-def _rule_with_row(address: str, length: int, number: int) -> tuple[bytes, bytes, bytes]:
+def _rule_with_row(address: str, tasks: tuple[str, ...], number: int) -> tuple[bytes, ...]:
     """Return messages that replace a chain's rule and create its map. `number` must be unique in the transaction."""
+    version = _names(address)[0]
+    flush, new_row, rule = _rule_without_elements(address, len(tasks), number)
+    return flush, new_row, *nft.add_to_row(version, _ANONYMOUS_ROW, dict(enumerate(tasks)), number), rule
+
+
+@lru_cache(maxsize=1024)
+def _rule_without_elements(address: str, length: int, number: int) -> tuple[bytes, bytes, bytes]:
     version, chain, _ = _names(address)
     turn = nft.in_turn(version, length, _ANONYMOUS_ROW, number)
     new_row = nft.new_row(version, _ANONYMOUS_ROW, number, length)

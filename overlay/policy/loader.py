@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from flota.base.message_cache import MessageCache
 from flota.overlay.addresses import task_namespace
 from flota.overlay.desired.assignments import Model
 from flota.overlay.errors import OverlayError
@@ -18,6 +19,7 @@ from flota.overlay.kernel.refused_changes import applying
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.policy import rules as policy
 from flota.v1.checks_pb2 import ListRefusalsResponse
+from flota.v1.dispatcher_pb2 import NetworkService
 from flota.v1.objects_pb2 import Task
 
 # The maximum number of (sender, port) counters per task. The highest counts are kept.
@@ -46,6 +48,7 @@ class Policies:
         self._tasks = tasks
         self._loaded: dict[str, _Loaded] = {}
         self._lock = asyncio.Lock()
+        self._has_policy = MessageCache[Task | NetworkService, bool](lambda message: bool(message.allow_from))
 
     async def add(self, task: Task) -> None:
         """Load the policy into a new namespace. If this raises OverlayError or OSError, the task must not start."""
@@ -66,6 +69,9 @@ class Policies:
     async def follow(self, network_ids: Iterable[str]) -> set[str]:
         """Update the policies of the tasks on these networks. Returns the networks of the tasks whose update failed."""
         networks, failed = set(network_ids), set[str]()
+        services = [service for network_id in self._model.networks for service in self._model.services(network_id)]
+        if not self._loaded and not any(self._has_policy.values([*services, *self._tasks.values()])):
+            return failed
         concerned = [
             task
             for task in self._tasks.values()

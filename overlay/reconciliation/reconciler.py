@@ -108,7 +108,10 @@ class Reconciler:
             return False
         async with self._rules:
             balances = self._wanted.balances(self._wanted.in_use())
-            tasks = {task.id: self._wanted.balance_of(task, balances) for task in self._wanted.tasks.values()}
+            tasks = {
+                task_id: self._wanted.balance_of(task_id, networks, balances)
+                for task_id, networks in self._wanted.networks_by_task().items()
+            }
             results = await asyncio.gather(
                 self._balancer.withdraw(tasks), self._publisher.withdraw(self._wanted.mesh()), return_exceptions=True
             )
@@ -202,17 +205,16 @@ class Reconciler:
         self._waiting |= grow
         paths = cache(self._wanted.paths)
         updates = {}
-        for task in self._wanted.tasks.values():
-            on = frozenset(attachment.network_id for attachment in task.networks)
+        for task_id, on in self._wanted.networks_by_task().items():
             if not on & dirty:
                 continue
-            if all(growth[one].is_all for one in on & dirty) and self._balancer.is_checked(task.id):
+            if all(growth[one].is_all for one in on & dirty) and self._balancer.is_checked(task_id):
                 continue
-            wanted = self._wanted.balance_of(task, balances)
-            if on & dirty <= grow and self._balancer.may_wait(task.id, wanted):
+            wanted = self._wanted.balance_of(task_id, on, balances)
+            if on & dirty <= grow and self._balancer.may_wait(task_id, wanted):
                 continue
-            if not self._balancer.is_current(task.id, wanted, paths(on)):
-                updates[task.id] = wanted, paths(on)
+            if not self._balancer.is_current(task_id, wanted, paths(on)):
+                updates[task_id] = wanted, paths(on)
         if self._waiting and self._paced is None:
             self._paced = asyncio.get_running_loop().call_later(QUIET, self._end_wait)
         errors = await self._balancer.update(updates)

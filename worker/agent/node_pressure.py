@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from flota.base import small_files
 from flota.base.wall_time import wall_time_ns
 from flota.v1.objects_pb2 import NodeUsage, TaskMemory
 from flota.v1.types_pb2 import NodePressure
@@ -50,7 +51,8 @@ class Gauge:
         usage = NodeUsage(containers=self._containers())
         usage.measured_at.FromNanoseconds(wall_time_ns())
         usage.cpu = self._busy()
-        usage.load = self._number("loadavg", 0)
+        load = self._text("loadavg").split()
+        usage.load = float(load[0]) if load else 0.0
         memory = self._memory()
         usage.memory_total, usage.memory_available = memory.get("MemTotal", 0), memory.get("MemAvailable", 0)
         if (sample := self._task_memory()) is not None:
@@ -58,9 +60,9 @@ class Gauge:
         if (disk := self._disk()) is not None:
             usage.disk_total, usage.disk_available = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
             usage.inodes_total, usage.inodes_available = disk.f_files, disk.f_favail
-        entities = self._text("loadavg").split()[3:4]
+        entities = load[3:4]
         usage.pids = int(entities[0].partition("/")[2]) if entities else 0
-        limits = [int(self._number(f"sys/kernel/{name}", 0)) for name in ("pid_max", "threads-max")]
+        limits = [int(self._text(f"sys/kernel/{name}") or 0) for name in ("pid_max", "threads-max")]
         usage.pids_limit = min((limit for limit in limits if limit), default=0)
         self.pressures = pressures_of(usage, self.pressures, self._containers_memory())
         return usage
@@ -76,13 +78,9 @@ class Gauge:
     def _memory(self) -> dict[str, int]:
         return {name: int(size) << 10 for name, size in _MEMORY_LINES.findall(self._text("meminfo"))}
 
-    def _number(self, name: str, place: int) -> float:
-        words = self._text(name).split()
-        return float(words[place]) if words else 0.0
-
     def _text(self, name: str) -> str:
         try:
-            return (self._proc / name).read_text()
+            return small_files.read(f"{self._proc}/{name}").decode()
         except OSError:
             return ""
 

@@ -64,6 +64,7 @@ def file_sizes(top: Path, skipped: Collection[str] = ()) -> Iterator[int]:
         if (directory := waiting.pop()) in skipped:
             continue
         with suppress(OSError), os.scandir(directory) as entries:
+            device = os.stat(directory).st_dev
             for entry in entries:
                 if entry.path in skipped:
                     continue
@@ -72,7 +73,7 @@ def file_sizes(top: Path, skipped: Collection[str] = ()) -> Iterator[int]:
                 except OSError:
                     continue
                 if entry.is_dir(follow_symlinks=False):
-                    if not os.path.ismount(entry.path):
+                    if status.st_dev == device:
                         waiting.append(entry.path)
                 elif status.st_nlink > 1:
                     if status.st_ino in seen:

@@ -30,6 +30,7 @@ class Changes:
         self._reader: asyncio.Task[None] | None = None
         self._watches: dict[Path, Watch | None] = {}
         self._waiting: dict[Path, list[Wake]] = {}
+        self._needs_polling = asyncio.Event()
 
     async def start(self) -> None:
         """Start reading inotify events."""
@@ -53,6 +54,7 @@ class Changes:
         waiting = self._waiting.setdefault(directory, [])
         if not waiting:
             self._watches[directory] = self._add(directory)
+            self._needs_polling.set()
         waiting.append(wake)
         try:
             yield
@@ -95,8 +97,12 @@ class Changes:
     async def _poll(self) -> None:
         """Periodically wake the readers whose directories cannot be watched."""
         while True:
+            await self._needs_polling.wait()
             await asyncio.sleep(_PERIOD)
-            self._wake(*(directory for directory, watch in self._watches.items() if watch is None))
+            if unwatched := [directory for directory, watch in self._watches.items() if watch is None]:
+                self._wake(*unwatched)
+            else:
+                self._needs_polling.clear()
 
     def _wake(self, *directories: Path) -> None:
         for directory in directories:

@@ -23,6 +23,7 @@ from flota.base import conditions, small_files
 from flota.base.background import cancel, lasting
 from flota.base.conditions import RETRY_TTL, Code
 from flota.base.format_versions import json_text, read_json, to_dataclass
+from flota.base.timer_alignment import aligned
 from flota.worker.logs import chain
 from flota.worker.logs.changes import Changes
 
@@ -128,8 +129,9 @@ class Rotation:
 
     async def _run(self) -> None:
         while True:
+            needs_polling = any(not log.armed for log in self._kept.values())
             try:
-                async with asyncio.timeout(_PERIOD if any(not one.armed for one in self._kept.values()) else None):
+                async with asyncio.timeout(aligned(_PERIOD) if needs_polling else None):
                     await self._woken.wait()
             except TimeoutError:
                 pass

@@ -27,9 +27,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from flota.base.message_cache import MessageCache
 from flota.v1.objects_pb2 import Task
 from flota.worker.runtime import stack_shares
 from flota.worker.runtime.machine import CGROUPS, Machine
+from flota.worker.runtime.stack_shares import DEFAULT_SHARE, Share
 
 _MONITORS = "monitors"
 _NEEDED = frozenset({"cpu", "memory", "pids"})
@@ -49,7 +51,7 @@ class _Stack:
 
     name: str
     containers: set[str] = field(default_factory=set)
-    applied: stack_shares.Share | None = None
+    applied: Share | None = None
 
 
 class Cgroups:
@@ -79,6 +81,7 @@ class Cgroups:
         self._stack_monitors = [self._cpu / f"{self._parent}-stack-{_MONITORS}"] if self._cpu else []
         self._stacks: dict[str, _Stack] = {}
         self._stack_of: dict[str, _Stack] = {}
+        self._reservations = MessageCache[Task, tuple[str, Share]](lambda task: (task.id, stack_shares.share_of(task)))
 
     def prepare(self) -> None:
         """Create the parent group and the monitors' groups. A new parent group also gets its weight."""
@@ -106,7 +109,8 @@ class Cgroups:
         for stack in list(self._stacks.values()):
             # Make `apply_shares` rewrite the weights. The BFQ I/O scheduler's weight files appear only once its module
             # is loaded.
-            stack.applied = None
+            if stack.applied != DEFAULT_SHARE:
+                stack.applied = None
             self.remove_if_unused(stack.name)
 
     def adopt(self, container_ids: Set[str]) -> None:
@@ -126,7 +130,7 @@ class Cgroups:
         """
         groups = self._monitors
         if name := stack_shares.group_name(task):
-            stack = self._stack_of[task.id] = self._stacks.setdefault(name, _Stack(name))
+            stack = self._stack_of[task.id] = self._stacks.setdefault(name, _Stack(name, applied=DEFAULT_SHARE))
             stack.containers.add(task.id)
             groups = [one for one in groups if not (self._cpu and one.is_relative_to(self._cpu))]
             groups += [top / name for top in self._stack_monitors]
@@ -139,9 +143,12 @@ class Cgroups:
 
     def apply_shares(self, running: Iterable[Task]) -> None:
         """Set each stack's weight and memory protection from the reservations of its running tasks."""
-        tasks = {task.id: task for task in running}
+        shares: dict[str, Share] = {}
+        for task_id, share in self._reservations.values(running):
+            if share != DEFAULT_SHARE and (stack := self._stack_of.get(task_id)):
+                shares[stack.name] = shares.get(stack.name, DEFAULT_SHARE).plus(share)
         for stack in self._stacks.values():
-            share = stack_shares.share_of(tasks[id] for id in stack.containers if id in tasks)
+            share = shares.get(stack.name, DEFAULT_SHARE)
             if share == stack.applied:
                 continue
             stack.applied = share

@@ -13,20 +13,19 @@ from flota.v1.specs_pb2 import TaskSpec
 _SCORES = {(True, False): 1000, (True, True): 550, (False, False): 50, (False, True): 0}
 
 
-def score(spec: TaskSpec, *, exceeds: bool, is_only_writer: bool) -> int:
+def score(given: int, *, exceeds: bool, is_only_writer: bool) -> int:
     """Return the `oom_score_adj` of a container.
 
-    A positive score in the spec can only raise the result, because non-admins may set one. A negative score requires an
-    admin, and is used unchanged.
+    `given` is the spec's score. A positive one can only raise the result, because non-admins may set it. A negative
+    one requires an admin, and is used unchanged.
     """
-    given = spec.container.oom_score_adj
     return given if given < 0 else max(given, _SCORES[exceeds, is_only_writer])
 
 
 def first_score(spec: TaskSpec) -> int:
     """Return a container's initial score, before it uses memory and before other volume writers are counted."""
     is_unreserved = not spec.resources.reservations.memory_bytes
-    return score(spec, exceeds=is_unreserved, is_only_writer=bool(written_volumes(spec)))
+    return score(spec.container.oom_score_adj, exceeds=is_unreserved, is_only_writer=bool(written_volumes(spec)))
 
 
 def written_volumes(spec: TaskSpec) -> set[str]:

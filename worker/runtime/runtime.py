@@ -29,6 +29,7 @@ import structlog
 
 from flota.base.background import to_the_end
 from flota.base.threads import Threads
+from flota.base.timer_alignment import aligned
 from flota.specs.limits import CGROUP_REMEDY
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import SubordinateIds
@@ -213,7 +214,7 @@ class Runtime:
         """Periodically set each stack's cgroup weight and memory protection from its running tasks' reservations."""
         while True:
             await self._cgroup_thread.call(partial(self._cgroups.apply_shares, running()))
-            await asyncio.sleep(_SHARES_INTERVAL)
+            await asyncio.sleep(aligned(_SHARES_INTERVAL))
 
     async def refresh_programs(self) -> None:
         """Detect the installed runtime programs and the online CPUs again. Raises RuntimeUnavailable, OSError."""

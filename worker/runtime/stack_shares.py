@@ -3,8 +3,7 @@
 The kernel divides CPU time and I/O among sibling groups by weight, whatever the number of groups and processes in each.
 """
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from typing import NamedTuple
 from urllib.parse import quote
 
 from flota.specs.ownership import queue_owner
@@ -16,8 +15,7 @@ _NAME_MAX = 255
 _BASE_WEIGHT = 100
 
 
-@dataclass(frozen=True)
-class Share:
+class Share(NamedTuple):
     """The reservations of a stack's running containers."""
 
     nano_cpus: int = 0
@@ -28,6 +26,13 @@ class Share:
         """The weight for CPU time and I/O, on the scale of cgroup v2."""
         return _BASE_WEIGHT + _BASE_WEIGHT * self.nano_cpus // 10**9
 
+    def plus(self, other: "Share") -> "Share":
+        return Share(self.nano_cpus + other.nano_cpus, self.memory_bytes + other.memory_bytes)
+
+
+# The kernel gives this share to a new group, so it need not be written.
+DEFAULT_SHARE = Share()
+
 
 def group_name(task: Task) -> str:
     """The name of the group of the task's stack; empty if its container belongs directly below the parent group."""
@@ -37,10 +42,9 @@ def group_name(task: Task) -> str:
     return (PREFIX + quote(queue_owner(task.service_annotations), safe=""))[:_NAME_MAX]
 
 
-def share_of(tasks: Iterable[Task]) -> Share:
-    """Add up the reservations of one stack's tasks."""
-    reserved = [task.spec.resources.reservations for task in tasks]
-    return Share(sum(one.nano_cpus for one in reserved), sum(one.memory_bytes for one in reserved))
+def share_of(task: Task) -> Share:
+    reserved = task.spec.resources.reservations
+    return Share(reserved.nano_cpus, reserved.memory_bytes)
 
 
 def weight_files(weight: int) -> dict[str, str]:

@@ -1,5 +1,8 @@
 """A single index of all containers, both task containers and standalone containers."""
 
+import copy
+from collections.abc import Callable
+
 from flota.base.notifier import Notifier
 from flota.rpc.errors import NotFound
 from flota.v1.objects_pb2 import Task
@@ -20,6 +23,11 @@ class ContainerIndex:
     def all(self) -> list[Task]:
         """Return all tasks and standalone containers of this node."""
         return [*self._tasks.all(), *(task for task, _ in self.standalone.tasks())]
+
+    def snapshots(self, is_wanted: Callable[[str], bool]) -> list[Task]:
+        """Like `all`, for the wanted IDs. The messages never change, unlike a standalone container's record."""
+        standalone = [copy.deepcopy(task) for task, _ in self.standalone.tasks() if is_wanted(task.id)]
+        return [task for task in self._tasks.all() if is_wanted(task.id)] + standalone
 
     def status(self, task_id: str) -> TaskStatus | None:
         """Return the status of a task or standalone container; None if it is unknown."""

@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection
 
 import structlog
 
+from flota.base.message_cache import MessageCache
+from flota.base.timer_alignment import aligned
 from flota.overlay import OverlayError
 from flota.overlay.desired.proxy_protocol import leads_to, proxied
 from flota.overlay.tasks.container_config import is_on_host
@@ -90,6 +92,11 @@ def _in_words(ports: Collection[int]) -> str:
     return f"port{'s' * (len(ports) > 1)} {named}"
 
 
+def _proxy_ports(task: Task) -> set[int]:
+    """The worker itself listens in the task's namespace for ports with the PROXY protocol."""
+    return set(map(leads_to, proxied(task.endpoint.spec.ports)))
+
+
 def _is_member(task: Task) -> bool:
     return bool(task.slot) and any(map(is_slot_storage, task.spec.container.mounts))
 
@@ -106,6 +113,8 @@ class PortMonitor:
         """`known` is what an earlier worker recorded."""
         self._task = task
         self._parts = parts
+        # A task may have thousands of ports.
+        self._exposed, self._proxy_ports = MessageCache(exposed_ports), MessageCache(_proxy_ports)
         # The last non-empty list of listening ports. Empty results are ignored, because a program closes its sockets
         # when it crashes or stops.
         self.ports = sorted(reported_ports(known))
@@ -177,7 +186,7 @@ class PortMonitor:
 
     async def follow(self, on_change: Callable[[], None]) -> None:
         """Keep `ports` current until cancelled. The poll interval grows with the task's age, so old tasks are cheap."""
-        has_targets = bool(exposed_ports(self._task()))
+        has_targets = bool(self._exposed.value(self._task()))
         age = pause = _SERVER_PAUSE if has_targets and not self.ports else _FIRST_POLL
         while True:
             await asyncio.sleep(pause)
@@ -192,6 +201,8 @@ class PortMonitor:
                 pause = min(pause, _MAX_PAUSE)
             elif self.are_served_closed or (age < LONG_TIMEOUT and _is_member(self._task())):
                 pause = min(pause, _MIN_RUNNING_PAUSE)
+            if pause >= 2 * _MIN_RUNNING_PAUSE:
+                pause = aligned(pause)
             age += pause
 
     async def _poll(self) -> set[int] | None:
@@ -203,13 +214,12 @@ class PortMonitor:
         except _ERRORS as error:
             _log.debug("cannot list the listening ports of a task", task=task.id, reason=str(error))
             return None
-        # The worker itself listens in the task's namespace for ports with the PROXY protocol.
-        listening = listening.difference(map(leads_to, proxied(task.endpoint.spec.ports)))
+        listening = listening - self._proxy_ports.value(task)
         self.are_served_closed = task.must_listen and _serves_nothing(task, listening)
         # A task that has stopped serving must not remove ports from those that its service's next tasks wait for.
         ports = listening.union(self.ports) if self.are_served_closed else listening
         # UDP ports count only for a program without TCP, because others may bind them early, or only on demand.
-        uses_tcp = bool(tcp_ports(ports | exposed_ports(task)))
+        uses_tcp = bool(tcp_ports(ports | self._exposed.value(task)))
         self.ports = (tcp_ports(ports) if uses_tcp else sorted(ports))[:_MAX_PORTS] or self.ports
         return listening
 

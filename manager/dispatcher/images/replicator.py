@@ -11,21 +11,24 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 
 import structlog
 
 from flota.base.background import TaskGroup
+from flota.base.message_cache import MessageCache
 from flota.manager.dispatcher.images.grants import Claim, Granter, claims_of
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.needed import NeededImages, Use
 from flota.manager.dispatcher.images.only_copies import OnlyCopies
-from flota.manager.dispatcher.images.service_copies import MissingCopy, missing_copies, standbys
+from flota.manager.dispatcher.images.service_copies import MissingCopy, missing_copies, only_holder, standbys
 from flota.manager.operations.image_pins import Registry
 from flota.manager.store import Store
 from flota.rpc.errors import FlotaError
 from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.image_ownership import image_key
 from flota.specs.rules.images import same_registry
+from flota.specs.services.task_images import images_of
 from flota.v1 import features
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import KeepImageRequest
@@ -91,6 +94,7 @@ class ImageReplicator:
         # Images for which no second node was found. An entry stays until the image has its second copy.
         self._reported: set[str] = set()
         self._only_copies = OnlyCopies(store)
+        self._image_keys: dict[str, MessageCache[Service, set[str]]] = {}
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -110,11 +114,20 @@ class ImageReplicator:
         claims: set[Claim] = set()
         errors: dict[tuple[str, str], str] = {}
         on_standbys: dict[tuple[str, str], str] = {}
+        known_keys, self._image_keys = self._image_keys, {}
+
+        @cache
+        def may_need_work(key: str) -> bool:
+            return holders.may_be_private(key) or only_holder(self._store, holders, key) is not None
+
         for number, service in enumerate(list(self._store.services), 1):
             if number % _BATCH_SIZE == 0:
                 await asyncio.sleep(0)
-            claims.update(claims_of(self._store, holders, service))
+            keys = self._image_keys[service.id] = known_keys.get(service.id) or MessageCache(_image_keys)
             nodes = standby_ids.get(service.spec.annotations.name, set())
+            if not nodes and not any(map(may_need_work, keys.value(service))):
+                continue
+            claims.update(claims_of(self._store, holders, service))
             for missing in missing_copies(self._store, holders, service, nodes):
                 self._copy_for(service, missing, holders, group)
                 if missing.is_for_standby:
@@ -232,6 +245,10 @@ class ImageReplicator:
     def _is_alive(self, node_id: str) -> bool:
         node = self._store.nodes.get(node_id)
         return node is not None and node.status.state != NodeState.NODE_STATE_DOWN
+
+
+def _image_keys(service: Service) -> set[str]:
+    return {image_key(image) for spec in (service.spec, service.previous_spec) for image in images_of(spec.task)}
 
 
 def _is_ready(node: Node) -> bool:

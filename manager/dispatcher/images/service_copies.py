@@ -57,12 +57,17 @@ def missing_copies(
             yield from _second_copy(store, holders, service, image)
 
 
-def _second_copy(store: Store, holders: ImageHolders, service: Service, image: str) -> Iterator[MissingCopy]:
-    key = image_key(image)
+def only_holder(store: Store, holders: ImageHolders, key: str) -> Node | None:
+    """Return the node that has an image, if exactly one that is not DOWN has it."""
     nodes = filter(None, map(store.nodes.get, holders.nodes_with(key)))
     alive = (node for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN)
     holder = next(alive, None)
-    if holder is None or next(alive, None) is not None:
+    return holder if next(alive, None) is None else None
+
+
+def _second_copy(store: Store, holders: ImageHolders, service: Service, image: str) -> Iterator[MissingCopy]:
+    key = image_key(image)
+    if (holder := only_holder(store, holders, key)) is None:
         return
     if _is_being_pulled(store, service, holder):
         return

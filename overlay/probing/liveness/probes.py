@@ -96,7 +96,7 @@ class Probes:
         # Use a task's namespace. The network's own has the same address on every node, so replies would not return.
         elif tasks := self._wanted.tasks_on(network_id):
             # A task's own firewall, such as a VPN client's, would make living tasks look lost.
-            source = min(tasks, key=lambda task: has_net_admin(task.spec.container))
+            source = next((task for task in tasks if not has_net_admin(task.spec.container)), tasks[0])
             return task_namespace(self._run_directory, source.id)
         raise OverlayError(f"network {network_id} is not on this node")
 

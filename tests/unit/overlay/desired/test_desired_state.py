@@ -4,8 +4,8 @@ import pytest
 
 from flota.overlay.desired.published_ports import Target
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkService
-from flota.v1.objects_pb2 import Network, Task
-from flota.v1.types_pb2 import NetworkAttachment, PortConfig
+from flota.v1.objects_pb2 import Network
+from flota.v1.types_pb2 import PortConfig
 from tests.unit.overlay.inputs import Here, a_network, a_peer, a_task
 
 
@@ -70,10 +70,9 @@ def test_virtual_ips_of_several_networks_map_to_their_ready_tasks() -> None:
         a_peer("a", "t1", 1, "10.0.1.5/24"), a_peer("a", "t2", 2, "10.0.1.6/24", ready=False),
         a_peer("b", "t3", 2, "10.0.2.7/24"),
     )  # fmt: skip
-    on_both = Task(networks=[NetworkAttachment(network_id="a"), NetworkAttachment(network_id="b")])
     balances = here.wanted.balances(["a", "b"])
-    assert here.wanted.balance_of(on_both, {"a": balances["a"]}) == {"10.0.1.2": ("10.0.1.5",)}
-    assert here.wanted.balance_of(on_both, balances) == {"10.0.1.2": ("10.0.1.5",), "10.0.2.2": ("10.0.2.7",)}
+    assert here.wanted.balance_of("t1", ["a"], balances) == {"10.0.1.2": ("10.0.1.5",)}
+    assert here.wanted.balance_of("t1", ["a", "b"], balances) == {"10.0.1.2": ("10.0.1.5",), "10.0.2.2": ("10.0.2.7",)}
 
 
 def test_only_the_ingress_network_publishes_ports() -> None:
