@@ -40,7 +40,7 @@ from flota.specs.rollout.lifecycle import was_assigned
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.types_pb2 import TaskState
+from flota.v1.types_pb2 import NodeState, TaskState
 
 _log = structlog.get_logger("scheduler")
 _TASKS_PER_TRANSACTION = 200
@@ -55,6 +55,8 @@ _FORGET_EVERY = 60.0
 _USAGE_INTERVAL = 1.0
 # Seconds between retries for changes of storage, for each full hundred of tasks. Most events count as such a change.
 _STORAGE_RETRY_INTERVAL = 0.5
+# Seconds after an election for which added replicas wait for the nodes to reconnect.
+_RECONNECT_TIME = 2.0
 
 
 class Scheduler(WatchLoop):
@@ -71,6 +73,7 @@ class Scheduler(WatchLoop):
         super().__init__(store, clock)
         self._tables = store if trial is None else trial
         self._rng = rng
+        self._leads_since = clock.now()
         self._forget_all()
 
     def _forget_all(self) -> None:
@@ -201,7 +204,8 @@ class Scheduler(WatchLoop):
 
     def _wake_at(self) -> float | None:
         retry_at = self._storage_retried_at + self._storage_retry_delay if self._bindings_changed else None
-        return min((at for at in (self._nodes.next_stable, retry_at) if at is not None), default=None)
+        place_at = self._leads_since + _RECONNECT_TIME if self._waiting else None
+        return min((at for at in (self._nodes.next_stable, retry_at, place_at) if at is not None), default=None)
 
     def _is_due(self) -> bool:
         now = self._clock.now()
@@ -213,7 +217,14 @@ class Scheduler(WatchLoop):
             self._bindings_changed = False
         elif self._bindings_changed and abs(now - self._storage_retried_at) >= self._storage_retry_delay:
             self._retry_tasks_with_mounts(now)
-        return bool(self._waiting)
+        return bool(self._waiting) and any(self._due_tasks(self._waiting.values(), now))
+
+    def _due_tasks(self, tasks: Iterable[Task], now: float) -> Iterable[Task]:
+        """Leave out added replicas while nodes look for a new leader: the first node to find it would get them all."""
+        states = (node.status.state for node in self._tables.nodes)
+        if self._leads_since <= now < self._leads_since + _RECONNECT_TIME and NodeState.NODE_STATE_UNKNOWN in states:
+            return (task for task in tasks if task.slot <= 1 or task.former_node_id)
+        return tasks
 
     def _retry_tasks_with_mounts(self, now: float) -> None:
         ids = [task.id for task in self._stuck.values() if task.spec.container.mounts]
@@ -229,7 +240,7 @@ class Scheduler(WatchLoop):
         if now >= self._forget_at:
             self._nodes.failures.purge(now)
             self._forget_at = now + _FORGET_EVERY
-        waiting: Iterable[Task] = self._waiting.values()
+        waiting = self._due_tasks(self._waiting.values(), now)
         if len(self._waiting) > _TASKS_PER_TRANSACTION:
             waiting = round_robin(waiting, lambda task: queue_owner(task.service_annotations))
         tasks = {task.id: task for task in islice(waiting, _TASKS_AT_ONCE)}
@@ -277,10 +288,10 @@ class Scheduler(WatchLoop):
         nodes: dict[str, Node] = {}
         # Skip tasks that are tied to their volumes. They must go through `_commit`, which records each volume's node.
         plain = [task for task in tasks.values() if not homes.follows_volumes(task, self._store)]
-        if self._is_due():
+        if self._is_due() or self._waiting:
             # Older tasks may have a better right to the capacity, so the loop decides for all of them together.
             plain = [task for task in plain if not reserves_resources(task)]
-        for placed in self.decide(plain, now).placed:
+        for placed in self.decide(self._due_tasks(plain, now), now).placed:
             task_id, info, *_ = placed
             node = self._store.nodes.get(info.id)
             if node is None or node.meta.version.index != info.version:
