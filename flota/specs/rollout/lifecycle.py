@@ -13,6 +13,7 @@ from flota.v1.task_states import is_presumed_lost, is_terminal
 from flota.v1.types_pb2 import NodeState, TaskState
 
 _ASSIGNED = TaskState.TASK_STATE_ASSIGNED
+_STARTING = TaskState.TASK_STATE_STARTING
 _RUNNING = TaskState.TASK_STATE_RUNNING
 _COMPLETE = TaskState.TASK_STATE_COMPLETE
 _EXITED = (_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
@@ -84,7 +85,7 @@ def may_get_traffic(task: Task, node: Node | None = None) -> bool:
 
 def awaits_ports(task: Task) -> bool:
     """Whether the task would be running in Docker Swarm, and is starting only because of its ports."""
-    return task.status.state == TaskState.TASK_STATE_STARTING and task.status.container.awaits_ports
+    return task.status.state == _STARTING and (task.status.container.awaits_ports or task_states.failed_to_listen(task))
 
 
 def is_last_resort(task: Task) -> bool:
@@ -101,7 +102,7 @@ def is_paced_by_ports(task: Task) -> bool:
 
 def is_slow_to_listen(task: Task) -> bool:
     """Whether the task has waited for ports so long that its error names them."""
-    return (awaits_ports(task) or task_states.failed_to_listen(task)) and should_run(task) and bool(task.status.error)
+    return awaits_ports(task) and should_run(task) and bool(task.status.error)
 
 
 def is_up(task: Task) -> bool:

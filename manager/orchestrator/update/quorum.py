@@ -15,16 +15,17 @@ from flota.v1.objects_pb2 import Service, Task
 
 # Seconds in which a replica that fails during an update may come back with its own version.
 _RECOVERY_TIME = 60.0
+# Seconds that the report of a failure may need to reach the leader.
+_REPORT_DELAY = 1.0
 
 
 def may_seek_peers(task: Task, slots: Iterable[Slot], plan: UpdatePlan, world: World, decision: Decision) -> bool:
-    """Whether a new task waits for ports or, while no replica is ready, has waited a while for its health check."""
+    """Whether a new task waits for ports or, while no replica is ready, for its health check."""
     if classify(task) is not Phase.STARTING or not task.status.container.pid:
         return False
-    if awaits_ports(task):
-        return decision.has_passed(launched_at(task) + plan.delay, world)
-    is_served = any(classify(other, world.node(other.node_id)) is Phase.READY for slot in slots for other in slot.live)
-    return not is_served and decision.has_passed(launched_at(task) + max(plan.delay, plan.trial), world)
+    phases = (classify(other, world.node(other.node_id)) for slot in slots for other in slot.live)
+    may_need_peers = awaits_ports(task) or Phase.READY not in phases
+    return may_need_peers and decision.has_passed(launched_at(task) + plan.delay, world)
 
 
 def is_down(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
@@ -32,6 +33,7 @@ def is_down(service: Service, slot: Slot, world: World, decision: Decision) -> b
     if any(is_up(task) or (is_last_resort(task) and has_open_target(task)) for task in slot.live):
         return False
     since = max((stopped_at(task) for task in slot.tasks if task.HasField("running_since")), default=0.0)
-    if since < seconds(service.update_status.started_at) or is_crash_looping(slot.newest, slot.tasks, world.now):
+    failed_earlier = since < seconds(service.update_status.started_at) + _REPORT_DELAY
+    if failed_earlier or is_crash_looping(slot.newest, slot.tasks, world.now):
         return True
     return decision.has_passed(since + _RECOVERY_TIME, world)

@@ -12,6 +12,12 @@ def test_only_closed_served_ports_fail_at_the_deadline():
     check(table, Situation.update_result)
 
 
+def test_the_timeout_that_a_worker_of_0_5_0_reports_counts_as_a_wait_for_ports():
+    waiting = "starting,pid,status.container.listen_timed_out:true"
+    table = f"web=updating,three task=old,starting task2=slot2,{waiting} task3=slot:3,old | create new"
+    check(table, Situation.task_writes)
+
+
 def test_the_old_tasks_grace_period_does_not_count_against_the_deadline():
     table = """
         web=updating,short-deadline task=old,unwanted,grace,stale task2=held,replacing,stale | update in progress
@@ -34,7 +40,7 @@ def test_a_fix_reaches_the_slots_that_are_down():
         web=updating,two task=old task2=slot2,waiting                              |
         web=updating,two task=old,waiting,http,routed_ports:80 task2=slot2,waiting |
         web=updating,two task=old,starting task2=slot2,starting,pid                | create new
-        web=updating,two task=old,starting task2=slot2,starting,pid,young          |
+        web=updating,two task=old,starting task2=slot2,starting,pid,young          | create new
         web=updating,three task=old,starting task2=slot2,starting,pid task3=slot:3,old |
         web=updating,two task=old,failed,unwanted task2=slot2,waiting task3=old,waiting |
     """
