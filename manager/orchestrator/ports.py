@@ -8,13 +8,14 @@ from collections.abc import Sequence
 
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.defaults import MONITOR_SECONDS
-from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_in_service, is_slow_to_listen
-from flota.specs.rollout.monitoring import Result, monitor, ran_for
+from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_in_service, is_slow_to_listen, is_up
+from flota.specs.rollout.monitoring import Result, monitor, ran_for, seconds_of
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import place_of
 from flota.specs.sort_keys import slot_order
 from flota.v1.listening_ports import (
     EPHEMERAL_PORTS,
+    LONG_TIMEOUT,
     exposed_ports,
     has_open_target,
     reported_ports,
@@ -116,4 +117,12 @@ def _may_be_passive(tasks: Sequence[Task], replicas: Sequence[Task], targets: se
     waiting = [task for task in tasks if replicas and awaits_ports(task) and not task.must_listen]
     # After a failover, the slot of the passive replica has served before.
     slots = {place_of(task): task for task in (*waiting, *replicas, *filter(is_slow_to_listen, waiting))}
-    return any(targets.isdisjoint(_ports_of(task, targets)) for task in slots.values())
+    return any(targets.isdisjoint(_ports_of(task, targets)) or _was_passive(task) for task in slots.values())
+
+
+def _was_passive(task: Task) -> bool:
+    """Whether the task opened its ports only after the longest wait had ended with a warning, in any release."""
+    container = task.status.container
+    has_waited = 0 < seconds_of(container.started_at) <= seconds_of(task.running_since_on_node) - LONG_TIMEOUT
+    has_warning = is_up(task) and bool(task.status.error)
+    return has_waited and has_warning and reported_ports(container).issuperset(task.predecessor_ports)

@@ -19,6 +19,8 @@ from flota.overlay.tasks.container_config import is_on_host
 from flota.specs.volumes.writers import is_slot_storage
 from flota.v1.listening_ports import (
     EPHEMERAL_PORTS,
+    LONG_TIMEOUT,
+    SHORT_TIMEOUT,
     exposed_ports,
     port_name,
     reported_ports,
@@ -33,8 +35,6 @@ from flota.worker.tasks.dependencies import TaskDependencies
 
 _log = structlog.get_logger("tasks")
 
-# Seconds to wait for ports. LONG_TIMEOUT applies while none of the served ports is open, and to a quorum's members.
-SHORT_TIMEOUT, LONG_TIMEOUT = 60.0, 300.0
 # Seconds after which a waiting task may get traffic. Most programs listen sooner, and need no firewall rule meanwhile.
 _QUICK_START = 0.5
 # Seconds after which the wait is also reported as the task's error. `service ps` and Docker's client show only errors.

@@ -309,10 +309,12 @@ def _way_forward(task: Task, plan: UpdatePlan, world: World) -> str:
     slots = len(set(map(place_of, filter(is_replica, tasks))))
     flags = "--update-order stop-first " * plan.start_first
     flags += f"--update-parallelism {slots} " * (slots > 1)
-    if not (any(map(is_in_service, tasks)) and flags and plan.action == UpdateConfig.FAILURE_ACTION_PAUSE):
+    if not (any(map(is_in_service, tasks)) and flags):
         return ""
-    command = f"flota service update {flags}{task.service_annotations.name}"
-    return f" (if it cannot listen until the old tasks have stopped, to go on: {command})"
+    remedy = f"to go on: flota service update {flags}{task.service_annotations.name}"
+    if plan.action == UpdateConfig.FAILURE_ACTION_ROLLBACK:
+        remedy = f"repeat the change with {flags.strip()}"
+    return f" (if it cannot listen until the old tasks have stopped, {remedy})"
 
 
 def why_failed(task: Task, node: Node | None) -> str:

@@ -11,6 +11,8 @@ from flota.v1.types_pb2 import ContainerStatus, PortConfig
 UDP = 1 << 16
 # Linux's default `ip_local_port_range`, from which a program gets a port when it binds to port 0.
 EPHEMERAL_PORTS = range(32768, 61000)
+# Seconds to wait for ports. LONG_TIMEOUT applies while none of the served ports is open, and to a quorum's members.
+SHORT_TIMEOUT, LONG_TIMEOUT = 60.0, 300.0
 
 
 def exposed_ports(task: Task) -> set[int]:
