@@ -35,7 +35,9 @@ _MAX_FAILURES = 20
 _PORT_TIMEOUT = 305
 # Seconds. The default of ten minutes would take most of the simulation's processor time.
 _UPDATE_DEADLINE = 150
-_REMEDY = re.compile(r"[Tt]o (?:go on|go back|try again): flota service ([\w -]+) web")
+# A remedy is a whole command, or flags for `service update`.
+_COMMAND = re.compile(r"(?<!as after): flota (?:service|task) (\w[\w -]*\w)")
+_FLAGS = re.compile(r"(repeat the change with|or|set) ((?:--[\w-]+ [\w-]+(?:, with | )?)+)")
 
 
 def play(history: History) -> Record:
@@ -152,12 +154,31 @@ class Operator:
         return await self._edit(lambda spec: spec.task.container.env.append(f"PORT={port}"))
 
     async def remedy(self, choice):
-        """Type one of the commands that flota prints for the change that is blocked or has just failed."""
-        claim, last = self._record.claims[-1], self._record.commands[-2]
-        printed = _REMEDY.findall(claim.message + (last.output if last.end > now() - 1 else ""))
-        if printed:
-            line = re.sub(r"(--\S+) ", r"\1=", printed[int(choice) % len(printed)]).replace("update ", "configure ")
-            await self._run(line.split(), is_remedy=True)
+        """Type a remedy that flota prints: the command with this index, if any, or the remedy that has this word."""
+        last, store = self._record.commands[-2], self._swarm.store
+        texts = [self._record.claims[-1].message, last.output if last.end > now() - 1 else ""]
+        if choice.isdigit():
+            printed = _COMMAND.findall("\n".join(texts))
+            if not printed:
+                return
+            line = printed[int(choice) % len(printed)]
+        else:
+            texts += [*(task.blocked_by for task in store.tasks), *(rollout.message for rollout in store.rollouts)]
+            printed = _COMMAND.findall("\n".join(texts))
+            for lead, flags in _FLAGS.findall("\n".join(texts)):
+                change = f"--image {last.words[1]} " if lead.startswith("repeat") else ""
+                printed.append(f"update {change}{flags.replace(', with', '')}")
+            line = next((line for line in printed if choice in line), None)
+            assert line, f"no remedy with {choice!r} in {texts}"
+        line = line.removesuffix(f" {SERVICE}").replace("REVISION", "1").replace("update --force", "restart")
+        await self._run(re.sub(r"(--\S+) ", r"\1=", line).replace("update ", "configure ").split(), is_remedy=True)
+
+    async def promote(self):
+        return (await self._control.PromoteUpdate(api.PromoteUpdateRequest(service_id=SERVICE), None)).service
+
+    async def kill(self, task_id):
+        [run] = (run for run in self._record.jobs if run.task_id == task_id)
+        self._swarm.machine(run.node).kernel.exit(run, 137)
 
     async def resume(self):
         return (await self._control.ResumeUpdate(api.ResumeUpdateRequest(service_id=SERVICE), None)).service
@@ -166,17 +187,27 @@ class Operator:
         """Apply flags such as `--update-order` and `--rollback-parallelism`."""
         spec = copy.deepcopy(self._service.spec)
         for flag, value in flags.items():
-            config, setting = flag.split("_")
-            self._record.flags[setting] = value
-            number = UpdateConfig.Order.Value(f"ORDER_{value.upper()}") if setting == "order" else int(value)
-            setattr(getattr(spec, config), setting, number)
+            match flag.split("_"):
+                case ["image"]:
+                    self._set_version(spec, value.replace("_", "-"), "")
+                case ["restart", "condition"]:
+                    _set_restart_condition(spec, value)
+                case [config, "monitor"]:
+                    getattr(spec, config).monitor.FromSeconds(int(value))
+                case [config, "order"]:
+                    getattr(spec, config).order = UpdateConfig.Order.Value(f"ORDER_{value.upper()}")
+                case [config, "parallelism"]:
+                    getattr(spec, config).parallelism = int(value)
+                    self._record.flags["parallelism"] = value
+                case _:
+                    raise NotImplementedError(flag)
         return await self._send(spec=spec)
 
-    async def restart(self):
-        return await self._edit(lambda spec: setattr(spec.task, "force_update", spec.task.force_update + 1))
+    async def restart(self, name=SERVICE):
+        return await self._edit(lambda spec: setattr(spec.task, "force_update", spec.task.force_update + 1), name)
 
-    async def rollback(self):
-        return await self._send(rollback=api.UpdateServiceRequest.ROLLBACK_PREVIOUS)
+    async def rollback(self, to=0):
+        return await self._send(rollback=api.UpdateServiceRequest.ROLLBACK_PREVIOUS, rollback_to=int(to))
 
     async def stop(self):
         return await self._edit(lambda spec: setattr(spec, "stopped", True))
@@ -198,13 +229,14 @@ class Operator:
     def _service(self):
         return self._swarm.store.services.by_name(SERVICE)
 
-    async def _edit(self, change):
-        spec = copy.deepcopy(self._service.spec)
+    async def _edit(self, change, name=SERVICE):
+        spec = copy.deepcopy(self._swarm.store.services.by_name(name).spec)
         change(spec)
-        return await self._send(spec=spec)
+        return await self._send(name, spec=spec)
 
-    async def _send(self, **fields):
-        request = api.UpdateServiceRequest(service_id=SERVICE, version=self._service.meta.version, **fields)
+    async def _send(self, name=SERVICE, **fields):
+        version = self._swarm.store.services.by_name(name).meta.version
+        request = api.UpdateServiceRequest(service_id=name, version=version, **fields)
         service = (await self._control.UpdateService(request, None)).service
         if peer := self._swarm.store.services.by_name(PEER):
             request = api.UpdateServiceRequest(service_id=PEER, version=peer.meta.version, spec=_peer_of(service.spec))
@@ -223,9 +255,10 @@ class Operator:
     async def sleep(self, seconds):
         await asyncio.sleep(float(seconds))
 
-    async def job(self):
+    async def job(self, restart=""):
         spec = ServiceSpec(replicated_job={"total_completions": len(NODES), "max_concurrent": len(NODES)})
         spec.task.container.image = "job:1"
+        _set_restart_condition(spec, restart)
         await self._control.CreateService(api.CreateServiceRequest(spec=spec), None)
         await asyncio.sleep(2)
 
@@ -300,6 +333,11 @@ def _set_target(spec: ServiceSpec, port: str) -> None:
         route.port = int(port)
 
 
+def _set_restart_condition(spec: ServiceSpec, condition: str) -> None:
+    if condition:
+        spec.task.restart.condition = spec.task.restart.Condition.Value(f"CONDITION_{condition.upper()}")
+
+
 def _peer_of(spec: ServiceSpec) -> ServiceSpec:
     ports = [{"published_port": 8081, "target_port": 80}]
     return ServiceSpec(annotations={"name": PEER}, task=spec.task, update=spec.update, endpoint={"ports": ports})
@@ -308,6 +346,9 @@ def _peer_of(spec: ServiceSpec) -> ServiceSpec:
 def _spec_of(flags: dict[str, str]) -> ServiceSpec:
     spec = ServiceSpec(annotations={"name": SERVICE}, replicated={"replicas": int(flags.get("replicas", 1))})
     container = spec.task.container
+    _set_restart_condition(spec, flags.get("restart", ""))
+    if "canary" in flags:
+        spec.canary.steps.add(percent=10)
     if "global" in flags:
         getattr(spec, "global").SetInParent()
     if "autoscale" in flags:

@@ -414,7 +414,9 @@ def _usual_crashes(record: Record, time: float) -> list[Run]:
     began, image = _last_change(record, time, "update", "restart"), record.claim_at(time).image
     late = [run for run in record.runs if run.started + _LONG_RUN < run.failed < time and not run.behaviour.is_good]
     new = [run for run in late if run.image == image and run.created >= began]
-    return new if new != late else []
+    # The command `crash` says nothing about a program.
+    is_usual = any(run not in new and run.behaviour.exits_after < run.failed - run.started + 0.001 for run in late)
+    return new if is_usual else []
 
 
 def _can_know_readiness(record: Record, run: Run) -> bool:

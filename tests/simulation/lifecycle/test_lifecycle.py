@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -46,7 +47,9 @@ HISTORIES = [
     "create debug-port --unusual --publish; update quick",
     "create quick --unusual --publish --on-failure=rollback; update migrates",
     "create needs-peer --unusual --peer --publish; update needs-peer",
-    "create needs-peer --unusual --replicas=3 --volume-per-slot --publish; corrupt 1 2 3; sleep 3; update needs-peer",
+    "create needs-peer --unusual --replicas=3 --volume-per-slot --publish; corrupt 1 2 3; update needs-peer",
+    "create needs-peer --unusual --replicas=3 --health --publish; corrupt 1 2 3; sleep 3; update needs-peer",
+    "create needs-lock --unusual --publish --start-first; drain n3; sleep 230; update needs-lock",
     "create quick --unusual --replicas=2 --parallelism=2 --publish; update needs-lock; update needs-lock",
     "create quick --unusual --route; move-port 81 &; sleep 170; retarget 81",
     "create needs-lock --unusual --replicas=2 --publish; sleep 7; power-off n1 60; update needs-lock",
@@ -72,6 +75,28 @@ def test_the_printed_remedy_deploys_a_version_that_cannot_listen_beside_the_old_
     assert {run.image for run in record.runs if run.answers(record.end)} == {f"{new}:2"}
 
 
+@pytest.mark.parametrize(
+    ("flags", "script"),
+    [
+        ("--publish --start-first --on-failure=rollback", "update needs-lock; remedy stop-first"),
+        ("", "update exits; remedy restart-condition"),
+        ("--replicas=2", "update exits; remedy restart-condition"),
+        ("--restart=on-failure", "update exits; remedy update-monitor"),
+        ("", "update slow; corrupt 1; update quick; rollback; remedy REVISION"),
+        ("--route --canary", "update quick &; sleep 20; remedy promote"),
+        ("", "job --restart=none; power-off n1 300 &; sleep 90; remedy force"),
+    ],
+)
+def test_the_remedies_that_no_random_history_reaches_succeed(flags, script):
+    record = play(parse(f"create needs-lock --unusual {flags}; {script}"))
+    assert [command.status for command in record.commands if command.is_remedy] == [0], record.timeline()
+
+
+def test_the_printed_remedy_ends_a_drain_that_waits_for_a_job():
+    record = play(parse("create quick --unusual; job; drain n1 &; sleep 1; remedy kill; sleep 3"))
+    assert not record.during(record.end, record.end, "drain"), record.timeline()
+
+
 def test_the_printed_remedy_stops_all_old_tasks_when_several_new_ones_wait():
     script = "create quick --unusual --publish --replicas=3 --parallelism=2; update never-listens &; sleep 155"
     record = play(parse(f"{script}; remedy 0 &; sleep 5"))
@@ -87,3 +112,9 @@ def test_random_histories_keep_the_guarantees(first):
     root, environment = Path(__file__).parents[3], os.environ | {"PYTHONHASHSEED": "0"}
     result = subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(("fault", "counts"), [("", [2, 2, 2]), ("power-off n1 60 &", [3, 3])])
+def test_replicas_that_are_added_right_after_a_failover_are_spread(fault, counts):
+    record = play(parse(f"create quick --unusual; {fault}; failover; scale 6 &; sleep 3"))
+    assert list(Counter(run.node for run in record.runs).values()) == counts, record.timeline()
