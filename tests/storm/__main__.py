@@ -94,7 +94,8 @@ def _storm(part, chosen, seed, minutes, evidence, seeded=None):
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="storm-", dir="/var/tmp")))
         python = upgrade.previous_python(folder / "release") if part == "upgrade" else None
         replacements = _REPLACEMENTS.get(part, {}) | (seeded.replacements() if seeded else {})
-        lab, hardware = stack.enter_context(machines.booted(replacements, python, tls_clocks=part == "year"))
+        booted = machines.booted(replacements, python, tls_clocks=part == "year", small=part == "flows")
+        lab, hardware = stack.enter_context(booted)
         storm = kind(stack.enter_context(LabSwarm(lab)), folder, seed, hardware)
         if seeded:
             storm.timeout, storm.script = seeded.timeout, chosen

@@ -214,8 +214,8 @@ class Machines:
 
 
 @contextmanager
-def booted(replacements, python=None, tls_clocks=False):
-    """A swarm of three managers and three workers, as (lab, machines).
+def booted(replacements, python=None, tls_clocks=False, small=False):
+    """A swarm of three managers and three workers, as (lab, machines). A `small` one has m1, w1, w2 and only busybox.
 
     `replacements` are the seeded bugs, by module. `python` is the interpreter of another release for the nodes.
     With `tls_clocks`, the TLS libraries also read their node's clock; that needs a C compiler.
@@ -231,15 +231,16 @@ def booted(replacements, python=None, tls_clocks=False):
             subprocess.run(["cc", "-shared", "-fPIC", "-o", library, _INJECTION / "time.c"], check=True)
         stack.enter_context(mock.patch.dict(os.environ, variables))
         disks = {}
+        nodes, size = (("m1", "w1", "w2"), (1, 2)) if small else (NODES, (3, 3))
 
         def furnish(root):
-            for node in NODES:
+            for node in nodes:
                 disks[node] = Disk(folder / f"{node}.disk", root / node / "flota")
                 disks[node].mount()
                 if python:
                     layout.set_interpreter(root / node, python)
 
-        lab = stack.enter_context(Lab.up(f"storm{os.getpid()}", 3, 3, furnish=furnish, forked=not python))
+        lab = stack.enter_context(Lab.up(f"storm{os.getpid()}", *size, furnish=furnish, forked=not python))
 
         @stack.callback
         def release_disks():
@@ -248,5 +249,5 @@ def booted(replacements, python=None, tls_clocks=False):
                 disk.unmount()
 
         labs.fork_commands(lab)
-        lab._form([image.archive()], swarm=True, heartbeat=0, say=print)
+        lab._form([] if small else [image.archive()], swarm=True, heartbeat=0, say=print)
         yield lab, Machines(lab, folder, disks)
