@@ -70,6 +70,7 @@ class NodeNamespace:
             return
         self.is_ready = False
         self.close()
+        nat_hooks.remove()
         libnftables.load(firewall.remove_table() + firewall.remove_table(firewall.ALLOW_LISTS))
         if self._underlay.has_ipv6:
             with RouteSocket() as node:

@@ -75,10 +75,7 @@ def _links(pid):
 
 
 def _rules(pid):
-    # Older versions of nft cannot list the table of overlay/firewall/nat_hooks.py as JSON.
-    script = "nft list tables | grep -v flota-hooks | while read -r table; do nft --json list $table; done"
-    listings = network.inside(pid, ["sh", "-c", script]).splitlines()
-    for entry in (entry for listing in listings for entry in json.loads(listing)["nftables"]):
+    for entry in json.loads(network.inside(pid, ["nft", "--json", "list", "ruleset"]))["nftables"]:
         for kind, thing in entry.items():
             if "table" in thing:
                 yield f"firewall {kind}s of table {thing['table']}"

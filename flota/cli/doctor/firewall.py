@@ -56,7 +56,7 @@ def _forwarding(machine: Machine) -> Iterator[Finding]:
 
 
 def _nft_objects(machine: Machine, kind: str, *what: str) -> list[dict[str, Any]]:
-    """The objects of one kind in `nft list WHAT`. Listing the ruleset may fail (overlay/firewall/nat_hooks.py)."""
+    """The objects of one kind in `nft list WHAT`. Before nftables 1.1, listing a table with a flag may crash."""
     status, listing = machine.run(["nft", "-j", "list", *what])
     if not status:
         with suppress(ValueError):

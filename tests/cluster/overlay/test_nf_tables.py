@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 # Each script runs in a new namespace. DESCRIBED loads the tables from the docstring of messages.py, and the others load
 # the tables that its code generates.
 LIST = """
@@ -62,10 +64,37 @@ print(listing())
 """
 SAVED = """
 from flota.overlay.firewall import nat_hooks
-owner = nat_hooks.hold(has_ipv6=True)
+owner = nf_tables.Connection()
+for version in (4, 6):
+    nat_hooks.add_owned_table(owner, version)
 saved = listing()
 subprocess.run(["nft", "-f", "-"], input="flush ruleset\\n" + saved, text=True, check=True)
 print(saved.count("type nat"), listing() == saved)
+"""
+FLUSHED = """
+import json, socket
+from flota.overlay.firewall import nat_hooks
+subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+owner = nat_hooks.hold(has_ipv6=True)
+libnftables.load("table inet t { chain c { type nat hook output priority 0; tcp dport 1 redirect to :2; }; }")
+server = socket.create_server(("::", 2), family=socket.AF_INET6, dualstack_ipv6=True)
+ends = [(socket.create_connection((address, 1)), server.accept()[0]) for address in ("127.0.0.1", "::1")]
+subprocess.run(["nft", "flush", "ruleset"], check=True)
+for what in ("tables", "ruleset"):
+    json.loads(subprocess.check_output(["nft", "--json", "list", what]))
+for client, accepted in ends:
+    client.send(b"x")
+    accepted.settimeout(30)
+    print(accepted.recv(1).decode())
+"""
+LEGACY = """
+from flota.overlay.kernel import x_tables
+for version, program in ((4, "iptables-legacy -t nat"), (6, "ip6tables-legacy -t nat")):
+    for other in ("-S", "-N OTHER"):
+        subprocess.getoutput(f"{program} {other}")
+        for change in (x_tables.add_chain, x_tables.remove_chain):
+            change(version, "OWN")
+            print(*subprocess.getoutput(f"{program} -S").splitlines()[4:])
 """
 # Occupies the closer threads, and counts the open sockets by their descriptors.
 CROWDED = """
@@ -99,6 +128,16 @@ def test_the_kernel_records_which_addresses_a_task_has_called() -> None:
 
 def test_a_saved_ruleset_loads_although_it_lists_the_owned_table() -> None:
     assert _inside(SAVED) == "2 True\n"
+
+
+def test_connections_stay_translated_after_a_flush_and_nft_still_prints_json() -> None:
+    assert _inside(FLUSHED).split() == ["x", "x"]
+
+
+@pytest.mark.needs("iptables")
+def test_the_legacy_chain_is_removable_and_replaces_no_other() -> None:
+    added = "-N OWN -A OWN -m conntrack --ctstate ESTABLISHED -j RETURN"
+    assert _inside(LEGACY).splitlines() == [added, "", "-N OTHER", "-N OTHER"] * 2
 
 
 def test_thousands_of_backends_load_and_a_failed_commit_is_atomic() -> None:
