@@ -13,7 +13,7 @@ from flota.base.background import cancel
 from flota.overlay.dns import wire
 from flota.overlay.dns.resolver import Links, Resolver, may_be_public
 from flota.overlay.dns.sockets import Client, Sockets
-from flota.overlay.dns.upstream import HostConfiguration, Upstream
+from flota.overlay.dns.upstream import TIMEOUT, HostConfiguration, Upstream
 
 # The number of queries to read from one socket before serving other tasks.
 _BURST = 32
@@ -62,15 +62,17 @@ class Server:
         self.has_uplink = has_uplink
 
     async def drain(self) -> None:
-        """Stop reading datagrams, and wait for the pending upstream queries."""
+        """Take no new datagrams or connections, and wait for the pending queries."""
         self._loop.remove_reader(self._sockets.datagram)
+        self._stop_listening()
+        if self._tcp_queries:
+            await asyncio.wait(self._tcp_queries, timeout=TIMEOUT)
         await asyncio.gather(*self._forwards)
 
     async def close(self) -> None:
         """Stop serving; pending upstream queries are dropped."""
         self._loop.remove_reader(self._sockets.datagram)
-        if self._sockets.stream is not None:
-            self._loop.remove_reader(self._sockets.stream)
+        self._stop_listening()
         self._sockets.close()
         work = [*self._tcp_queries, *self._forwards]
         await cancel(*work)
@@ -114,6 +116,11 @@ class Server:
     def _accept(self) -> None:
         if (listener := self._sockets.stream) is not None and listener.fileno() >= 0:
             self._loop.add_reader(listener, self._connectable, listener)
+
+    def _stop_listening(self) -> None:
+        if (listener := self._sockets.stream) is not None and listener.fileno() >= 0:
+            self._loop.remove_reader(listener)
+            listener.close()
 
     def _connectable(self, listener: socket.socket) -> None:
         if len(self._tcp_queries) >= _CONNECTIONS:

@@ -12,6 +12,7 @@ from flota.overlay.kernel import nft_messages as nft
 ADDRESS = "127.0.0.11"
 # The listening port, which is above the ephemeral range. load_balancing/messages.py redirects port 53 to it.
 PORT = 61053
+_STANDBY_PORT = PORT + 1
 # Both hold a burst of a thousand queries.
 _RECEIVE_BUFFER, _BACKLOG = 1 << 20, 1024
 _SO_RCVBUFFORCE = 33
@@ -64,9 +65,7 @@ def open_sockets(*, has_uplink: bool) -> Sockets:
         datagram = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
         stream = stack.enter_context(socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
         _bind(datagram, PORT)
-        stream.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        stream.bind((ADDRESS, PORT))
-        stream.listen(_BACKLOG)
+        _listen(stream, PORT)
         stack.pop_all()
     return Sockets(datagram, stream, has_uplink)
 
@@ -80,9 +79,31 @@ def open_raw_sockets(*, has_uplink: bool) -> Sockets:
     return RawSockets(raw, None, has_uplink)
 
 
+def open_standby_listener() -> socket.socket:
+    """Accept the TCP connections to PORT without binding it. Raises KernelRefused, OSError.
+
+    The rule has no effect once the socket is closed, so no worker has to remove it.
+    """
+    chain = "dns-standby"
+    rule = nft.new_rule(4, chain, nft.to_transparent_socket(ADDRESS, PORT, _STANDBY_PORT))
+    nf_tables.commit([nft.new_chain(4, chain, "filter", hook=nft.PREROUTING), nft.flush_chain(4, chain), rule])
+    with ExitStack() as stack:
+        stream = stack.enter_context(socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
+        stream.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+        _listen(stream, _STANDBY_PORT)
+        stack.pop_all()
+    return stream
+
+
 def is_bound() -> bool:
     """Whether a worker has the port."""
     return PORT in sock_diag.udp_sockets(on_loopback=True).values()
+
+
+def _listen(stream: socket.socket, port: int) -> None:
+    stream.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    stream.bind((ADDRESS, port))
+    stream.listen(_BACKLOG)
 
 
 def _bind(datagram: socket.socket, port: int) -> None:

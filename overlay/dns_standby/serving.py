@@ -1,10 +1,11 @@
-"""Serves UDP from the last worker's saved names, until a worker has the port again."""
+"""Answers from the last worker's saved names, until a worker has the port again."""
 
 import asyncio
 import fcntl
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from flota.overlay.addresses import task_namespace
@@ -13,6 +14,7 @@ from flota.overlay.dns import sockets
 from flota.overlay.dns.task_servers import TaskServers
 from flota.overlay.dns.upstream import HostConfiguration
 from flota.overlay.dns_standby.task_sockets import open_in_tasks
+from flota.overlay.errors import KernelRefused
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.tasks import egress, interfaces
 from flota.v1.task_states import is_canary, is_replica
@@ -49,10 +51,14 @@ async def _answer(
     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     servers = TaskServers(run_directory, Model(), threads, HostConfiguration(Path("/etc/resolv.conf")))
     for task in map(egress.without, interfaces.recall(run_directory).values()):
-        listening = opened.get(task_namespace(run_directory, task.id))
+        namespace = task_namespace(run_directory, task.id)
+        listening = opened.get(namespace)
         if listening and servers.has_saved_names(task):
             if is_replica(task) or is_canary(task):
                 stack.enter_context(servers.resolver.with_own_name(task, is_checked=False))
+            # On a kernel without nft_tproxy, TCP clients wait for the next worker.
+            with suppress(KernelRefused, OSError):
+                listening = replace(listening, stream=await threads.inside(namespace, sockets.open_standby_listener))
             servers.start(task, listening)
     # Serve at least once: the queued queries have not reached a worker that started meanwhile.
     while True:

@@ -276,6 +276,14 @@ def to_other_port(protocol: int, address: str, port: int, other: int) -> bytes:
     return asked + _load(_FIRST, here) + _load(_SECOND, struct.pack(">H", other)) + _translate(4, with_port=True)
 
 
+def to_transparent_socket(address: str, port: int, other: int) -> bytes:
+    """`ip daddr ADDRESS tcp dport PORT tproxy to ADDRESS:OTHER`"""
+    here = packed_address(address)
+    asked = _destination(4) + _compare(_EQUAL, here) + transport_field_is(_TCP, 2, struct.pack(">H", port))
+    divert = _expression("tproxy", _number(1, _VERSIONS[4].family), _number(2, _FIRST), _number(3, _SECOND))
+    return asked + _load(_FIRST, here) + _load(_SECOND, struct.pack(">H", other)) + divert
+
+
 def by_destination(version: int, name: str) -> bytes:
     """`ip daddr vmap @NAME`"""
     found = _expression("lookup", _number(2, _FIRST), _number(3, _VERDICT), _name(1, name))

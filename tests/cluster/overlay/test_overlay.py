@@ -262,7 +262,7 @@ def test_a_restarted_worker_adopts_its_tasks_networks(machines: Machines, nodes:
         with subprocess.Popen(["nsenter", f"--net=/run/netns/{a.name}", *program], stdout=subprocess.PIPE) as standby:
             try:
                 standby.stdout.read()
-                assert a.resolve(WEB, "db") == ["10.90.1.6"]
+                assert a.resolve(WEB, "db") == a.resolve(WEB, "db", tcp=True) == ["10.90.1.6"]
                 a.start()
                 a.call("adopt", tasks=[WEB.id])
                 assert standby.wait(60) == 0
@@ -270,7 +270,7 @@ def test_a_restarted_worker_adopts_its_tasks_networks(machines: Machines, nodes:
                 standby.kill()
         assert a.pings(WEB, "10.90.1.6")
         # Until a manager has sent assignments, DNS has the names from before the crash.
-        assert a.resolve(WEB, "db") == a.resolve(WEB, "tasks.db") == ["10.90.1.6"]
+        assert a.resolve(WEB, "db") == a.resolve(WEB, "tasks.db", tcp=True) == ["10.90.1.6"]
         # DB was withdrawn while the worker was down: entries missing from the complete assignment are removed.
         a.apply(update(APP), update(peer(WEB, a, APP)), complete=True)
         assert not a.pings(WEB, "10.90.1.6")
