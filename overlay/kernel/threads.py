@@ -53,7 +53,7 @@ class NamespaceThreads:
         """Run `function` on a thread in `namespace` (None: the node's). Callers are responsible for ordering."""
         return await self._threads.finish(partial(self._there, namespace, function))
 
-    async def quickly_inside(self, namespace: Path, function: Callable[[], T]) -> T:
+    async def quickly_inside(self, namespace: Path | None, function: Callable[[], T]) -> T:
         """Like `inside`, for a `function` that never waits."""
         return await self._quick.finish(partial(self._there, namespace, function))
 

@@ -1,7 +1,8 @@
 """Finds the withdrawn tasks that are lost with their node, so that their flows can move to other tasks.
 
 The managers cannot tell a dead node from one that has only lost them, so its tasks stay peers. Each node therefore asks
-those tasks' kernels, which answer whatever the state of flota and of the program.
+those tasks' kernels, which answer whatever the state of flota and of the program. Where the tasks' own firewalls
+could drop every probe, it also asks their node's kernel.
 """
 
 import asyncio
@@ -10,6 +11,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.errors import OverlayError
 from flota.v1.dispatcher_pb2 import NetworkPeer
+from flota.v1.network_options import HOST
+from flota.v1.network_policy import has_net_admin
 
 # A task is lost when its node has missed MISSES probes in a row since the withdrawal, which outlasts a pause of ten
 # seconds. Probes are counted instead of seconds, so that a pause of this node does not count.
@@ -58,6 +61,16 @@ class LostTasks:
                     found.setdefault(peer.node_id, []).append(peer)
         return found
 
+    def _may_be_filtered(self, peer: NetworkPeer) -> bool:
+        """Whether the task, or every local task that could send its probe, can drop packets."""
+        service = self._wanted.model.by_id(peer.network_id)[1].get(peer.service_id)
+        if service is not None and not service.answers_probes:
+            return True
+        senders = self._wanted.tasks_on(peer.network_id)
+        return peer.network_id not in self._wanted.ingress() and all(
+            has_net_admin(task.spec.container) for task in senders
+        )
+
     async def _probe(self, withdrawn: dict[str, list[NetworkPeer]]) -> None:
         # By network: the node of each address.
         targets: dict[str, dict[str, str]] = {}
@@ -65,6 +78,8 @@ class LostTasks:
             start = max(self._misses.get(peer.task_id, 0) for peer in peers) * _SAMPLE % len(peers)
             for peer in (peers[start:] + peers[:start])[:_SAMPLE]:
                 targets.setdefault(peer.network_id, {})[peer.addresses[0].partition("/")[0]] = node_id
+            if peers[0].vtep and all(map(self._may_be_filtered, peers)):
+                targets.setdefault(HOST, {})[self._wanted.underlay.ways.get(node_id, peers[0].vtep)] = node_id
         probed: set[str] = set()
         answered: set[str] = set()
 
@@ -73,7 +88,8 @@ class LostTasks:
                 addresses = await self._reachable(network_id, nodes)
             except (OverlayError, OSError):
                 return
-            probed.update(nodes.values())
+            # Many firewalls drop pings between nodes, so a miss there means nothing.
+            probed.update(nodes.values() if network_id != HOST else ())
             answered.update(nodes[address] for address in addresses)
 
         await asyncio.gather(*(probe(*target) for target in targets.items()))

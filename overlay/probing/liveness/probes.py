@@ -20,6 +20,7 @@ from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.probing.echo import ICMP_HEADER_SIZE, Echo, EchoBatch
 from flota.overlay.reconciliation.ingress_namespace import Ingress
+from flota.v1.network_options import HOST
 from flota.v1.network_policy import has_net_admin
 
 _log = structlog.get_logger("overlay")
@@ -59,12 +60,12 @@ class Probes:
         return await self._echo(_MARK, network_id, addresses)
 
     async def reachable(self, network_id: str, addresses: Iterable[str]) -> set[str]:
-        """Like `answering`, but muted tasks answer too."""
+        """Like `answering`, but muted tasks answer too. The network HOST has the addresses of nodes."""
         return await self._echo(b"", network_id, addresses)
 
     async def _echo(self, mark: bytes, network_id: str, addresses: Iterable[str]) -> set[str]:
         echoes = [Echo(address) for address in addresses]
-        namespace = await self._source(network_id)
+        namespace = None if network_id == HOST else await self._source(network_id)
         with closing(EchoBatch(mark, echoes)) as batch:
             await self._threads.quickly_inside(namespace, batch.send)
             await asyncio.sleep(TIMEOUT)

@@ -8,7 +8,7 @@ from flota.base.background import cancel
 from flota.overlay.probing.liveness.lost_tasks import LostTasks
 from flota.v1.dispatcher_pb2 import NetworkService
 from tests.simulation.virtual_time import run
-from tests.unit.overlay.inputs import Here, a_network, a_peer
+from tests.unit.overlay.inputs import Here, a_network, a_peer, a_task
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_flows_end_if_the_task_stays_unreachable_and_another_is_ready(outage_sec
         outage = asyncio.create_task(asyncio.sleep(outage_seconds))
 
         async def reachable(network_id, addresses):
-            return set(addresses) if outage.done() else set(addresses) - {"10.0.1.6"}
+            return set(addresses) if outage.done() else set(addresses) - {"10.0.1.6", old.vtep}
 
         record()
         probing = asyncio.create_task(LostTasks(wanted, reachable, record).run())
@@ -45,6 +45,27 @@ def test_flows_end_if_the_task_stays_unreachable_and_another_is_ready(outage_sec
     run(story())
     assert all(has_path) is not ends
     assert has_path[-1]
+
+
+@pytest.mark.parametrize("filtering", ["server", "client", None])
+def test_the_nodes_answer_counts_only_if_a_task_can_drop_pings(filtering):
+    old, client = a_peer("app", "old", 2, "10.0.1.6/24", ready=False), a_task("client", app="10.0.1.9/24")
+    service = NetworkService(network_id="app", service_id="web", virtual_ip="10.0.1.2")
+    old.node_down, service.answers_probes = True, filtering != "server"
+    client.spec.container.capability_add.extend(["CAP_NET_ADMIN"] if filtering == "client" else [])
+    here = Here(a_network("app"), service, old, a_peer("app", "new", 3, "10.0.1.7/24"))
+    here.tasks[client.id] = client
+
+    async def reachable(network_id, addresses):
+        return set(addresses) & {old.vtep}
+
+    async def story():
+        probing = asyncio.create_task(LostTasks(here.wanted, reachable, lambda: None).run())
+        await asyncio.sleep(60)
+        await cancel(probing)
+
+    run(story())
+    assert ("10.0.1.6" in here.wanted.paths(["app"])["10.0.1.2"]) is bool(filtering)
 
 
 def test_the_misses_of_an_earlier_task_do_not_shorten_a_pause():
