@@ -10,7 +10,7 @@ from flota.manager.store import Transaction
 from flota.specs.constraints import node_fits
 from flota.specs.findings import Finding, Severity
 from flota.specs.networks.policy import policy_warnings
-from flota.specs.networks.port_conflicts import port_conflicts
+from flota.specs.networks.port_conflicts import ingress_ports, port_conflicts
 from flota.specs.rules.task import is_spread_label, unmeetable
 from flota.specs.schedules import schedule_warnings
 from flota.specs.services.secret_variables import unexpanded_reference
@@ -33,7 +33,7 @@ def of_service(tx: Transaction, service: Service) -> Iterator[str]:
     yield from schedule_warnings(service)
     yield from too_small(tx, service)
     yield from platform_warnings(spec, tx.nodes)
-    for _, text in port_conflicts(spec.endpoint.ports, tx.nodes):
+    for _, text in port_conflicts(ingress_ports(spec.endpoint.ports), tx.nodes):
         yield Finding(text, remedy="publish another port", key="ports")
     if not spec.routes:
         return

@@ -1,14 +1,20 @@
 """Finds the listeners in the node's own namespace, which published ports could hide."""
 
 import os
+import re
 from collections.abc import Set
 from contextlib import suppress
 from pathlib import Path
 
+from flota.base import blocking_programs
 from flota.overlay.kernel import sock_diag
 from flota.v1.listening_ports import EPHEMERAL_PORTS
 from flota.v1.node_ports import TCP, UDP
 from flota.v1.objects_pb2 import NodeListener
+
+_SYSTEMD = "systemd"
+_LIST_SOCKETS = ("systemctl", "list-sockets", "--no-legend", "--full", "--show-types")
+_TCP_SOCKET_UNIT = re.compile(r"^\S+:(\d+) +Stream +(\S+)", re.MULTILINE)
 
 
 class NodeListeners:
@@ -29,12 +35,25 @@ class NodeListeners:
             if port not in EPHEMERAL_PORTS or inode in self._udp_inodes:
                 found[inode] = port, UDP, address
         programs = self._programs | _programs(found.keys() - self._programs.keys())
+        if activated := [inode for inode in tcp if programs.get(inode) == _SYSTEMD]:
+            # After a failure, the next call asks again.
+            with suppress(OSError):
+                units = _socket_units()
+                programs |= {inode: units.get(tcp[inode][1], "") for inode in activated}
         self._programs, self._udp_inodes = {inode: programs.get(inode, "") for inode in found}, udp.keys()
         named = {endpoint: self._programs[inode] for inode, endpoint in found.items()}
         self.current = [
             NodeListener(protocol=protocol, port=port, address=address, program=program)
             for (port, protocol, address), program in sorted(named.items())
         ]
+
+
+def _socket_units() -> dict[int, str]:
+    """Return systemd's socket units by TCP port. Their programs start only for a client. Raises OSError."""
+    listed = blocking_programs.run(_LIST_SOCKETS, timeout=5)
+    if listed.code:
+        raise OSError(listed.last_error)
+    return {int(port): unit for port, unit in _TCP_SOCKET_UNIT.findall(listed.output)}
 
 
 def _programs(inodes: Set[int]) -> dict[int, str]:

@@ -1,4 +1,4 @@
-"""Finds the ingress ports on which a node's own program listens too. Pure."""
+"""Finds the published ports on which a node's own program listens too. Pure."""
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
@@ -12,12 +12,15 @@ from flota.v1.types_pb2 import NodeState, PortConfig
 _MAX_NAMED = 3
 
 
+def ingress_ports(ports: Iterable[PortConfig]) -> list[PortConfig]:
+    return [port for port in ports if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS]
+
+
 def port_conflicts(ports: Iterable[PortConfig], nodes: Iterable[Node]) -> Iterator[tuple[PortConfig, str]]:
-    """Yield each such port, with a sentence that says which programs it hides, and which keep it."""
+    """Yield each such port with a sentence on the programs that it hides or leaves. All `nodes` publish `ports`."""
     published: dict[tuple[int, int], list[PortConfig]] = {}
     for port in ports:
-        if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS:
-            published.setdefault((port.protocol, port.published_port), []).append(port)
+        published.setdefault((port.protocol, port.published_port), []).append(port)
     found: dict[tuple[int, int], dict[str, set[str]]] = {}
     for node in nodes if published else ():
         for listener in node.description.listeners if node.status.state != NodeState.NODE_STATE_DOWN else ():

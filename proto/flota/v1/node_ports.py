@@ -31,6 +31,7 @@ NODE_PORTS: dict[tuple[int, int], str] = {
     **{(TCP, port): "Docker's API" for port in (2375, 2376)},
     **{(TCP, port): "flota's metrics" for port in METRICS_PORTS},
 }
+_SSH_SERVERS = ("sshd", "dropbear", "ssh.socket", "sshd.socket", "dropbear.socket")
 # The addresses by which a resolv.conf names a local resolver.
 _RESOLVER_ADDRESSES = ("127.0.0.1", "127.0.0.53", "127.0.1.1", "::1")
 
@@ -42,7 +43,7 @@ def kept_addresses(listener: NodeListener, node_address: str) -> tuple[str, ...]
     """
     port, is_local = (listener.protocol, listener.port), is_loopback(listener.address)
     # Nodes behind a router reach the tunnels' port from unknown addresses. sshd's loopback ports are forwardings.
-    if port in ((TCP, SSH_PORT), (UDP, TUNNEL_PORT)) or (listener.program == "sshd" and not is_local):
+    if port in ((TCP, SSH_PORT), (UDP, TUNNEL_PORT)) or (listener.program in _SSH_SERVERS and not is_local):
         return (listener.address,) if listener.address else ("", node_address)
     if listener.port == DNS_PORT and not listener.address:
         return _RESOLVER_ADDRESSES

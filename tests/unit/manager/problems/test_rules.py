@@ -269,6 +269,7 @@ async def test_a_published_port_without_a_listener_is_reported(swarm, targets, c
         (22, "", "", "is left to a listener"),
         (22, "", 'host_address: "192.0.2.9"', "hides a listener"),
         (2222, 'program: "sshd"', "", "is left to sshd"),
+        (2222, 'program: "ssh.socket"', "", "is left to ssh.socket"),
         (53, 'address: "127.0.0.53"', "", ""),
         (53, 'program: "dnsmasq"', "", "hides dnsmasq"),
     ],
@@ -279,6 +280,16 @@ async def test_a_published_port_on_which_a_node_listens_is_reported(swarm, numbe
     await swarm.change(swarm.service("web"), f"endpoint {{ ports {{ published_port: {number} {published} }} }}")
     texts = [line.partition(" → ")[0] for line in await swarm.said("port-conflict")]
     assert texts == [f"warning: service web: published port {number}/tcp {effect} on m1"] * bool(effect)
+
+
+@pytest.mark.parametrize(("network", "count"), [("app", 1), ("host", 0)])
+async def test_a_host_mode_port_that_hides_a_later_listener_is_reported(swarm, network, count):
+    [task] = await swarm.add(running=1)
+    await swarm.change(task, f'spec {{ networks {{ target: "{network}" }} }}')
+    await swarm.change(swarm.node("m1"), 'description { listeners { port: 80 program: "nginx" } }')
+    port = "published_port: 80 publish_mode: PUBLISH_MODE_HOST"
+    await swarm.change(swarm.service("web"), f"endpoint {{ ports {{ {port} }} }}")
+    assert ["80/tcp hides nginx on m1" in line for line in await swarm.said("port-conflict")] == [True] * count
 
 
 @pytest.mark.parametrize(("spec", "count"), [("", 1), ("stopped: true", 0)])
