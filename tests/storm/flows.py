@@ -135,6 +135,11 @@ class FlowStorm(Storm):
         if not self.wait(lambda: not any(unanswered()), "every client gets answers"):
             self.record.unrecovered += [(now(), f"{flow} gets no answer") for flow in unanswered()]
 
+    def restart_daemon(self, node):
+        before = node.daemon
+        os.kill(node.pid, signal.SIGHUP)
+        self.wait(lambda: node.daemon not in ("", before), f"{node.name} starts a new daemon")
+
     def prepare_failover(self):
         """Lead all flows of `far` to w2, and let m1 take a replacement."""
         if not all(seen[-1].text.startswith("w2") for flow, seen in self.record.flows.items() if str(_FAR) in flow):
@@ -179,9 +184,7 @@ def flush_rules(storm):
 def restart_flota(storm):
     node = storm.lab.nodes[storm.random.choice(("w1", "w1", "w2", "m1"))]
     with storm.fault(f"flota restarts on {node.name}", [node.name]):
-        before = node.daemon
-        os.kill(node.pid, signal.SIGHUP)
-        storm.wait(lambda: node.daemon not in ("", before), f"{node.name} starts a new daemon")
+        storm.restart_daemon(node)
 
 
 def pause_node(storm):
@@ -213,6 +216,7 @@ FAULTS = (
     *(update_servers, scale_servers, recreate_stack, change_policy),
     *(flush_rules, restart_flota, pause_node, lose_managers, lose_node),
 )
+SHORT_HISTORY = (flush_rules, restart_flota, recreate_stack, lose_node)
 
 
 def _changes(record, flow):

@@ -276,8 +276,11 @@ class Storm:
 
     def _read_logs(self):
         for node in self.lab.nodes.values():
-            for at, summary in logs.exceptions((node.disk / "log").read_text(errors="replace")):
+            for at, summary in logs.exceptions(self._log_of(node)):
                 self.record.defects.append((now() if at is None else self._moment_of(at), f"{node.name}: {summary}"))
+
+    def _log_of(self, node):
+        return (node.disk / "log").read_text(errors="replace")
 
     def _moment_of(self, unix_time):
         """Convert a time in a node's log to the storm's time."""

@@ -16,6 +16,7 @@ A story is one test scenario:
               each machine reboots under requests, then all reboot at once
     upgrade   under requests, three machines go from the first release to this one, and on to a next one by
               `flota upgrade`; three others go from the second release to this one
+    lookups   glibc and musl resolve names through `flota upgrade`, a restart and a stop; ssh.socket keeps its port
     pip       the package replaces a flota that pip installed
 
 Without --story, all stories run and the Vagrantfile is validated too. Prints each command with its output, and the
@@ -31,7 +32,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.vm import adding, features, provisioning_faults, rebooting, recovery, tutorial
+from tests.vm import adding, features, lookups, provisioning_faults, rebooting, recovery, tutorial
 from tests.vm.debian import (
     CACHE,
     NEXT,
@@ -268,6 +269,7 @@ STORIES = {
     "vagrant": [(adding.vagrant, None)],
     "swarm": [(swarm, package)],
     "upgrade": [(upgrade_from_first, package), (upgrade_from_second, released_package)],
+    "lookups": [(lookups.lookups, None)],
     "pip": [(pip, package)],
 }
 

@@ -24,6 +24,7 @@ These create their own machines:
     growth      the same, with a second machine and an upgrade
     laptop      the commands of install.md, for three such machines without flota
     managers    three such managers stay ready during ten minutes of updates
+    flows       the storm's checker of open connections and look-ups, on three such machines (stock_flows.py)
     balancing   the speed of virtual addresses and published ports, relative to Docker Swarm's (load_balancing.py)
     neighbours  flota next to Docker, ufw and nftables.service, on this machine's kernel (neighbours.py)
     firewalld   flota next to firewalld, likewise
@@ -57,7 +58,7 @@ from tests.vm.machines import overlay
 from tests.vm.neighbours import firewalld, neighbours
 from tests.vm.one_machine import growth, one_machine
 from tests.vm.selections import selections
-from tests.vm.stock import debian_12, from_laptop, managers, routes, seeded_bug, shares, stock, upgrade
+from tests.vm.stock import debian_12, flows, from_laptop, managers, routes, seeded_bug, shares, stock, upgrade
 
 STORIES = {
     "limits": "limits",
@@ -72,7 +73,7 @@ WHOLE = {
     "selections": selections, "stock": stock, "neighbours": neighbours, "firewalld": firewalld, "apparmor": apparmor,
     "arm64": arm64, "seeded-bug": seeded_bug, "debian-12": debian_12, "upgrade": upgrade, "laptop": from_laptop,
     "shares": shares, "routes": routes, "balancing": load_balancing, "managers": managers,
-    "readme": one_machine, "growth": growth,
+    "readme": one_machine, "growth": growth, "flows": flows,
 }  # fmt: skip
 # The number of acknowledged writes to wait for before the power is cut.
 WRITES = 40

@@ -47,6 +47,11 @@ def routes(transcript: Transcript) -> None:
         perform(swarm, [checks.node_memory, checks.many_route_changes])
 
 
+def flows(transcript: Transcript) -> None:
+    """Check open connections and look-ups on Debian's kernel."""
+    transcript.say(run("env", "-C", str(ROOT), f"{ROOT}/.venv/bin/python", "-m", "tests.vm.stock_flows"))
+
+
 def seeded_bug(transcript: Transcript) -> None:
     """Show that `stock` can fail."""
     with swarm_of_two(transcript, "trixie", files=BUG) as swarm:

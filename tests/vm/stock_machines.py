@@ -20,7 +20,7 @@ from tests.vm.machines import IN_NETWORK, SUBNET, Client, overlay, tap
 # The timeout in seconds for any operation on an emulated machine, also on a busy host.
 LIMIT = 600
 # The last octet of each machine's address. It is also the network card's PCI slot, so one disk suits all machines.
-NUMBERS = {"m1": 21, "m2": 22, "m3": 23, "w1": 24}
+NUMBERS = {"m1": 21, "m2": 22, "m3": 23, "w1": 24, "w2": 25}
 # What the installer adds to the packages of standard priority.
 PACKAGES = ("linux-image-amd64", "initramfs-tools", "busybox", "zstd", "apparmor", "openssh-server", "e2fsprogs")
 # Installed packages that the machines' apt source has too, besides flota's dependencies.
@@ -132,6 +132,7 @@ class StockMachine:
         """Run the machine with the kernel of `tree` during the block. The path `sockets` must be short."""
         [kernel], [initramfs], number = tree.glob("boot/vmlinuz-*"), tree.glob("boot/initrd.img-*"), NUMBERS[self.name]
         self._socket = sockets / f"{self.name}.flota"
+        self.host = f"unix://{self._socket}"
         self._ssh = [
             *IN_NETWORK, "ssh", "-nF", "none", "-i", f"{self._where}/key", "-S", f"{sockets}/{self.name}.ssh",
             "-oBatchMode=yes", "-oStrictHostKeyChecking=no", "-oUserKnownHostsFile=/dev/null", "-oLogLevel=ERROR",
@@ -179,13 +180,17 @@ class StockMachine:
         """Run a command in the machine and return its output. Raises Wrong."""
         return run("timeout", str(limit), *self._ssh, shlex.join(argv))
 
+    def started(self, *argv: str) -> subprocess.Popen[str]:
+        """Start a command in the machine, with its output in a pipe. It ends with the connection."""
+        return subprocess.Popen([*self._ssh, shlex.join(argv)], stdout=subprocess.PIPE, text=True)
+
     def sh(self, script: str) -> str:
         """Run a script in the machine and return its output. Raises Wrong."""
         return self.inside("sh", "-ec", script).strip()
 
     def flota(self, line: str, limit: float = LIMIT) -> str:
         """Run this checkout's command line against the machine's daemon, and return its output. Raises Wrong."""
-        environment = (f"PATH={os.defpath}", f"HOME={self._where}", f"FLOTA_HOST=unix://{self._socket}")
+        environment = (f"PATH={os.defpath}", f"HOME={self._where}", f"FLOTA_HOST={self.host}")
         command = ("timeout", str(limit), f"{ROOT}/.venv/bin/flota", *shlex.split(line))
         done = subprocess.run(
             [*IN_NETWORK, "env", "-i", *environment, *command], input="", capture_output=True, text=True
