@@ -14,6 +14,7 @@ from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState, storable
 from flota.stacks.plan import DeployPlan, Step
 from flota.stacks.records import MAX_BYTES, pack, unpack, without_credentials
 from flota.stacks.versions import is_generated
+from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import FieldPaths, StackChange, StackEvent, StackRevision
@@ -242,9 +243,10 @@ def not_deployed(names: Sequence[str]) -> str:
     return f"{', '.join(names)} {'is' if len(names) == 1 else 'are'} not deployed"
 
 
-def with_hint(kind: str, name: str, reason: str) -> str:
-    """The reason for a refusal, with advice when a name is taken or a job would become a service."""
-    if reason.startswith(f"the mode of service {name} cannot be changed") and reason.endswith("_job"):
-        return f'{reason} (a one-shot service that nothing awaits needs restart: "no"; otherwise remove it first)'
-    taken = kind != "service" and reason.startswith(f"{kind} name {name!r} is taken by ")
-    return f"{reason} (external: true in the file uses it)" if taken else reason
+def with_hint(kind: str, message: str, reason: Reason | None) -> str:
+    """The message of a refusal, with advice when a name is taken or a job would become a service."""
+    if reason is Reason.JOB_MODE_FIXED:
+        return f'{message} (a one-shot service that nothing awaits needs restart: "no"; otherwise remove it first)'
+    if reason is Reason.NAME_TAKEN and kind != "service":
+        return f"{message} (external: true in the file uses it)"
+    return message

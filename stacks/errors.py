@@ -11,10 +11,12 @@ def one_line(text: str) -> str:
 class ComposeError(Exception):
     """An error in a Compose file: the place, the problem and the fix."""
 
-    def __init__(self, message: str, file: str = "", line: int = 0, key: str = "") -> None:
+    def __init__(self, message: str, file: str = "", line: int = 0, key: str = "", missing_path: str = "") -> None:
         place = f"{file}:{line}: " if file and line else f"{file}: " if file else ""
         super().__init__(one_line(place + (f"{key}: " if key else "") + message))
         self.file = file
         self.line = line
         self.key = key
         self.message = message
+        # Set if the key names a file that does not exist.
+        self.missing_path = missing_path

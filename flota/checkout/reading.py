@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 from collections.abc import Callable, Mapping
 from itertools import starmap
 from pathlib import Path
@@ -189,10 +188,10 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
         except ComposeError as error:
             if os.path.basename(error.file) not in encrypted:
                 message = output.redacted(error.message.encode(errors="replace"))
-                if any(error.message.startswith(f"cannot read {path}: No such") for path in additions):
+                if error.missing_path in additions:
                     choice = " --env-file-values all" if request.env_file_values == ENV_FILE_VALUES_COMMITTED else ""
                     message += f" (give its variables with `stack follow{choice} --env-secret`)"
-                elif "env_file" in error.key and re.match("cannot read .*: No such", error.message):
+                elif "env_file" in error.key and error.missing_path:
                     message += " (commit it, encrypted with SOPS, or name .env here and use --env-secret)"
                 raise ComposeError(message, error.file, error.line, error.key) from None
             # Viewers and notifications get the message, which may quote a value.

@@ -38,7 +38,7 @@ class PlainDisplay(Display):
     def show(self, name: str, progress: Progress, seconds_left: float | None) -> None:
         prefix = f"{name}: " if self._several else ""
         progress = _without_repeats(progress)
-        if progress.message and not self._repeats_cause(name, progress.message):
+        if progress.message and not self._repeats_cause(name, progress):
             self.note(prefix + progress.message)
         for line in progress.lines:
             if line.note and (name, line.cause) not in self._causes:
@@ -60,9 +60,9 @@ class PlainDisplay(Display):
             self._notes.add(text)
             echo_new(text)
 
-    def _repeats_cause(self, name: str, message: str) -> bool:
+    def _repeats_cause(self, name: str, progress: Progress) -> bool:
         """Whether the message only names a task and a cause that was printed."""
-        return message.startswith("task ") and (name, readable(message).partition(": ")[2]) in self._causes
+        return progress.is_stalled and (name, readable(progress.message).partition(": ")[2]) in self._causes
 
     def _once(self, name: str, what: str, text: str) -> None:
         if self._last.get(f"{name} {what}") != text:

@@ -18,7 +18,6 @@ T = TypeVar("T")
 # A stream breaks when the leader fails. Another manager takes over well within this time.
 RECONNECT_SECONDS = 30.0
 _RETRY_SECONDS = 0.2
-_NOT_A_MANAGER = "This node is not a swarm manager"
 
 
 def is_stream_lost(error: BaseException) -> bool:
@@ -31,7 +30,10 @@ def is_manager_lost(session: Session, error: BaseException) -> bool:
 
     A demoted node refuses calls just before its manager stops, which is what makes an SSH tunnel fail over.
     """
-    return is_stream_lost(error) or (_NOT_A_MANAGER in str(error) and not session.one_node)
+    from flota.rpc.errors import reason_of
+    from flota.v1.error_reasons import Reason
+
+    return is_stream_lost(error) or (reason_of(error) is Reason.NOT_A_MANAGER and not session.one_node)
 
 
 async def until_true(session: Session, read: Callable[[Callable[[], None]], Awaitable[bool]]) -> None:

@@ -9,6 +9,7 @@ import grpc
 import grpc.aio
 
 from flota.rpc.errors import FlotaError, OutOfSequence, error_from
+from flota.v1.error_reasons import Reason
 
 _STATUS = {
     grpc.StatusCode.INVALID_ARGUMENT: 400,
@@ -21,11 +22,6 @@ _STATUS = {
     grpc.StatusCode.UNIMPLEMENTED: 501,
     grpc.StatusCode.UNAVAILABLE: 503,
 }
-# Prefixes of errors about the node's swarm state. As in Docker, they get the status 503.
-_NO_MANAGER = "This node is not a swarm manager"
-_ALREADY_IN = "This node is already part of a swarm"
-_NOT_IN = "This node is not part of a swarm"
-_LEAVING = "You are attempting to leave the swarm"
 _OUT_OF_SEQUENCE = "rpc error: code = Unknown desc = update out of sequence"
 
 
@@ -43,6 +39,6 @@ def failure_of(error: FlotaError | grpc.RpcError) -> HttpFailure:
     text = str(typed).replace('"flota swarm', '"docker swarm').replace("run flota swarm", "run docker swarm")
     if isinstance(typed, OutOfSequence):
         return HttpFailure(500, f"{_OUT_OF_SEQUENCE} ({text.partition(': ')[2] or text})")
-    if text.startswith((_NO_MANAGER, _ALREADY_IN, _NOT_IN, _LEAVING)):
+    if typed.reason in (Reason.NOT_A_MANAGER, Reason.WRONG_SWARM_STATE):
         return HttpFailure(503, text)
     return HttpFailure(_STATUS.get(typed.code, 500), text)

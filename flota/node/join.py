@@ -36,6 +36,7 @@ from flota.v1.ca_pb2_grpc import NodeCaStub
 from flota.v1.control_pb2 import GetJoinTokensRequest, GetUnlockKeyRequest
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.dispatcher_pb2 import SessionMessage
+from flota.v1.error_reasons import Reason
 from flota.v1.local_pb2 import AgentStatusRequest, InitRequest, InitResponse, JoinRequest, JoinResponse
 from flota.v1.local_pb2_grpc import AgentStub
 from flota.v1.process_pb2 import NodeRecord
@@ -246,10 +247,14 @@ def _busy(node: Node) -> FailedPrecondition:
 async def entering(node: Node, what: str) -> AsyncIterator[None]:
     """Run an init, join or restore exclusively and with a timeout. Any failure in the block is rolled back."""
     if node.lock.locked():
-        raise FailedPrecondition(ALREADY) if node.is_member and not node.operation else _busy(node)
+        raise (
+            FailedPrecondition(ALREADY, reason=Reason.WRONG_SWARM_STATE)
+            if node.is_member and not node.operation
+            else _busy(node)
+        )
     async with node.lock:
         if node.is_member:
-            raise FailedPrecondition(ALREADY)
+            raise FailedPrecondition(ALREADY, reason=Reason.WRONG_SWARM_STATE)
         node.operation = what
         try:
             async with asyncio.timeout(_LIMIT):

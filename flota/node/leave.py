@@ -19,6 +19,7 @@ from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable, error_from
 from flota.v1.control_pb2 import GetNodeRequest, ListNodesRequest, UpdateNodeRequest
 from flota.v1.control_pb2_grpc import ControlStub
+from flota.v1.error_reasons import Reason
 from flota.v1.local_pb2 import ListLocalTasksRequest, RemoveAllTasksRequest
 from flota.v1.local_pb2_grpc import AgentStub
 from flota.v1.objects_pb2 import ManagerStatus
@@ -54,12 +55,12 @@ _FORCE = (
 async def leave(node: Node, force: bool) -> None:
     """Leave the cluster. With `force`, leave even if the remaining managers lose their quorum. Raises a FlotaError."""
     if not node.is_member:
-        raise FailedPrecondition("This node is not part of a swarm")
+        raise FailedPrecondition("This node is not part of a swarm", reason=Reason.WRONG_SWARM_STATE)
     if node.operation:
         raise FailedPrecondition(f"this node is busy: a {node.operation} is under way")
     async with node.lock:
         if not node.is_member:
-            raise FailedPrecondition("This node is not part of a swarm")
+            raise FailedPrecondition("This node is not part of a swarm", reason=Reason.WRONG_SWARM_STATE)
         if node.trouble and node.clone is None and not force:
             raise FailedPrecondition(node.trouble)
         node.operation = "leave"
@@ -120,7 +121,7 @@ async def _demote_or_fail(node: Node, force: bool) -> None:
 
 def _fail_unless_forced(node: Node, force: bool, reason: str) -> None:
     if not force and not node.manager_removed:
-        raise FailedPrecondition(f"{_MANAGER}{_UNSURE.format(reason=reason)}{_FORCE}")
+        raise FailedPrecondition(f"{_MANAGER}{_UNSURE.format(reason=reason)}{_FORCE}", reason=Reason.WRONG_SWARM_STATE)
     _log.warning("leaving without being demoted first", reason=reason)
 
 
@@ -131,7 +132,7 @@ async def _demote(node: Node) -> None:
     nodes = (await control.ListNodes(ListNodesRequest(), timeout=_CALL)).nodes
     refusal = check_departure(identity.node_id, nodes)
     if refusal:
-        raise FailedPrecondition(refusal)
+        raise FailedPrecondition(refusal, reason=Reason.WRONG_SWARM_STATE)
     for attempt in range(_ATTEMPTS):
         known = (await control.GetNode(GetNodeRequest(node_id=identity.node_id), timeout=_CALL)).node
         if known.spec.desired_role == NodeRole.NODE_ROLE_WORKER:

@@ -38,6 +38,7 @@ from flota.node.supervisor import Child
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.v1.dispatcher_pb2 import SessionMessage
+from flota.v1.error_reasons import Reason
 from flota.v1.local_pb2 import ManagerReport
 from flota.v1.process_pb2 import ManagerConfig, NodeRecord, WorkerConfig
 from flota.v1.types_pb2 import NodeRole
@@ -321,9 +322,9 @@ class Node:
         if self.trouble:
             raise FailedPrecondition(self.trouble)
         if self.record is None:
-            raise FailedPrecondition(NO_SWARM)
+            raise FailedPrecondition(NO_SWARM, reason=Reason.NOT_A_MANAGER)
         if not self.is_manager:
-            raise FailedPrecondition(NOT_MANAGER)
+            raise FailedPrecondition(NOT_MANAGER, reason=Reason.NOT_A_MANAGER)
         return self.manager
 
     def require_worker(self) -> Child:

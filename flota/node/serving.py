@@ -90,6 +90,8 @@ class Local(local_pb2_grpc.LocalServicer):
         answer.runtime, answer.runtime_version = status.runtime, status.runtime_version
         answer.containers_running, answer.images = status.containers_running, status.images
         answer.state, answer.error = state_of(node, status)
+        has_crashed = node.manager.last_failure or node.worker.last_failure
+        answer.lacks_session = bool(status.session_error) and not has_crashed
         record, identity = node.record, node.identity
         if record is not None and identity is not None:
             answer.node_id, answer.cluster_id, answer.role = identity.node_id, identity.cluster_id, identity.role

@@ -9,6 +9,7 @@ from flota.node.autolock import Keys
 from flota.node.node import Node
 from flota.rpc.auth.unlock_keys import parse_unlock_key
 from flota.rpc.errors import FailedPrecondition, PermissionDenied
+from flota.v1.error_reasons import Reason
 
 
 async def unlock(node: Node, text: str) -> None:
@@ -16,7 +17,7 @@ async def unlock(node: Node, text: str) -> None:
     key = parse_unlock_key(text)
     async with node.lock:
         if not node.is_member:
-            raise FailedPrecondition("This node is not part of a swarm")
+            raise FailedPrecondition("This node is not part of a swarm", reason=Reason.WRONG_SWARM_STATE)
         if not node.locked and not await _lost_its_key(node):
             raise FailedPrecondition(node.trouble or "swarm is not locked")
         try:

@@ -4,13 +4,25 @@ A server raises one of these, the interceptor turns it into a status, and `error
 client. The message is for users: what happened, which field and value, and what is allowed.
 """
 
+from collections.abc import Iterable
+from typing import Any
+
 import grpc
+
+from flota.v1.error_reasons import Reason, reason_from_text
+
+# The trailer that carries an error's reason.
+REASON_KEY = "flota-reason"
 
 
 class FlotaError(Exception):
-    """An error that a user or a program can act on. `code` is its gRPC status."""
+    """An error that a user or a program can act on. `code` is its gRPC status, which `reason` may refine."""
 
     code = grpc.StatusCode.UNKNOWN
+
+    def __init__(self, *args: object, reason: Reason | None = None) -> None:
+        super().__init__(*args)
+        self.reason = reason
 
 
 class InvalidArgument(FlotaError):
@@ -119,7 +131,18 @@ _BY_CODE: dict[grpc.StatusCode, type[FlotaError]] = {kind.code: kind for kind in
 def error_from(error: grpc.RpcError) -> FlotaError:
     """The typed error that a failed call stands for."""
     code, details = error.code(), error.details()
-    return _BY_CODE.get(code, FlotaError)(details or code.name.lower().replace("_", " "))
+    return _BY_CODE.get(code, FlotaError)(details or code.name.lower().replace("_", " "), reason=reason_of(error))
+
+
+def reason_of(error: BaseException) -> Reason | None:
+    """Return the reason of an error or a failed call, if it has one that this release knows."""
+    if not isinstance(error, grpc.aio.AioRpcError):
+        return error.reason if isinstance(error, FlotaError) else None
+    trailers: Iterable[tuple[str, Any]] = error.trailing_metadata() or ()
+    for key, value in trailers:
+        if key == REASON_KEY:
+            return next((reason for reason in Reason if reason == value), None)
+    return reason_from_text(error.details() or "")
 
 
 _BY_NUMBER: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.StatusCode}

@@ -19,7 +19,15 @@ from flota.rpc.contract import Method, methods
 from flota.rpc.errors import FlotaError, Unavailable, Undecided
 from flota.rpc.idempotency import IDEMPOTENCY_KEY
 from flota.rpc.staleness import CONSISTENCY_KEY, stale_metadata, stale_reason
-from flota.rpc.trailers import ANSWERED_KEY, PERHAPS, TURNED_AWAY_KEY, forwarded_trailers, has_trailer, trailers_of
+from flota.rpc.trailers import (
+    ANSWERED_KEY,
+    PERHAPS,
+    TURNED_AWAY_KEY,
+    forwarded_trailers,
+    has_trailer,
+    reason_trailer,
+    trailers_of,
+)
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 CALLER_KEY = "flota-caller"
@@ -153,13 +161,13 @@ def forwarding_handler(
                 raise
             await context.abort(grpc.StatusCode.UNAVAILABLE, gone or DROPPED)
         except FlotaError as error:
-            await context.abort(error.code, str(error))
+            await context.abort(error.code, str(error), reason_trailer(error))
         except grpc.aio.AioRpcError as error:
             if error.code() == grpc.StatusCode.CANCELLED and not _was_answered(error):
                 # gRPC reports CANCELLED if the channel closes between the end of the stream and the arrival of its
                 # status.
                 await context.abort(grpc.StatusCode.UNAVAILABLE, gone or DROPPED)
-            await context.abort(error.code(), _words(error, gone))
+            await context.abort(error.code(), _words(error, gone), reason_trailer(error))
         finally:
             if call is not None:
                 call.cancel()

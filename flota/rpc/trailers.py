@@ -1,11 +1,11 @@
-"""Trailing metadata of errors: whether a handler raised it, and whether the request was carried out."""
+"""Trailers of errors: their reason, whether a handler raised them, and whether the request was carried out."""
 
 from collections.abc import Iterable
 from typing import Any
 
 import grpc.aio
 
-from flota.rpc.errors import FlotaError, TurnedAway, Undecided
+from flota.rpc.errors import REASON_KEY, FlotaError, TurnedAway, Undecided, reason_of
 
 # Marks an error that a handler raised, as opposed to a connection error.
 ANSWERED_KEY = "flota-answered"
@@ -21,13 +21,22 @@ def trailers_of(error: FlotaError) -> tuple[tuple[str, str], ...]:
     """Return the trailers for an error that a handler raised."""
     if isinstance(error, Undecided):
         return PERHAPS
-    return (*ANSWERED, (TURNED_AWAY_KEY, "1")) if isinstance(error, TurnedAway) else ANSWERED
+    if isinstance(error, TurnedAway):
+        return (*ANSWERED, (TURNED_AWAY_KEY, "1"))
+    return ANSWERED + reason_trailer(error)
+
+
+def reason_trailer(error: FlotaError | grpc.aio.AioRpcError) -> tuple[tuple[str, str], ...]:
+    """Return the trailer with the error's reason, if it has one."""
+    reason = reason_of(error)
+    return ((REASON_KEY, reason.value),) if reason else ()
 
 
 def forwarded_trailers(error: grpc.aio.AioRpcError) -> tuple[tuple[str, str], ...]:
     """The trailers of the server's error that are passed on to the original caller."""
     known = (ANSWERED_KEY, TURNED_AWAY_KEY, UNDECIDED_KEY)
-    return tuple((key, "1") for key in known if has_trailer(error.trailing_metadata(), key))
+    flags = tuple((key, "1") for key in known if has_trailer(error.trailing_metadata(), key))
+    return flags + reason_trailer(error) if flags else ()
 
 
 def has_trailer(trailers: Iterable[tuple[str, Any]] | None, wanted: str) -> bool:

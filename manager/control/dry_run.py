@@ -33,7 +33,9 @@ class Checking(ControlBase):
                 except FlotaError as error:
                     if request.only_asks and isinstance(error, PermissionDenied):
                         return CheckChangesResponse(denied=str(error))
-                    raise type(error)(f"{word.partition('_')[2]} {_name(call)}: {error}") from None
+                    named = type(error)(f"{word.partition('_')[2]} {_name(call)}: {error}")
+                    named.reason = error.reason
+                    raise named from None
                 # Yield, because a stack may be large and this event loop also sends Raft heartbeats. Later iterations
                 # may therefore see concurrent writes.
                 await asyncio.sleep(0)

@@ -11,6 +11,7 @@ from flota.manager.clock import timestamp
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.dispatcher_pb2 import AttachNetworkRequest
+from flota.v1.error_reasons import Reason
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.task_states import is_terminal
@@ -25,7 +26,10 @@ def take_place(tx: Transaction, request: AttachNetworkRequest, node_id: str, now
         raise NotFound(f"network {asked.target} not found")
     if not network.spec.attachable:
         name = network.spec.annotations.name
-        raise FailedPrecondition(f"Could not attach to network {name}: network {name} not manually attachable")
+        raise FailedPrecondition(
+            f"Could not attach to network {name}: network {name} not manually attachable",
+            reason=Reason.ATTACHMENT_REFUSED,
+        )
     tx.require(network)
     for address in asked.addresses:
         _check_address(tx, network, address)
@@ -64,4 +68,4 @@ def _check_address(tx: Transaction, network: Network, address: str) -> None:
         taken |= {one.address for one in service.endpoint.virtual_ips if one.network_id == network.id}
         taken |= {text for one in service.slot_addresses if one.network_id == network.id for text in one.addresses}
     if str(parsed) in {one.partition("/")[0] for one in taken}:
-        raise FailedPrecondition("Address already in use")
+        raise FailedPrecondition("Address already in use", reason=Reason.ATTACHMENT_REFUSED)

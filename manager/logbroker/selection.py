@@ -3,6 +3,7 @@
 from flota.base.patterns import Pattern
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from flota.v1.error_reasons import Reason
 from flota.v1.logs_pb2 import LogOptions, LogSelector, LogStream, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
@@ -23,7 +24,7 @@ def check(request: SubscribeLogsRequest, tables: ReadTables) -> None:
     if name and not options.archived:
         raise InvalidArgument(f"the name {name} selects archived logs: set the option archived, or use an id")
     if not selector.service_ids and not selector.task_ids and not name:
-        raise InvalidArgument("no logs are selected: name at least one service or task")
+        raise InvalidArgument("no logs are selected: name at least one service or task", reason=Reason.NO_LOGS_SELECTED)
     for service_id in selector.service_ids:
         if tables.services.get(service_id) is None:
             raise NotFound(f"service {service_id} not found")

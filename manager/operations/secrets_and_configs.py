@@ -30,6 +30,7 @@ from flota.specs.errors import SpecError
 from flota.specs.ownership import BACKUP_SECRET, HOOK_SERVICE
 from flota.specs.routing.definitions import read_file
 from flota.v1 import features
+from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.reverse_proxy import (
     CERTIFICATE,
@@ -98,7 +99,7 @@ def create_file(
     elif not head_only:
         _check_proxy_config(spec.annotations, spec.data)
     if (holder := kind.view(tx).by_name(name)) is not None:
-        raise AlreadyExists(f"{kind.word} name {name!r} is taken by {kind.word} {holder.id}")
+        raise AlreadyExists(f"{kind.word} name {name!r} is taken by {kind.word} {holder.id}", reason=Reason.NAME_TAKEN)
     if isinstance(made, Config):
         check_revision(tx, op, made)
     tx.create(made)

@@ -49,8 +49,17 @@ from flota.specs.rollout.canaries import comparison
 from flota.specs.rollout.slots import is_failed_job
 from flota.specs.rollout.updates import is_unsuccessful
 from flota.specs.rules.routes import route_key
-from flota.specs.services.service_tasks import becomes_job, is_another, is_asleep, is_job, is_outdated, is_scheduled
+from flota.specs.services.service_tasks import (
+    becomes_job,
+    has_job_mode,
+    is_another,
+    is_asleep,
+    is_job,
+    is_outdated,
+    is_scheduled,
+)
 from flota.v1 import features
+from flota.v1.error_reasons import Reason
 from flota.v1.generated_names import made_up_name
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
@@ -79,7 +88,7 @@ def create_service(
     op.record("CreateService", name)
     check_service(asked)
     if (holder := tx.services.by_name(name)) is not None:
-        raise AlreadyExists(f"service name {name!r} is taken by service {holder.id}")
+        raise AlreadyExists(f"service name {name!r} is taken by service {holder.id}", reason=Reason.NAME_TAKEN)
     service = Service(id=id or op.new_id(), spec=with_defaults(asked), as_given=_storable(tx, as_given))
     _note_explicit_monitors(tx, service, asked, () if has_passed else UPDATE_CONFIGS)
     service.takes_additions = features.supports(tx.cluster, features.STACK_ADDITIONS)
@@ -182,7 +191,8 @@ def update_service(
 
 def _check_same_mode(spec: ServiceSpec, stored: Service) -> None:
     if mode_of(spec) != (mode := mode_of(stored.spec)):
-        raise Unsupported(f"the mode of service {stored.spec.annotations.name} cannot be changed: it is {mode}")
+        message = f"the mode of service {stored.spec.annotations.name} cannot be changed: it is {mode}"
+        raise Unsupported(message, reason=Reason.JOB_MODE_FIXED if has_job_mode(stored.spec) else None)
 
 
 def _storable(tx: Transaction, as_given: bytes) -> bytes:

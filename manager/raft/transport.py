@@ -25,6 +25,7 @@ from flota.base.backoff import Backoff
 from flota.manager.raft.transport_service import Receiver, TransportServicer
 from flota.rpc.calls import reply
 from flota.rpc.errors import FailedPrecondition, Unavailable, error_from
+from flota.v1.error_reasons import Reason
 from flota.v1.features import LEVEL
 from flota.v1.raft_pb2 import (
     Member,
@@ -303,7 +304,8 @@ class RaftTransport:
             why = "no answer" if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED else error.details()
             raise FailedPrecondition(
                 f"the swarm's managers cannot reach this one at {address} ({why}): give the address that they reach it "
-                "under with --advertise-addr, and let them through to that port"
+                "under with --advertise-addr, and let them through to that port",
+                reason=Reason.JOINER_UNREACHABLE,
             ) from None
         return answer.node_id
 

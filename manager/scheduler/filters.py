@@ -19,6 +19,7 @@ from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.specs.constraints import RESERVED_FOR, is_admitted, node_fits
 from flota.specs.limits import ALL_OF_NODE, DEFAULT_REPLICAS_PER_NODE
 from flota.specs.node_names import node_name
+from flota.specs.status_phrases import INSUFFICIENT_RESOURCES, NO_SUITABLE_NODE, UNMET_CONSTRAINTS
 from flota.specs.syntax.units import format_size
 from flota.v1 import features
 from flota.v1.network_devices import has_device
@@ -220,8 +221,8 @@ FILTERS: tuple[Filter[Any], ...] = (
         "resources",
         lambda demand: demand if demand.cpu or demand.memory or demand.generic else None,
         _has_resources,
-        "insufficient resources on 1 node",
-        "insufficient resources on {n} nodes",
+        INSUFFICIENT_RESOURCES + " on 1 node",
+        INSUFFICIENT_RESOURCES + " on {n} nodes",
         _missing_resources,
         is_dynamic=True,
     ),
@@ -229,8 +230,8 @@ FILTERS: tuple[Filter[Any], ...] = (
         "constraints",
         lambda demand: demand.constraints,
         lambda constraints, info, nodes: node_fits(constraints, info.node),
-        "scheduling constraints not satisfied on 1 node",
-        "scheduling constraints not satisfied on {n} nodes",
+        UNMET_CONSTRAINTS + " on 1 node",
+        UNMET_CONSTRAINTS + " on {n} nodes",
         _broken_constraints,
         introduction="it does not fulfil ",
     ),
@@ -408,7 +409,7 @@ def explain(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> str:
         for name, count in sorted(refused.items(), key=lambda item: (-item[1], order[item[0]]))
     ]
     reasons += _pressures(demand, infos, nodes)
-    message = f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
+    message = f"{NO_SUITABLE_NODE} ({'; '.join(reasons)})" if reasons else NO_SUITABLE_NODE
     if moving := next((home for home in demand.homes if home.moves_to), None):
         return f"waits for volume {moving.volume}, {MOVES_TO} {moving.moves_to}"
     return f"{_awaited_home(demand, nodes)}; {message}" if demand.homes else message

@@ -74,7 +74,8 @@ def _read(path: str, asked_at: SourceLocation | None) -> tuple[bytes, bool]:
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         if asked_at is not None:
-            raise asked_at.error(f"cannot read {path}: {reason}") from None
+            missing_path = path if isinstance(error, FileNotFoundError) else ""
+            raise asked_at.error(f"cannot read {path}: {reason}", missing_path) from None
         raise ComposeError(f"cannot read it: {reason}", path) from None
     if len(data) > MAX_BYTES:
         raise ComposeError(f"the file is larger than {MAX_BYTES >> 20}MiB", path)

@@ -142,7 +142,7 @@ def explained(error: ComposeError, unset: Mapping[str, Place]) -> ComposeError:
         return error
     verb = "is" if len(missing) == 1 else "are"
     message = f"{error.message} (of the variables on this line, {', '.join(missing)} {verb} not set)"
-    return ComposeError(message, error.file, error.line, error.key)
+    return ComposeError(message, error.file, error.line, error.key, error.missing_path)
 
 
 def with_env_files(

@@ -152,9 +152,9 @@ class SourceLocation:
         place = tree.place_of(key)  # type: ignore[arg-type]
         return SourceLocation(place, (*self.path, key))
 
-    def error(self, message: str) -> ComposeError:
+    def error(self, message: str, missing_path: str = "") -> ComposeError:
         """An error about the value."""
-        return ComposeError(message, self.place.file, self.place.line, key_path(self.path))
+        return ComposeError(message, self.place.file, self.place.line, key_path(self.path), missing_path)
 
     def fail(self, message: str) -> NoReturn:
         """Raise an error about the value."""

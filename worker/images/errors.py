@@ -44,11 +44,11 @@ class ImageInUse(FailedPrecondition):
 
 
 class PullRefused(PermissionDenied):
-    """The registry denies access to the image. The message is for users, and `reason` is the registry's own text."""
+    """The registry denies access to the image. The message is for users, and `detail` is the registry's own text."""
 
-    def __init__(self, message: str, reason: str = "") -> None:
+    def __init__(self, message: str, detail: str = "") -> None:
         super().__init__(message)
-        self.reason = reason
+        self.detail = detail
 
 
 class RegistryBlocked(PullRefused):

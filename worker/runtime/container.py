@@ -10,7 +10,9 @@ from enum import Enum, auto
 from pathlib import Path
 
 from flota.overlay import Sandbox
+from flota.specs.status_phrases import NON_ZERO_EXIT, OOM_AT_LIMIT, OOM_ON_NODE
 from flota.v1.containers_pb2 import HostOptions
+from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Task
 from flota.worker.images.config import ImageConfig
 from flota.worker.logs.shipping.log_config import Order
@@ -36,6 +38,7 @@ class BadProgram(BadContainer):
         self.problem = problem
         # The exit status that a shell would give.
         self.code = 127 if is_missing else 126
+        self.reason = Reason.PROGRAM_NOT_FOUND if is_missing else Reason.PROGRAM_NOT_EXECUTABLE
 
     @property
     def without_name(self) -> str:
@@ -129,19 +132,19 @@ class Exit:
         if self.code is None:
             return "the container's monitor was lost, and with it the exit code"
         if self.oom_killed and self.code:
-            cause = "the node was full" if self.node_was_full else "its own limit"
+            cause = OOM_ON_NODE if self.node_was_full else OOM_AT_LIMIT
             user = f" ({self.largest_user})" if self.largest_user else ""
-            return f"task: non-zero exit ({self.code}): out of memory: {cause}{user}"
+            return f"{NON_ZERO_EXIT} ({self.code}): {cause}{user}"
         if self.code == 0:
             return ""
         if self.start_failure:
-            return f"task: non-zero exit ({self.code}): {self.start_failure}"
+            return f"{NON_ZERO_EXIT} ({self.code}): {self.start_failure}"
         if self.code > 128:
             try:
-                return f"task: non-zero exit ({self.code}): {signal.Signals(self.code - 128).name}"
+                return f"{NON_ZERO_EXIT} ({self.code}): {signal.Signals(self.code - 128).name}"
             except ValueError:
                 pass
-        return f"task: non-zero exit ({self.code})"
+        return f"{NON_ZERO_EXIT} ({self.code})"
 
 
 @dataclass(frozen=True)

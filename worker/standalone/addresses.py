@@ -4,6 +4,7 @@ import ipaddress
 from collections.abc import Collection, Iterable, Iterator
 
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
+from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Network
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -29,7 +30,7 @@ def choose(network: Network, asked: Iterable[str], taken: Collection[Address]) -
     for version in sorted({subnet.version for subnet in subnets}):
         if version in wanted:
             if wanted[version] in taken or wanted[version] in reserved:
-                raise FailedPrecondition("Address already in use")
+                raise FailedPrecondition("Address already in use", reason=Reason.ATTACHMENT_REFUSED)
             found: Address | None = wanted[version]
         else:
             ranges = (ipaddress.ip_network(config.range or config.subnet) for config in network.ipam)

@@ -21,6 +21,7 @@ from flota.base.backoff import Backoff
 from flota.overlay import NotAttached, OverlayError
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound
 from flota.v1.containers_pb2 import PlainContainer
+from flota.v1.error_reasons import Reason
 from flota.v1.network_options import HOST, NONE, PREDEFINED, SHARED
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import task_name
@@ -137,7 +138,9 @@ class Wiring:
         if wanted.target == NONE:
             check_together([*targets, NONE])
         if self._bridges.is_local(wanted.target):
-            raise AlreadyExists(f"endpoint with name {name} already exists in network {network}")
+            raise AlreadyExists(
+                f"endpoint with name {name} already exists in network {network}", reason=Reason.ATTACHMENT_REFUSED
+            )
         raise AlreadyExists(f"{name} is already attached to network {network}")
 
     async def _disconnect(self, network: str) -> None:

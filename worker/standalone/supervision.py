@@ -361,6 +361,6 @@ def _resolve(started: "asyncio.Future[None]", controller: Controller) -> None:
         return
     status = controller.status
     if is_over(status.state) and not status.HasField("container"):
-        started.set_exception(FailedPrecondition(status.error or status.message))
+        started.set_exception(FailedPrecondition(status.error or status.message, reason=controller.failure_reason))
     else:
         started.set_result(None)

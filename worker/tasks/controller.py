@@ -29,7 +29,9 @@ from flota.base.wall_time import wall_time, wall_time_ns
 from flota.overlay import BadAddress, OverlayError
 from flota.rpc.errors import DeadlineExceeded, FlotaError, ResourceExhausted, Unavailable
 from flota.specs.services.hooks import steps_of
-from flota.specs.volumes.copies import LEASE_KILL_ERROR, lease_of
+from flota.specs.status_phrases import AWAITS_HEALTH, LEASE_KILL_ERROR, awaits_readiness
+from flota.specs.volumes.copies import lease_of
+from flota.v1.error_reasons import Reason
 from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
@@ -51,7 +53,6 @@ from flota.worker.tasks.config_renewal import ConfigRenewal
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Unhealthy
 from flota.worker.tasks.hooks import POST_START_TIMEOUT, STEP_SUFFIX, HookFailed, run_commands, run_steps
-from flota.worker.tasks.listening import WAITING
 from flota.worker.tasks.preparing import prepare_with_steps
 from flota.worker.tasks.readiness import ReadinessMonitor, check_of
 from flota.worker.tasks.restarting import LocalRestarts
@@ -94,7 +95,6 @@ _FAULTS = (ContainerError, OverlayError, FlotaError)
 _PERMANENT = (BadContainer, BadAddress, FlotaError)
 _TRANSIENT = (Unavailable, DeadlineExceeded, ResourceExhausted)
 _LOST = "the container is gone: the node lost it, or was started anew"
-_AWAITS_HEALTH = "waiting for the first successful health check"
 _REMOVE = TaskState.TASK_STATE_REMOVE
 
 
@@ -121,6 +121,8 @@ class Controller:
         """
         self.task = task
         self.status = status or TaskStatus(state=max(task.status.state, ASSIGNED))
+        # Set if the program could not be executed.
+        self.failure_reason: Reason | None = None
         self.prepared = prepared
         # Start time of this controller, for metrics.
         self.since = asyncio.get_running_loop().time()
@@ -259,7 +261,7 @@ class Controller:
                     self.clients.stuck.set()
             with self._parts.endings.one():
                 await self._teardown.leave_networks()
-                self._observe(outcome.state, outcome.message, outcome.error, outcome.exit)
+                self._observe(outcome.state, outcome.message, outcome.error, outcome.exit, lost=outcome.lost)
         else:
             await self._teardown.leave_networks()
         await self._until_recorded()
@@ -285,14 +287,14 @@ class Controller:
             if leases is not None:
                 leases.release(self.id)
         if leases is not None and outcome.state == FAILED and leases.has_run_out(self.id):
-            return replace(outcome, error=LEASE_KILL_ERROR)
+            return replace(outcome, error=LEASE_KILL_ERROR, lost=True)
         return outcome
 
     async def _run_steps(self) -> Outcome:
         try:
             if not self._ends:
                 if self._stage is None:
-                    return Outcome(FAILED, "failed", _LOST)
+                    return Outcome(FAILED, "failed", _LOST, lost=True)
                 self._stepping = asyncio.current_task()
                 return await self._restart_without_managers(await self._follow_transitions(self._stage))
         except asyncio.CancelledError:
@@ -378,8 +380,10 @@ class Controller:
                 self._observe(self.status.state, _state_name(self.status.state), str(error), unhealthy=True)
                 return failed(str(error), await self._stop())
             except _FAULTS as error:
-                if isinstance(error, BadProgram) and self.task.HasField("one_off"):
-                    return failed(error.without_name, Exit(error.code))
+                if isinstance(error, BadProgram):
+                    self.failure_reason = error.reason
+                    if self.task.HasField("one_off"):
+                        return failed(error.without_name, Exit(error.code))
                 is_permanent = isinstance(error, _PERMANENT) and not isinstance(error, _TRANSIENT)
                 if isinstance(error, WrongStorage) and not self._parts.again:
                     pause = _STORAGE_POLL_INTERVAL
@@ -439,14 +443,14 @@ class Controller:
             except ContainerError as error:
                 return Outcome(FAILED, "failed", str(error))
         # The hooks may have finished under an earlier worker.
-        hooks_have_run = self.status.message.startswith((_AWAITS_HEALTH, WAITING))
+        hooks_have_run = awaits_readiness(self.status)
         if not hooks_have_run and (outcome := await self._post_start()) is not None:
             return outcome
         check = check_of(self.prepared)
         if check is None:
             exit = await self._readiness.until_listening()
             return outcome_of(exit) if exit is not None else None
-        self._observe(STARTING, _AWAITS_HEALTH)
+        self._observe(STARTING, AWAITS_HEALTH)
         try:
             exit = await self._readiness.until_healthy(check) or await self._readiness.until_listening()
         except Unhealthy as error:
@@ -510,6 +514,7 @@ class Controller:
         *,
         unhealthy: bool = False,
         unready: bool = False,
+        lost: bool = False,
     ) -> None:
         known = self.status
         same = (state, message, error, unready) == (known.state, known.message, known.error, known.unready)
@@ -517,7 +522,7 @@ class Controller:
             return
         now = wall_time_ns()
         self.status = status = TaskStatus(state=state, message=message, error=error, unready=unready)
-        status.lost = error in (_LOST, LEASE_KILL_ERROR) or (exit is not None and exit.by_reboot)
+        status.lost = lost or (exit is not None and exit.by_reboot)
         status.stuck = self._teardown.is_stuck
         status.timestamp.seconds, status.timestamp.nanos = divmod(now, 1_000_000_000)
         if self._launched:

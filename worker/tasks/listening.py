@@ -16,6 +16,7 @@ from flota.base.timer_alignment import aligned
 from flota.overlay import OverlayError
 from flota.overlay.desired.proxy_protocol import leads_to, proxied
 from flota.overlay.tasks.container_config import is_on_host
+from flota.specs.status_phrases import AWAITS_PORTS
 from flota.specs.volumes.writers import is_slot_storage
 from flota.v1.listening_ports import (
     EPHEMERAL_PORTS,
@@ -47,7 +48,6 @@ _FIRST_POLL, _MIN_RUNNING_PAUSE = 0.5, 1.0
 _SERVER_PAUSE = 0.1
 _MAX_PORTS, _MAX_NAMED_PORTS = 100, 4
 _ERRORS = (OverlayError, ContainerError, OSError)
-WAITING = "waiting until it listens on "
 
 
 def is_awaited(task: Task, listening: Collection[int], *, is_checked: bool) -> bool:
@@ -169,7 +169,7 @@ class PortMonitor:
             if self._is_waiting or waited >= _QUICK_START:
                 await self._hold(True)
                 self._is_waiting = True
-            report(WAITING + named, f"{WAITING}{named}; {state}" if waited >= _SLOW_START else "")
+            report(AWAITS_PORTS + named, f"{AWAITS_PORTS}{named}; {state}" if waited >= _SLOW_START else "")
             await asyncio.sleep(min(max(waited / 10, _MIN_PAUSE), _MAX_PAUSE))
 
     async def _hold(self, is_waiting: bool) -> None:

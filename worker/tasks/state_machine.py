@@ -80,6 +80,8 @@ class Outcome:
     message: str
     error: str = ""
     exit: Exit | None = None
+    # See TaskStatus.lost.
+    lost: bool = False
 
 
 def outcome_of(exit: Exit) -> Outcome:

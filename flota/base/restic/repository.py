@@ -33,7 +33,7 @@ _MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECA
 _SWARM_FILE, _IMAGE_FILE = "swarm.backup", "image.tar"
 # All tags are one argument of restic, which Linux limits to 128 KiB.
 _MAX_TAG = 48 << 10
-# Part of the error of a backup whose repository failed a check. Workers of 0.2.0 use the same text.
+# Leaders before 0.6.0 recognize a failed check by this phrase.
 CHECK_FAILED = "the check of its repository failed"
 
 
@@ -211,16 +211,18 @@ class Repository:
         for origin in (made.snapshot.origin, *made.snapshot.former_origins):
             # restic selects the snapshots that match any --tag.
             among += ["--tag", f"plan={scheduled_by},origin={origin}"]
-        failure = CHECK_FAILED
+        is_checking = True
         try:
             if check:
                 amount = "--read-data" if full_check else "--read-data-subset=10%"
                 await self._run(["check", "--quiet", amount], _LONG_TIMEOUT)
                 made.fully_checked = full_check
-            failure = "the removal of old ones failed"
+            is_checking = False
             if counts and scheduled_by:
                 await self._apply_retention(made, among, counts, protected, has_diverged)
         except ResticError as error:
+            made.check_failed = is_checking
+            failure = CHECK_FAILED if is_checking else "the removal of old ones failed"
             made.error = "; ".join(filter(None, [f"the backup is written, but {failure}: {error}", made.error]))
 
     async def damage(self) -> str:

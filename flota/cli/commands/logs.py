@@ -59,8 +59,11 @@ async def logs(session: Session, /, name: str, **given: Any) -> None:
         try:
             await show_logs(session, flags, archived=names)
         except Exception as error:
+            from flota.rpc.errors import reason_of
+            from flota.v1.error_reasons import Reason
+
             # Managers of earlier releases ignore names in a selector, and reject it as empty.
-            if status_of(error) == "NOT_FOUND" or "no logs are selected" in str(error):
+            if status_of(error) == "NOT_FOUND" or reason_of(error) is Reason.NO_LOGS_SELECTED:
                 raise await _unknown(session, name) from None
             raise
 

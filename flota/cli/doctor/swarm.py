@@ -29,6 +29,7 @@ def only_here(address: str) -> bool:
 
 def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
     """Check the daemon and this node's swarm membership."""
+    from flota.v1.error_reasons import Reason, reason_from_text
     from flota.v1.local_pb2 import InfoResponse
 
     if info.version != client_version:
@@ -46,7 +47,7 @@ def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
         case InfoResponse.STATE_ERROR if info.is_clone:
             cause, _, remedy = info.error.rpartition("): ")
             yield failure("swarm", f"{cause})", remedy)
-        case InfoResponse.STATE_ACTIVE if info.error.startswith("no session with a manager"):
+        case InfoResponse.STATE_ACTIVE if info.lacks_session or reason_from_text(info.error) is Reason.NO_SESSION:
             yield failure("swarm", info.error, f"tasks run on meanwhile; {RESTORE_QUORUM} on one that is left")
         case InfoResponse.STATE_ACTIVE if info.error:
             yield failure("swarm", info.error, "journalctl -u flota says more")

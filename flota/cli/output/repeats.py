@@ -4,15 +4,13 @@ Standard output and standard error share one record only if they lead to the sam
 """
 
 import os
-import re
 import sys
 from collections import defaultdict
 
 from flota.cli.output.screen import echo
+from flota.specs.status_phrases import NO_SUITABLE_NODE, placement_failures
+from flota.specs.wording import PLACEMENT_HINT
 
-# The scheduler's explanation, and the line of `about_placement`.
-_CAUSE = r"no suitable node \([^()]*\)"
-_HINT = r"^.*To see why no node fits: .*"
 # By whether they went to standard error's file: the causes and hints that the command has printed.
 _printed = defaultdict[bool, set[str]](set)
 
@@ -24,18 +22,18 @@ def forget() -> None:
 
 def remember(line: str, *, err: bool) -> None:
     """Record a line that was printed."""
-    _printed_to(err).update(re.findall(f"{_HINT}|{_CAUSE}", line))
+    _printed_to(err).update([line] if PLACEMENT_HINT in line else placement_failures(line))
 
 
 def echo_new(*lines: str, err: bool = False) -> None:
     """Print the lines without known hints, and without the details of a known cause."""
     printed = _printed_to(err)
-    causes = {cause for text in (*printed, *lines) for cause in re.findall(_CAUSE, text)}
+    causes = {cause for text in (*printed, *lines) for cause in placement_failures(text)}
     # With different causes, the reader could not tell which details were left out.
-    is_known = len(causes) == 1 and causes <= printed
+    known = causes.pop() if len(causes) == 1 and causes <= printed else ""
     for line in lines:
         if line not in printed:
-            echo(re.sub(_CAUSE, "no suitable node", line) if is_known else line, err=err)
+            echo(line.replace(known, NO_SUITABLE_NODE) if known else line, err=err)
     for line in lines:
         remember(line, err=err)
 

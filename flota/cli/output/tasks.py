@@ -19,6 +19,7 @@ from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.service_tasks import awaits_restart, is_to_restart
 from flota.specs.sort_keys import creation_order
+from flota.specs.status_phrases import oom_cause
 from flota.specs.wording import brief
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import short_name
@@ -37,7 +38,6 @@ COLUMNS = (
 _WHY = Column("Why", "WHY")
 _EARLIER = " \\_ "
 _MAX_ERROR = 30
-_OUT_OF_MEMORY = re.compile("out of memory: (its own limit|the node was full)")
 
 
 def nothing_listens(port: int) -> str:
@@ -113,16 +113,15 @@ def print_tasks(
     print_rows(columns, rows, form, quiet, more_headers={_WHY.field: _WHY.header})
 
 
-def _short_error(error: str) -> str:
+def _short_error(task: Task) -> str:
     """Shorten an error. For an OOM kill, keep the part that says which memory limit was hit."""
-    cause = _OUT_OF_MEMORY.search(error)
-    return cause[0] if cause else ellipsis(error, _MAX_ERROR)
+    return oom_cause(task.status) or ellipsis(task.status.error, _MAX_ERROR)
 
 
 def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
     status = task.status
     # In a terminal, a long error wraps.
-    error = status.error if no_trunc else brief(status.error) if is_for_people() else _short_error(status.error)
+    error = status.error if no_trunc else brief(status.error) if is_for_people() else _short_error(task)
     moment = status.timestamp if status.HasField("timestamp") else task.meta.created_at
     note = " (not ready)" if classify(task) is Phase.UNHEALTHY else " (given up)" if given_up else ""
     return {

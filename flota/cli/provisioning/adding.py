@@ -32,6 +32,7 @@ from flota.client.session import Session, connect, failure_of
 from flota.specs.networks.subnets import warnings_for_node
 from flota.specs.syntax.units import format_size
 from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, ListNetworksRequest, ListNodesRequest
+from flota.v1.error_reasons import Reason, reason_from_text
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
@@ -39,8 +40,6 @@ from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 # The directory in which a worker stores packages (worker/kept_packages.py).
 _KEPT = "/var/lib/flota/upgrade/packages"
 _MAX_MACHINES_AT_ONCE = 10
-# Part of the error of `swarm join` when the existing managers cannot connect to a new one.
-_UNREACHED = "managers cannot reach this one"
 # Seconds.
 _UPLOAD_TIMEOUT, _INSTALL_TIMEOUT, _READY_TIMEOUT, _POLL = 1800.0, 1800.0, 120.0, 0.25
 
@@ -330,7 +329,8 @@ class _Joining:
         try:
             printed = await candidate.machine.run(*join, *managers, given=token.encode())
         except MachineFailed as error:
-            if _UNREACHED in str(error):
+            # SSH passes on only the text of the remote command's error.
+            if reason_from_text(str(error)) is Reason.JOINER_UNREACHABLE:
                 self.unreached.append(candidate)
             raise
         return str(json.loads(printed)["NodeID"])

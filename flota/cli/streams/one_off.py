@@ -15,6 +15,7 @@ from flota.client.errors import Refused, Unavailable
 from flota.client.reconnect import until_true
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
+from flota.specs.status_phrases import is_own_exit
 from flota.v1 import features
 from flota.v1.control_pb2 import GetClusterRequest, ProcessOptions
 from flota.v1.objects_pb2 import Task
@@ -25,8 +26,6 @@ from flota.v1.types_pb2 import TaskState
 # Seconds to wait, after the program exits, for the task's final state to be stored.
 _REPORT_TIMEOUT = 60.0
 _KILLED = 137
-# The prefix of a task error that only repeats the exit status.
-_OWN_EXIT = "task: non-zero exit"
 _NOT_RUNNING = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)
 
 
@@ -113,8 +112,7 @@ def exit_status(task: Task) -> int:
 def kill_reason(task: Task) -> str:
     """Return why the node killed the program (out of memory, full disk or expired lease), or "" if it did not."""
     status = task.status
-    is_own_exit = status.error.startswith(_OWN_EXIT) and not status.container.oom_killed
-    return status.error if status.state == TaskState.TASK_STATE_FAILED and not is_own_exit else ""
+    return status.error if status.state == TaskState.TASK_STATE_FAILED and not is_own_exit(status) else ""
 
 
 def _is_over(task: Task) -> bool:

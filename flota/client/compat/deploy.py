@@ -29,6 +29,7 @@ from flota.client.retry import retry_on_conflict
 from flota.client.stacks.inventory import inventory, tasks_of
 from flota.client.stacks.reporting import Options, Reporter, wait_for
 from flota.client.waiting import Display
+from flota.rpc.errors import reason_of
 from flota.specs.services.convergence import Convergence
 from flota.stacks import changes as planned
 from flota.stacks import records
@@ -37,6 +38,7 @@ from flota.stacks.fingerprint import same_secret
 from flota.stacks.plan import DeployPlan
 from flota.stacks.plan import plan as make_plan
 from flota.v1 import control_pb2 as api
+from flota.v1.error_reasons import reason_from_text
 from flota.v1.stack_pb2 import StackChange, StackEvent
 from flota.v1.task_states import is_wanted
 
@@ -150,7 +152,7 @@ async def first_refusal(
             return None
         if (match := _REFUSAL.fullmatch(details)) is None:
             return "stack", stack, details
-        return match[1], match[2], planned.with_hint(*match.groups())
+        return match[1], match[2], planned.with_hint(match[1], match[3], reason_of(error) or reason_from_text(match[3]))
     return None
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from typing import Any
 
 import grpc
@@ -26,7 +25,7 @@ from flota.docker_api.translation.standalone import (
     update_of,
 )
 from flota.docker_api.translation.standalone_mounts import lenders
-from flota.rpc.errors import InvalidArgument, NotFound, Unsupported
+from flota.rpc.errors import InvalidArgument, NotFound, Unsupported, reason_of
 from flota.specs.docker_api import responses
 from flota.v1.containers_pb2 import (
     ConnectContainerRequest,
@@ -38,6 +37,7 @@ from flota.v1.containers_pb2 import (
     UpdateContainerRequest,
 )
 from flota.v1.control_pb2 import GetNetworkRequest
+from flota.v1.error_reasons import Reason
 from flota.v1.links import parse_link
 from flota.v1.local_pb2 import InfoRequest, InspectImageRequest
 from flota.v1.network_options import BINDING_OPTION, BRIDGE, HOST, NONE, SHARED
@@ -45,16 +45,11 @@ from flota.v1.objects_pb2 import Network, Task
 from flota.v1.platforms import normal_architecture
 from flota.v1.types_pb2 import NetworkAttachmentConfig
 
-# Errors that get the status 403, as in Docker.
-_FORBIDDEN = re.compile("already exists in network|Address already in use|not manually attachable")
 # flota's error → the text that Docker's CLI maps to exit status 127 or 126.
-_PROGRAM_ERRORS = (
-    (
-        re.compile("the program to run, .* not in the image|executable file `.*` not found"),
-        "executable file not found in $PATH",
-    ),
-    (re.compile("the program to run, .* is not (a file|executable)|no permission to be executed"), "permission denied"),
-)
+_PROGRAM_ERRORS: dict[Reason | None, str] = {
+    Reason.PROGRAM_NOT_FOUND: "executable file not found in $PATH",
+    Reason.PROGRAM_NOT_EXECUTABLE: "permission denied",
+}
 
 
 async def create(call: Call) -> web.StreamResponse:
@@ -148,6 +143,10 @@ async def _image(call: Call, name: str) -> dict[str, Any]:
     return configuration
 
 
+class _NoSuchNetwork(HttpFailure):
+    """Its status differs between the endpoints."""
+
+
 async def resolve(call: Call, wanted: NetworkAttachmentConfig) -> None:
     """Replace the network's name by its id.
 
@@ -160,7 +159,7 @@ async def resolve(call: Call, wanted: NetworkAttachmentConfig) -> None:
             raise HttpFailure(403, f"Could not attach to network {name}: network {name} not manually attachable")
         wanted.target = network.id
     elif not await _is_worker(call):
-        raise HttpFailure(400, f"network {name} not found")
+        raise _NoSuchNetwork(400, f"network {name} not found")
 
 
 async def _network(call: Call, wanted: str) -> Network | None:
@@ -197,9 +196,8 @@ async def start(call: Call) -> web.StreamResponse:
         response = await call.backend.containers.StartContainer(StartContainerRequest(id=plain.task.id))
     except grpc.aio.AioRpcError as error:
         failure = failure_of(error)
-        for known, words in _PROGRAM_ERRORS:
-            if known.search(str(failure)):
-                raise HttpFailure(failure.status, f"{failure}: {words}") from None
+        if words := _PROGRAM_ERRORS.get(reason_of(error)):
+            raise HttpFailure(failure.status, f"{failure}: {words}") from None
         raise failure from None
     return nothing(304 if response.unchanged else 204)
 
@@ -247,15 +245,14 @@ async def connect(call: Call) -> web.StreamResponse:
     try:
         await resolve(call, request.attachment)
         await call.backend.containers.ConnectContainer(request)
-    except HttpFailure as error:
-        if "not found" in str(error):
-            raise HttpFailure(404, f"Could not attach to network {name}: {error}") from None
-        raise
+    except _NoSuchNetwork as error:
+        raise HttpFailure(404, f"Could not attach to network {name}: {error}") from None
     except grpc.aio.AioRpcError as error:
         failure = failure_of(error)
         if error.code() == grpc.StatusCode.NOT_FOUND:
             raise HttpFailure(404, f"Could not attach to network {name}: {failure}") from None
-        raise HttpFailure(403 if _FORBIDDEN.search(str(failure)) else failure.status, str(failure)) from None
+        status = 403 if reason_of(error) is Reason.ATTACHMENT_REFUSED else failure.status
+        raise HttpFailure(status, str(failure)) from None
     return nothing(200)
 
 

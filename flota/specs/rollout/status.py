@@ -21,12 +21,12 @@ from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.monitoring import seconds_of as seconds_of
 from flota.specs.rollout.slots import Nodes, Slot, Survey, describe, host_of, is_global, is_recycled, survey_in_steps
 from flota.specs.services.service_tasks import is_idle, is_job, is_outdated, is_scheduled
+from flota.specs.status_phrases import awaits_volume_move
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import ORCHESTRATED, is_release, is_replica, is_terminal, kind_of
 from flota.v1.types_pb2 import RolloutCause, TaskState
-from flota.v1.volume_moves import MOVES_TO
 
 _MAX_NAMES = 5
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
@@ -56,11 +56,6 @@ class Evaluation:
         return seconds_of(rollout.stable_at) if is_monitoring(rollout) else None
 
 
-def says_it_awaits_a_volume(task: Task) -> bool:
-    """Whether the task's status says that it waits for a volume move. For swarms without stored rollouts."""
-    return MOVES_TO in task.status.error
-
-
 def evaluate(service: Service, tasks: Iterable[Task], nodes: Nodes, previous: Rollout | None, now: float) -> Evaluation:
     """Compute a service's rollout from all its tasks. `previous` is the last result and must use the clock of `now`."""
     return at_once(evaluate_in_steps(service, tasks, nodes, previous, now))
@@ -73,7 +68,7 @@ def evaluate_in_steps(
     previous: Rollout | None,
     now: float,
     *,
-    awaits_volume: Callable[[Task], bool] = says_it_awaits_a_volume,
+    awaits_volume: Callable[[Task], bool] = lambda task: awaits_volume_move(task.status),
 ) -> Steps[Evaluation]:
     """Like `evaluate`, but yields so as not to block a manager. `tasks` must not change between the steps."""
     rollout = Rollout(id=service.id, spec_version=service.spec_version, attempt=attempt_of(service))

@@ -34,14 +34,17 @@ _NO_FILE = f"no config with the label {PURPOSE}={MIDDLEWARES} defines it"
 def resolve(service: Service, catalog: Catalog) -> list[HttpRoute]:
     """Return resolved copies of the service's routes that the reverse proxy serves."""
     source = Source.of_service(service)
-    routes = []
+    routes, private = [], []
     for stored in service.spec.routes:
         if stored.HasField("router") and catalog.proxy:
             continue
         route = copy.deepcopy(stored)
-        _Resolver(route, source, catalog).run()
+        resolver = _Resolver(route, source, catalog)
+        resolver.run()
         routes.append(route)
-    _compare_routers([route for route in routes if route.HasField("router")])
+        if resolver.is_private:
+            private.append(route)
+    _compare_routers([route for route in routes if route.HasField("router")], private)
     return routes
 
 
@@ -92,6 +95,8 @@ class _Resolver:
         self._scopes: dict[int, Scope] = {}
         # Each `errors` middleware, and the number of steps before it.
         self._errors: list[tuple[str, ErrorPages, Scope, int]] = []
+        # None of the router's entry points is a public port.
+        self.is_private = False
 
     def run(self, locate: bool = True) -> None:
         """Resolve the route. With `locate=False`, the targets of forward auth steps are left unresolved."""
@@ -214,6 +219,7 @@ class _Resolver:
             entries += [settings] if address else []
         others = ", ".join(name for name, port in ports.items() if not port)
         if not any(ports.values()):
+            self.is_private = True
             raise _Closed(f"its entry point {others} is not known as port 80 or 443")
         if others and router.entry_points:
             result.notes.append(f"router {router.name} does not answer on its entry point {others}")
@@ -287,7 +293,7 @@ class _Closed(BadValue):
         self.args = (why,)
 
 
-def _compare_routers(routes: Sequence[HttpRoute]) -> None:
+def _compare_routers(routes: Sequence[HttpRoute], private: Sequence[HttpRoute]) -> None:
     """Adjust a service's routers that serve the same host on different entry points."""
     secure: dict[str, list[HttpRoute]] = {}
     for route in routes:
@@ -295,7 +301,7 @@ def _compare_routers(routes: Sequence[HttpRoute]) -> None:
             secure.setdefault(route.host, []).append(route)
     for route in routes:
         result, twins = route.resolution, secure.get(route.host, ())
-        if result.closed.startswith("its entry point"):
+        if route in private:
             # This router has only private entry points, such as one for a VPN. If a public router has the same rule,
             # disable this router, so that its 403 does not shadow the public one.
             public = (one for one in twins if one.router.entry_points and not one.resolution.closed)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -63,11 +62,13 @@ class TaskLine:
     tenths: int
     node: str
     note: str
+    # The last error, if the note reports earlier failures.
+    last_error: str = ""
 
     @property
     def cause(self) -> str:
         """The note without its count of failures."""
-        return readable(re.sub(r"^\d+ failed: ", "", self.note))
+        return readable(self.last_error or self.note)
 
 
 @dataclass(frozen=True)
@@ -85,6 +86,8 @@ class Progress:
     message: str
     # The task whose logs may explain the failure.
     failed_task_id: str = ""
+    # The message explains why there is no progress.
+    is_stalled: bool = False
 
 
 @dataclass
@@ -249,12 +252,15 @@ class Convergence:
         state, tenths, note = state_word(task), _STEPS.get(task.status.state, 0), task.status.error
         if not note and task.status.state == TaskState.TASK_STATE_PENDING:
             note = task.status.message
+        last_error = ""
         if not note and slot.failures and slot.failed is not None and slot.failed.id not in self.old_failures:
-            note = f"{slot.failures} failed: {reason(slot.failed)}"
+            last_error = reason(slot.failed)
+            note = f"{slot.failures} failed: {last_error}"
         if self._is_unconfirmed(slot):
             state, tenths, note = "unconfirmed", tenths - 1, "its node has not confirmed that it still runs"
+            last_error = ""
         host = host_of(task, slot.node)
-        return TaskLine(str(task.slot or host), state, tenths, host if task.slot else "", note)
+        return TaskLine(str(task.slot or host), state, tenths, host if task.slot else "", note, last_error)
 
 
 def _order(slot: Slot) -> tuple[int, str]:

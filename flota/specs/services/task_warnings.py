@@ -9,7 +9,9 @@ from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.slots import Nodes, Slot, name_of
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
+from flota.specs.status_phrases import has_unmet_constraints, lacks_resources
 from flota.specs.syntax.units import NANO, format_size
+from flota.specs.wording import PLACEMENT_HINT
 from flota.v1 import features
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.route_order import backend_port
@@ -97,12 +99,12 @@ def _named(tasks: Sequence[Task], nodes: Nodes) -> str:
 def about_placement(service: Service, task: Task) -> str:
     """Name the constraints and reservations for which the scheduler's error only counts the nodes."""
     name, reserved = service.spec.annotations.name, task.spec.resources.reservations
-    needs = list(task.spec.placement.constraints) if "scheduling constraints" in task.status.error else []
-    if "insufficient resources" in task.status.error:
+    needs = list(task.spec.placement.constraints) if has_unmet_constraints(task.status) else []
+    if lacks_resources(task.status):
         if reserved.nano_cpus:
             needs.append(f"{reserved.nano_cpus / NANO:g} unreserved CPUs")
         if reserved.memory_bytes:
             needs.append(f"{format_size(reserved.memory_bytes)} of unreserved memory")
         needs += [f"a free {resource.kind}" for resource in reserved.generic]
     wanted = f"Service {name} needs a node with {' and '.join(needs)}. " if needs else ""
-    return f"{wanted}To see why no node fits: flota service explain {name}"
+    return f"{wanted}{PLACEMENT_HINT}flota service explain {name}"

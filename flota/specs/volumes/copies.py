@@ -10,10 +10,6 @@ from google.protobuf.duration_pb2 import Duration
 from flota.v1.types_pb2 import Mount, OnLoss
 
 EVERY, PAUSE, LEASE = 30.0, 1.0, 20.0
-# The start of a task's error when its node, or the leader, has ended it for its lease. These are part of the protocol:
-# all releases report an expired lease in this way.
-LEASE_KILL_ERROR = "killed: its node could not renew its lease"
-LEASE_LOSS_ERROR = "stopped: its node did not renew its lease"
 
 
 def _seconds(duration: Duration) -> float:

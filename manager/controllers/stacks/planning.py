@@ -66,7 +66,7 @@ class Refusal:
 
     @property
     def reason(self) -> str:
-        return with_hint(self.kind, self.name, str(self.error))
+        return with_hint(self.kind, str(self.error), self.error.reason)
 
 
 def state_of(tables: Store | Transaction, name: str) -> StackState:

@@ -5,13 +5,13 @@ import math
 from collections.abc import Iterable
 
 from flota.base.backoff import doubled
-from flota.base.restic.repository import CHECK_FAILED
 from flota.manager.clock import MAX_SKEW, seconds, timestamp
 from flota.manager.volumes.backups.series import Series
 from flota.specs.cron import parse_cron
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.backup_status import has_shrunk
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupTarget
+from flota.v1.error_reasons import Reason, reason_from_text
 from flota.v1.objects_pb2 import RestoreTest
 
 # A backup is overdue one schedule period after its due time. That period is clamped to these bounds, in seconds.
@@ -45,7 +45,7 @@ def current(stored: BackupStatus | None, series: Series, now: float) -> BackupSt
         # The due time was planned by a clock that was ahead.
         _plan_next(status, now)
     _follow_clock(status, now)
-    if CHECK_FAILED in status.error and not status.damage:
+    if status.error and not status.damage and reason_from_text(status.error) is Reason.REPOSITORY_DAMAGED:
         # Release 0.2.0 recorded a failed check only as an error.
         status.damage = status.error
     status.overdue = status.HasField("overdue_at") and now >= seconds(status.overdue_at)
@@ -211,7 +211,7 @@ def note_backup(
     Also add to `made` any warning or error that follows from earlier backups.
     """
     _note_size(status, made)
-    if CHECK_FAILED in made.error:
+    if made.check_failed or reason_from_text(made.error) is Reason.REPOSITORY_DAMAGED:
         status.damage = made.error
         status.damaged_at.CopyFrom(timestamp(now))
     elif made.fully_checked:

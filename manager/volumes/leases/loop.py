@@ -16,7 +16,8 @@ from flota.manager.volumes.leases import rules
 from flota.manager.volumes.leases.extensions import LeaseExtensions
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.specs.volumes.copies import LEASE_LOSS_ERROR, lease_of
+from flota.specs.status_phrases import LEASE_LOSS_ERROR
+from flota.specs.volumes.copies import lease_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.raft_pb2 import ConfState
 from flota.v1.volume_copies_pb2 import RenewLeasesRequest, RenewLeasesResponse

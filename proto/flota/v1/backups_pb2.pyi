@@ -659,6 +659,7 @@ class BackUpResponse(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     FULLY_CHECKED_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
+    CHECK_FAILED_FIELD_NUMBER: _builtins.int
     warning: _builtins.str
     """A warning about a backup that did complete."""
     error: _builtins.str
@@ -668,6 +669,8 @@ class BackUpResponse(_message.Message):
     """restic's repository id. Workers before 0.3.0 report none."""
     fully_checked: _builtins.bool
     """The repository has passed a check of all its data."""
+    check_failed: _builtins.bool
+    """The repository has failed its check; `error` has the details. Releases before 0.6.0 never set it."""
     @_builtins.property
     def snapshot(self) -> Global___BackupSnapshot: ...
     @_builtins.property
@@ -684,10 +687,11 @@ class BackUpResponse(_message.Message):
         repository_id: _builtins.str = ...,
         fully_checked: _builtins.bool = ...,
         others: _abc.Mapping[_builtins.str, Global___BackUpResponse] | None = ...,
+        check_failed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "fully_checked", b"fully_checked", "others", b"others", "repository_id", b"repository_id", "snapshot", b"snapshot", "target", b"target", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_failed", b"check_failed", "error", b"error", "fully_checked", b"fully_checked", "others", b"others", "repository_id", b"repository_id", "snapshot", b"snapshot", "target", b"target", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -443,6 +443,7 @@ class InfoResponse(_message.Message):
     DOCKER_ADDRESS_FIELD_NUMBER: _builtins.int
     ADDRESS_FAULTS_FIELD_NUMBER: _builtins.int
     IS_CLONE_FIELD_NUMBER: _builtins.int
+    LACKS_SESSION_FIELD_NUMBER: _builtins.int
     state: Global___InfoResponse.State.ValueType
     node_id: _builtins.str
     cluster_id: _builtins.str
@@ -460,6 +461,8 @@ class InfoResponse(_message.Message):
     """The host:port of the Docker API for clients with user certificates; empty if this node does not serve it."""
     is_clone: _builtins.bool
     """This machine runs from a copy of another node's disk, and is excluded from the swarm. `error` has the details."""
+    lacks_session: _builtins.bool
+    """In STATE_ACTIVE: `error` says why the worker has no session with a manager. Daemons before 0.6.0 never set it."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Peer]: ...
     @_builtins.property
@@ -491,10 +494,11 @@ class InfoResponse(_message.Message):
         docker_address: _builtins.str = ...,
         address_faults: _abc.Iterable[Global___InfoResponse.AddressFault] | None = ...,
         is_clone: _builtins.bool = ...,
+        lacks_session: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_faults", b"address_faults", "cluster_id", b"cluster_id", "containers_running", b"containers_running", "description", b"description", "docker_address", b"docker_address", "error", b"error", "images", b"images", "is_clone", b"is_clone", "managers", b"managers", "metrics_addresses", b"metrics_addresses", "node_address", b"node_address", "node_id", b"node_id", "role", b"role", "runtime", b"runtime", "runtime_version", b"runtime_version", "state", b"state", "state_directory", b"state_directory", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_faults", b"address_faults", "cluster_id", b"cluster_id", "containers_running", b"containers_running", "description", b"description", "docker_address", b"docker_address", "error", b"error", "images", b"images", "is_clone", b"is_clone", "lacks_session", b"lacks_session", "managers", b"managers", "metrics_addresses", b"metrics_addresses", "node_address", b"node_address", "node_id", b"node_id", "role", b"role", "runtime", b"runtime", "runtime_version", b"runtime_version", "state", b"state", "state_directory", b"state_directory", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -108,5 +108,5 @@ def test_piped_progress_has_a_cause_once(capsys: pytest.CaptureFixture[str]) -> 
     display = PlainDisplay(several=False)
     progress = Progress(0, 1, "tasks", (TaskLine("1", "rejected", 0, "m1", "no such path"),), False, "", "")
     display.show("web", progress, None)
-    display.show("web", replace(progress, message="task web.1 on m1 is rejected: no such path"), None)
+    display.show("web", replace(progress, message="task web.1 on m1 is rejected: no such path", is_stalled=True), None)
     assert capsys.readouterr().out.count("no such path") == 1

@@ -14,6 +14,7 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument,
 from flota.specs.docker_api.values import parse_time
 from flota.v1.containers_pb2 import ContainerEvent
 from flota.v1.control_pb2 import WatchMessage
+from flota.v1.error_reasons import Reason
 from flota.v1.store_pb2 import StoreAction
 
 LABELS = {"tier": "front", "empty": ""}
@@ -59,7 +60,7 @@ def test_filters_match_as_in_docker() -> None:
         (Unavailable("no leader"), 503, "no leader"),
         (FailedPrecondition("in use"), 400, "in use"),
         (OutOfSequence("update out of sequence: service web is at 3"), 500, "desc = update out of sequence"),
-        (FailedPrecondition('This node is not a swarm manager. Use "flota swarm init"'), 503, '"docker swarm init"'),
+        (FailedPrecondition('Use "flota swarm init"', reason=Reason.NOT_A_MANAGER), 503, '"docker swarm init"'),
     ],
 )
 def test_errors_map_to_dockers_http_statuses(error: Exception, status: int, words: str) -> None:

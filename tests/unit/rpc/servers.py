@@ -15,6 +15,7 @@ from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.tokens import JoinToken, join_authority
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc, dispatcher_pb2, dispatcher_pb2_grpc
+from flota.v1.error_reasons import Reason
 from flota.v1.types_pb2 import NodeRole
 
 MANAGER, WORKER = NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER
@@ -64,7 +65,7 @@ class Control(control_pb2_grpc.ControlServicer):
             yield message
         if request.include_existing:
             await asyncio.Event().wait()
-        raise FailedPrecondition("that was all")
+        raise FailedPrecondition("that was all", reason=Reason.NOT_A_MANAGER)
 
 
 class NodeCa(ca_pb2_grpc.NodeCaServicer):
@@ -74,7 +75,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
 
 class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     async def Heartbeat(self, request: Any, context: Any) -> dispatcher_pb2.HeartbeatResponse:
-        raise NotFound(current_caller().node_id)
+        raise NotFound(current_caller().node_id, reason=Reason.NO_SESSION)
 
 
 def add_all(server: grpc.aio.Server) -> None:

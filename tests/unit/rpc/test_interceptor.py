@@ -24,6 +24,7 @@ from flota.rpc.servers import local_server, node_server
 from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, STALE, stale_reason
 from flota.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc, dispatcher_pb2, dispatcher_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.error_reasons import Reason
 from flota.v1.types_pb2 import NodeRole
 from flota.v1.users_pb2 import User, UserRole
 from tests.addresses import free_address
@@ -286,6 +287,7 @@ async def test_a_follower_forwards_calls_with_the_callers_identity(cluster: Clus
         async with node_channel(cluster.identity("w1", WORKER), follower) as channel:
             call = dispatcher_pb2_grpc.DispatcherStub(channel).Heartbeat(dispatcher_pb2.HeartbeatRequest())
             assert await status_of(call) == (grpc.StatusCode.NOT_FOUND, "w1")
+            assert (await call.trailing_metadata())["flota-reason"] == "no-session"
             call = control_pb2_grpc.ControlStub(channel).GetCluster(control_pb2.GetClusterRequest())
             assert (await status_of(call))[0] == grpc.StatusCode.PERMISSION_DENIED
         async with node_channel(cluster.identity("m3", MANAGER), follower) as channel:
@@ -299,6 +301,7 @@ async def test_a_follower_forwards_calls_with_the_callers_identity(cluster: Clus
                 await read()
             assert seen == [0, 1, 2]
             assert isinstance(error_from(caught.value), FailedPrecondition)
+            assert error_from(caught.value).reason is Reason.NOT_A_MANAGER
         await server.stop(0)
 
 

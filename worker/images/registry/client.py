@@ -88,7 +88,7 @@ class Registries:
                 async with transport(endpoint, credentials(auth), failures, self._limit, self._threads) as made:
                     await made.check()
             except PullRefused as error:
-                raise PullRefused(f"registry {host} does not take these credentials: {error.reason}") from None
+                raise PullRefused(f"registry {host} does not take these credentials: {error.detail}") from None
 
     async def check_not_blocked(self, name: ImageReference) -> None:
         """Raises RegistryBlocked, RegistryUnavailable (unreadable configuration)."""

@@ -8,6 +8,7 @@ import pytest
 from flota.manager.raft.membership_service import MembershipServicer
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
+from flota.v1.error_reasons import Reason, reason_from_text
 from flota.v1.raft_pb2 import (
     Member,
     MemberTimings,
@@ -107,8 +108,10 @@ async def test_a_join_needs_a_port_and_a_new_member_needs_the_swarms_level(field
 
 
 async def test_a_join_from_an_address_that_refuses_connections_gives_the_reason(first):
-    with pytest.raises(FailedPrecondition, match=r"cannot reach this one .*refused.*--advertise-addr"):
+    with pytest.raises(FailedPrecondition, match=r"cannot reach this one .*refused.*--advertise-addr") as caught:
         await first.node.transport.join(first.address, free_address())
+    # `node add` gets only the text, through SSH.
+    assert reason_from_text(str(caught.value)) is caught.value.reason is Reason.JOINER_UNREACHABLE
 
 
 async def test_a_found_address_holds_until_the_members_configured_address_changes(first):
