@@ -13,7 +13,7 @@ from flota.lab import Lab, machine
 from tests.cluster.docker_api.prometheus import PROMETHEUS
 from tests.cluster.waiting import wait_until
 
-# The configuration of docs/reference/docker-api.md, with shorter intervals.
+# A scrape configuration for all nodes, with short intervals.
 CONFIGURATION = """
 global: {scrape_interval: 1s}
 scrape_configs:
