@@ -113,11 +113,11 @@ def _held_by(task: Task) -> Held:
 def _within(had: Held, replacement: Task) -> Held:
     """Return the part of the held resources that the replacement task needs."""
     asked = replacement.spec.resources.reservations
-    kinds, ports = {thing.kind for thing in asked.generic}, host_ports(replacement)
+    kinds, ports = {resource.kind for resource in asked.generic}, host_ports(replacement)
     return replace(
         had,
         cpu=min(had.cpu, asked.nano_cpus),
         memory=min(had.memory, asked.memory_bytes),
         ports=tuple(port for port in had.ports if port in ports),
-        generic=tuple(thing for thing in had.generic if thing.kind in kinds),
+        generic=tuple(resource for resource in had.generic if resource.kind in kinds),
     )

@@ -41,8 +41,8 @@ def bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
     nodes = [node for node in usable if all(placement_selects(spec, node) for spec in specs)]
     for name in names:
         places = _places(name, specs, tables)
-        if there := [node for node in nodes if node.id in places]:
-            yield _binding(name, there)
+        if candidates := [node for node in nodes if node.id in places]:
+            yield _binding(name, candidates)
             return
     if 0 < len(nodes) < len(usable):
         yield _binding(names[0], nodes)

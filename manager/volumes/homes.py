@@ -267,8 +267,8 @@ def _is_lost(name: str, node: Node | None, tables: ReadTables) -> bool:
         return True
     if node.status.state != NodeState.NODE_STATE_DOWN or node.description.shutting_down:
         return False
-    there = mounting(name, tables.tasks.by("node", node.id))
-    return all(is_terminal(task) or task.desired_state > TaskState.TASK_STATE_COMPLETE for task in there)
+    users = mounting(name, tables.tasks.by("node", node.id))
+    return all(is_terminal(task) or task.desired_state > TaskState.TASK_STATE_COMPLETE for task in users)
 
 
 def _may_take(task: Task, node: Node | None) -> bool:
@@ -455,18 +455,18 @@ def settle(tx: Transaction, name: str, writer: str, node: Node, salt: str) -> No
     own = own_home(name, writer, tx)
     if own is not None and own.node_id == node.id:
         return
-    there = next((home for home in tx.volume_homes.by("name", name) if home.node_id == node.id), None)
+    existing = next((home for home in tx.volume_homes.by("name", name) if home.node_id == node.id), None)
     if own is not None:
         others = [other for other in own.writers if other != writer and tx.services.by_name(other) is not None]
         if others:
             left = copy.deepcopy(own)
             left.writers[:] = others
             tx.update(left)
-        elif there is not None:
+        elif existing is not None:
             tx.remove(own)
         else:
-            there = own
-    write(tx, there or _new_home(name, tx, salt), node, [writer])
+            existing = own
+    write(tx, existing or _new_home(name, tx, salt), node, [writer])
 
 
 def _new_home(name: str, tables: ReadTables, salt: str) -> VolumeHome:

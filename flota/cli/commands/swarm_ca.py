@@ -131,13 +131,13 @@ async def _until_done(session: Session, quiet: bool) -> None:
     """Wait for the end of the rotation and show its progress. Ctrl-C ends only the wait."""
     from flota.client.watch import Selector, View, watch_until
 
-    said = ""
+    last_printed = ""
 
     def say(words: str) -> None:
-        nonlocal said
-        if not quiet and words != said:
+        nonlocal last_printed
+        if not quiet and words != last_printed:
             echo(words, err=True)
-            said = words
+            last_printed = words
 
     def is_rotated(view: View) -> bool:
         return any(_is_done(cluster, view.nodes.values(), say) for cluster in view.clusters.values())

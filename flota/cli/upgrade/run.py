@@ -119,12 +119,12 @@ class RealSwarm:
 async def carry_out(plan: UpgradePlan, swarm: Swarm, say: Callable[[str], None] = echo) -> None:
     """Upgrade node after node. Raises Stopped at the first that does not recover in time."""
     clock = asyncio.get_running_loop().time
-    began, said = clock(), ""
+    began, last_printed = clock(), ""
 
     def tell(node: Node, text: str) -> None:
-        nonlocal said
-        if (line := f"{name_of(node)}: {text}") != said:
-            said = line
+        nonlocal last_printed
+        if (line := f"{name_of(node)}: {text}") != last_printed:
+            last_printed = line
             say(line)
 
     while True:

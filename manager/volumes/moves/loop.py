@@ -134,18 +134,18 @@ class Moves(KeyedController[_Key]):
             yield _Key("node", home.node_id)
 
     def _keys_of(self, event: Event) -> Iterator[_Key]:
-        thing, old = event.object, event.old
+        obj, old = event.object, event.old
         node_ids: Iterable[str]
-        if isinstance(thing, Task) and thing.spec.container.mounts:
-            node_ids = self._nodes_to_leave(thing)
-        elif isinstance(thing, VolumeHome) and _is_news(event, thing):
-            yield _Key("move", thing.move.id)
+        if isinstance(obj, Task) and obj.spec.container.mounts:
+            node_ids = self._nodes_to_leave(obj)
+        elif isinstance(obj, VolumeHome) and _is_news(event, obj):
+            yield _Key("move", obj.move.id)
             # Other nodes may have waited for this move to end.
-            node_ids = [*self._waiting, thing.node_id]
-        elif isinstance(thing, Node):
-            has_changed = not isinstance(old, Node) or is_news_for_tasks(old, thing)
-            must_empty = _is_drained(thing) and self._store.volume_homes.by("node", thing.id)
-            node_ids = [thing.id] if has_changed and (must_empty or thing.id in self._waiting) else []
+            node_ids = [*self._waiting, obj.node_id]
+        elif isinstance(obj, Node):
+            has_changed = not isinstance(old, Node) or is_news_for_tasks(old, obj)
+            must_empty = _is_drained(obj) and self._store.volume_homes.by("node", obj.id)
+            node_ids = [obj.id] if has_changed and (must_empty or obj.id in self._waiting) else []
         else:
             return
         self._wake_runners()
