@@ -25,7 +25,7 @@ from tests.simulation.lifecycle.guarantees import REST
 from tests.simulation.lifecycle.histories import NODES, History
 from tests.simulation.lifecycle.programs import behaviour_of
 from tests.simulation.lifecycle.record import Command, Record
-from tests.simulation.lifecycle.swarm import PEER, SERVICE, Swarm, now
+from tests.simulation.lifecycle.swarm import PEER, SERVICE, LifecycleSwarm, now
 
 # Seconds after which the operator goes on to the next line, and for which the swarm may work after the last line.
 _COMMAND_TIMEOUT, _SETTLE_TIMEOUT = 90, 1500
@@ -42,7 +42,7 @@ _FLAGS = re.compile(r"(repeat the change with|or|set) ((?:--[\w-]+ [\w-]+(?:, wi
 
 def play(history: History) -> Record:
     async def main():
-        async with Swarm(seed=0).alive(len(NODES)) as swarm:
+        async with LifecycleSwarm(seed=0).alive(len(NODES)) as swarm:
             await Operator(swarm).play(history)
             return swarm.record
 
@@ -79,7 +79,7 @@ class _Session:
 class Operator:
     """A command that returns a Service then waits for it, as `flota service` does."""
 
-    def __init__(self, swarm: Swarm) -> None:
+    def __init__(self, swarm: LifecycleSwarm) -> None:
         self._swarm, self._control, self._record = swarm, swarm.control, swarm.record
         self._version = 0
 

@@ -256,7 +256,7 @@ class ClaimRecorder:
         )
 
 
-class Swarm(FaultySwarm):
+class LifecycleSwarm(FaultySwarm):
     machine_kind, promises_kind = RoutingMachine, ClaimRecorder
 
     def __post_init__(self):

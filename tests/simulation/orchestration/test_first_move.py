@@ -4,28 +4,24 @@ import asyncio
 
 import pytest
 
-from flota.manager.clock import seconds
 from flota.specs.rollout.drains import drain_of
 from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy, RestartPolicy, TaskState
+from tests.simulation.orchestration.quick_world import QuickWorld
 from tests.simulation.orchestration.verdicts import running
 from tests.simulation.orchestration.web import spread, web
-from tests.simulation.orchestration.world import Faults, World
 from tests.unit.worker.node import virtual
 
 DRAIN, ACTIVE = NodeAvailability.NODE_AVAILABILITY_DRAIN, NodeAvailability.NODE_AVAILABILITY_ACTIVE
 MONITOR = 5
 
 
-class QuickWorld(World):
-    """Tasks start and stop at once. While `is_broken`, replacement tasks fail after three seconds."""
+class MovingWorld(QuickWorld):
+    """While `is_broken`, replacement tasks fail."""
 
-    def __init__(self):
-        super().__init__(1, Faults(step=(0.01, 0.02), stop=(0.01, 0.02)))
-        self.is_broken = False
+    is_broken = False
 
-    def lifetime(self, task_id):
-        task = self.store.tasks.get(task_id)
-        return seconds(task.running_since) + 3 - self.clock.now() if self.is_broken and task.replaces else None
+    def exits(self, task):
+        return self.is_broken and task.replaces
 
     async def fill_one_node(self, spec):
         """Run the service on the only node, and add a second one. Returns the ids of the service and its node."""
@@ -49,7 +45,7 @@ class QuickWorld(World):
 async def test_a_drain_whose_replacement_tasks_crash_loses_one_batch_says_why_and_ends_when_they_run(parallelism):
     spec = web(10)
     spec.update.parallelism = parallelism
-    async with QuickWorld().alive(1) as world:
+    async with MovingWorld().alive(1) as world:
         id, node_id = await world.fill_one_node(spec)
         world.is_broken = True
         await world.set_availability(node_id, DRAIN)
@@ -70,7 +66,7 @@ async def test_a_drain_whose_replacement_tasks_crash_loses_one_batch_says_why_an
 async def test_a_monitor_time_of_0_releases_a_drain_that_waits(end):
     spec = web(4)
     spec.task.restart.condition = RestartPolicy.CONDITION_ON_FAILURE
-    async with QuickWorld().alive(1) as world:
+    async with MovingWorld().alive(1) as world:
         id, node_id = await world.fill_one_node(spec)
         world.is_broken, world.end_of = True, lambda _: end
         await world.set_availability(node_id, DRAIN)
@@ -85,7 +81,7 @@ async def test_a_monitor_time_of_0_releases_a_drain_that_waits(end):
 async def test_each_drain_waits_for_the_monitor_time_at_most_once(replicas, monitor, waits):
     spec = web(replicas)
     spec.update.monitor.FromSeconds(monitor)
-    async with QuickWorld().alive(1) as world:
+    async with MovingWorld().alive(1) as world:
         await world.fill_one_node(spec)
         for node_id in list(world.agents):
             await world.set_availability(node_id, DRAIN)
@@ -97,7 +93,7 @@ async def test_each_drain_waits_for_the_monitor_time_at_most_once(replicas, moni
 @pytest.mark.parametrize("how", ["shuts down", "is gone"])
 @virtual
 async def test_a_drain_stops_waiting_when_its_node_dies_or_shuts_down(how):
-    async with QuickWorld().alive(1) as world:
+    async with MovingWorld().alive(1) as world:
         id, node_id = await world.fill_one_node(web(4))
         world.is_broken = True
         await world.set_availability(node_id, DRAIN)
@@ -113,7 +109,7 @@ async def test_a_drain_stops_waiting_when_its_node_dies_or_shuts_down(how):
 async def test_a_rebalance_whose_replacement_task_crashes_moves_no_other():
     spec = web(10)
     spec.rebalance = RebalancePolicy.REBALANCE_POLICY_ALWAYS
-    async with QuickWorld().alive(1) as world:
+    async with MovingWorld().alive(1) as world:
         await asyncio.sleep(10)
         id, _ = await world.fill_one_node(spec)
         world.is_broken = True

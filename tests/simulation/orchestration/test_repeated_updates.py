@@ -21,7 +21,7 @@ CHANGES = {
 }
 
 
-class Swarm(Followed):
+class BadImageSwarm(Followed):
     """The image `app:bad` crashes after three seconds."""
 
     def lifetime(self, task_id):
@@ -43,7 +43,7 @@ class Swarm(Followed):
 @pytest.mark.parametrize("change", CHANGES)
 @on_virtual_time
 async def test_a_second_change_leaves_the_working_replicas_alone(change, after):
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BadImageSwarm) as world:
         await deploy(world, stack(web={"deploy": {"replicas": 3}}))
         web = world.service("shop_web").id
         await world.update(web, lambda spec: setattr(spec.task.container, "image", "app:bad"))
@@ -60,7 +60,7 @@ async def test_a_second_change_leaves_the_working_replicas_alone(change, after):
 @pytest.mark.parametrize("restart", [{}, {"condition": "none"}, {"max_attempts": 1}])
 @on_virtual_time
 async def test_a_failed_version_that_another_client_sends_again_is_no_rollback_target(restart):
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BadImageSwarm) as world:
         policy = {"deploy": {"restart_policy": restart}}
         await deploy(world, stack(web=policy))
         assert (await deploy(world, stack(web=policy | {"image": "app:bad"}))).end == "fails"
@@ -77,7 +77,7 @@ async def test_a_failed_version_that_another_client_sends_again_is_no_rollback_t
 @pytest.mark.parametrize("pause", [0, 6])
 @on_virtual_time
 async def test_clients_that_take_turns_with_a_bad_version_leave_the_working_replica_alone(pause):
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BadImageSwarm) as world:
         await deploy(world, stack(web={"deploy": {"replicas": 2}}))
         assert (await deploy(world, stack(web={"image": "app:bad", "deploy": {"replicas": 2}}))).end == "fails"
         web = copy.deepcopy(world.service("shop_web"))
@@ -127,7 +127,7 @@ STEPS = {
 @on_virtual_time
 async def test_only_a_proven_version_becomes_the_rollback_target(history, target):
     """A number in `history` lets so many seconds pass."""
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BadImageSwarm) as world:
         await deploy(world, stack(web={}))
         web = world.service("shop_web").id
         for step in history.split():
@@ -142,7 +142,7 @@ async def test_only_a_proven_version_becomes_the_rollback_target(history, target
 
 @on_virtual_time
 async def test_a_bad_update_of_a_sleeping_service_is_rolled_back():
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BadImageSwarm) as world:
         await deploy(world, stack(web={"deploy": {"update_config": {"failure_action": "rollback"}}}))
         web = copy.deepcopy(world.service("shop_web"))
         web.asleep_since.seconds = 1

@@ -4,30 +4,25 @@ import asyncio
 
 import pytest
 
-from flota.manager.clock import seconds
 from flota.manager.orchestrator import dependencies, loop
 from flota.manager.orchestrator.rollout.results import evaluated
 from flota.manager.orchestrator.update import update_status
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, RolloutCause, TaskState
+from tests.simulation.orchestration.quick_world import QuickWorld
 from tests.simulation.orchestration.verdicts import COMPLETED, PAUSED, images, new_image, running, status, step, verdict
 from tests.simulation.orchestration.web import web
-from tests.simulation.orchestration.world import Faults, World
+from tests.simulation.orchestration.world import World
 from tests.unit.worker.node import virtual
 
 DRAIN = NodeAvailability.NODE_AVAILABILITY_DRAIN
 
 
-class QuickWorld(World):
-    """Tasks start and stop at once. Those for which `exits` is true exit with 0 after three seconds."""
+class CleanExitWorld(QuickWorld):
+    """Tasks that end by themselves exit with 0."""
 
-    def __init__(self):
-        super().__init__(1, Faults(step=(0.01, 0.02), stop=(0.01, 0.02)))
-        self.exits = lambda task: task.spec.container.image == "exits"
-
-    def lifetime(self, task_id):
-        task = self.store.tasks.get(task_id)
-        return seconds(task.running_since) + 3 - self.clock.now() if self.exits(task) else None
+    def exits(self, task):
+        return task.spec.container.image == "exits"
 
     def end_of(self, task_id):
         return TaskState.TASK_STATE_COMPLETE
@@ -52,7 +47,7 @@ def with_restarts(condition, replicas):
 @pytest.mark.parametrize("replicas", [1, 10])
 @virtual
 async def test_a_version_that_exits_with_0_fails_again_when_its_update_is_resumed(replicas):
-    async with QuickWorld().alive() as world:
+    async with CleanExitWorld().alive() as world:
         id = await running(world, with_restarts(RestartPolicy.CONDITION_ON_FAILURE, replicas), replicas)
         await new_image(world, id, "exits")
         assert await verdict(world, id) == PAUSED
@@ -67,7 +62,7 @@ async def test_an_update_to_a_version_that_exits_with_0_pauses_even_if_it_adds_a
     def change(spec):
         spec.task.container.image, spec.replicated.replicas = "exits", 11
 
-    async with QuickWorld().alive() as world:
+    async with CleanExitWorld().alive() as world:
         id = await running(world, with_restarts(RestartPolicy.CONDITION_ON_FAILURE, 10), 10)
         await world.update(id, change)
         assert await verdict(world, id) == PAUSED
@@ -76,7 +71,7 @@ async def test_an_update_to_a_version_that_exits_with_0_pauses_even_if_it_adds_a
 
 @virtual
 async def test_a_drained_task_that_may_not_be_replaced_is_given_up():
-    async with QuickWorld().alive() as world:
+    async with CleanExitWorld().alive() as world:
         id = await running(world, with_restarts(RestartPolicy.CONDITION_NONE, 3), 3)
         await world.set_availability(world.up(id)[0].node_id, DRAIN)
         await asyncio.sleep(10)
@@ -87,7 +82,7 @@ async def test_a_drained_task_that_may_not_be_replaced_is_given_up():
 
 @virtual
 async def test_failures_before_a_long_run_are_no_crash_loop():
-    async with QuickWorld().alive() as world:
+    async with CleanExitWorld().alive() as world:
         id = await running(world, web(1), 1)
         for _ in range(3):
             await asyncio.sleep(3600)
@@ -100,7 +95,7 @@ async def test_failures_before_a_long_run_are_no_crash_loop():
 
 @virtual
 async def test_a_global_job_names_the_node_that_went_down_during_its_task():
-    async with QuickWorld().alive() as world:
+    async with CleanExitWorld().alive() as world:
         slow, spec = next(iter(world.agents)), with_restarts(RestartPolicy.CONDITION_ON_FAILURE, 1)
         spec.global_job.SetInParent()
         world.exits = lambda task: task.node_id != slow
@@ -132,7 +127,7 @@ async def test_a_run_that_hung_fails_only_the_update_that_replaces_it(condition,
     def again(spec):
         spec.task.force_update += 1
 
-    async with QuickWorld().alive() as world:
+    async with CleanExitWorld().alive() as world:
         id = await running(world, with_restarts(condition, 1), 1)
         await new_image(world, id, "exits")
         assert await verdict(world, id) == PAUSED
@@ -146,7 +141,7 @@ async def test_a_run_that_hung_fails_only_the_update_that_replaces_it(condition,
 @pytest.mark.parametrize("condition", [RestartPolicy.CONDITION_NONE, RestartPolicy.CONDITION_ON_FAILURE])
 @virtual
 async def test_a_run_may_complete_after_the_successors_of_a_hung_run_have_failed(condition):
-    async with QuickWorld().alive() as world:
+    async with CleanExitWorld().alive() as world:
         id = await running(world, with_restarts(condition, 1), 1)
         world.exits, world.end_of = lambda task: task.replaces, lambda _: TaskState.TASK_STATE_FAILED
         await new_image(world, id, "crashes")
@@ -160,7 +155,7 @@ async def test_a_run_may_complete_after_the_successors_of_a_hung_run_have_failed
 
 @virtual
 async def test_a_second_version_that_exits_with_0_costs_a_server_no_further_replica():
-    async with QuickWorld().alive() as world:
+    async with CleanExitWorld().alive() as world:
         id = await running(world, with_restarts(RestartPolicy.CONDITION_ON_FAILURE, 10), 10)
         world.exits = lambda task: task.spec.container.image != "app:1"
         for image in ("app:2", "app:3"):

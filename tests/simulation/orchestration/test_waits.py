@@ -64,7 +64,7 @@ CELLS = [(row[0], when, end) for row in _ROWS for when, end in zip(_HEAD[1:], ro
 _COMPLETE = TaskState.TASK_STATE_COMPLETE
 
 
-class Swarm(Followed):
+class BreakableSwarm(Followed):
     """Tasks that are created after `broken_at` end at once in the state `ends_as`. A job takes two seconds."""
 
     broken_at, ends_as, job_seconds = float("inf"), TaskState.TASK_STATE_FAILED, 2
@@ -256,7 +256,7 @@ class Cell:
 @pytest.mark.parametrize(("command", "condition", "end"), CELLS)
 @on_virtual_time
 async def test_a_wait_ends_or_says_what_it_waits_for(command, condition, end):
-    async with followed(kind=Swarm, nodes=3) as world:
+    async with followed(kind=BreakableSwarm, nodes=3) as world:
         cell = Cell(world, command, condition)
         await cell.prepare()
         began, running = world.clock.now(), asyncio.ensure_future(cell.run())
@@ -277,7 +277,7 @@ async def test_a_wait_ends_or_says_what_it_waits_for(command, condition, end):
 
 @on_virtual_time
 async def test_a_bad_version_gets_no_further_than_the_first_batch():
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BreakableSwarm) as world:
         await deploy(world, stack(web={"deploy": {"replicas": 10}}))
         good = world.lifetime
         world.lifetime = lambda id: (
@@ -297,7 +297,7 @@ async def test_a_slot_without_a_node_blocks_neither_other_slots_nor_dependents()
         image = {"image": f"app:{version}"}
         return stack(cache=image | {"deploy": limit}, web=image | {"depends_on": ["cache"]})
 
-    async with followed(kind=Swarm, nodes=3) as world:
+    async with followed(kind=BreakableSwarm, nodes=3) as world:
         await deploy(world, text(1))
         await world.kill(list(world.agents)[-1])
         await asyncio.sleep(10)
@@ -312,14 +312,14 @@ AFTER_JOB = {"depends_on": {"migrate": {"condition": "service_completed_successf
 
 @on_virtual_time
 async def test_a_running_job_is_progress():
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BreakableSwarm) as world:
         world.job_seconds = 10 * TIMEOUT
         assert (await deploy(world, stack(migrate=JOB, web=AFTER_JOB))).end == "ok"
 
 
 @on_virtual_time
 async def test_a_failed_job_runs_again_with_the_next_deploy():
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BreakableSwarm) as world:
         world.broken_at = 0
         assert (await deploy(world, stack(migrate=JOB, web=AFTER_JOB))).end == "fails"
         world.broken_at = float("inf")
@@ -329,7 +329,7 @@ async def test_a_failed_job_runs_again_with_the_next_deploy():
 @on_virtual_time
 async def test_a_job_that_a_drain_has_stopped_for_good_runs_again_with_the_next_deploy():
     text = stack(migrate={"deploy": {"mode": "replicated-job", "restart_policy": {"condition": "none"}}})
-    async with followed(kind=Swarm, nodes=2) as world:
+    async with followed(kind=BreakableSwarm, nodes=2) as world:
         world.job_seconds = 1000
         await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(text)))
         await asyncio.sleep(10)
@@ -344,7 +344,7 @@ async def test_a_job_that_a_drain_has_stopped_for_good_runs_again_with_the_next_
 
 @on_virtual_time
 async def test_a_crash_loop_ends_the_wait_but_not_a_first_deploy():
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BreakableSwarm) as world:
         world.is_broken = lambda task: task.service_annotations.name == "shop_app" and task.restarts.attempts < 5
         after = {"depends_on": {"app": {"condition": "service_completed_successfully"}}}
         app = {"deploy": {"mode": "replicated-job"}}
@@ -358,7 +358,7 @@ async def test_a_crash_loop_ends_the_wait_but_not_a_first_deploy():
 
 @on_virtual_time
 async def test_the_leader_stores_the_result_of_each_change():
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BreakableSwarm) as world:
         good = {"deploy": {"update_config": {"failure_action": "rollback"}}}
         await deploy(world, stack(web=good))
         id = world.service("shop_web").id
@@ -379,7 +379,7 @@ async def test_the_leader_stores_the_result_of_each_change():
 
 @on_virtual_time
 async def test_tasks_that_are_lost_repeatedly_are_replaced_with_a_backoff():
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BreakableSwarm) as world:
         await deploy(world, stack(web={}))
         world.broken_at, world.ends_as = 0, TaskState.TASK_STATE_SHUTDOWN
         await world.edit("task { force_update: 1 }", "shop_web")
@@ -404,7 +404,7 @@ async def test_the_leader_evaluates_a_large_service_over_many_iterations_of_the_
 
     monkeypatch.setattr(slots, "_judge", counted)
     monkeypatch.setattr(time_slicing, "_AT_ONCE", 5)
-    async with followed(kind=Swarm) as world:
+    async with followed(kind=BreakableSwarm) as world:
         assert (await deploy(world, stack(web={"deploy": {"replicas": 30}}))).end == "ok"
         assert world.store.rollouts.get(world.service(NAME).id).ready == 30
         # The recorder and the stack's wait may each take a turn in one iteration.

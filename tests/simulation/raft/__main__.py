@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.simulation.raft.bugs import BUGS
 from tests.simulation.raft.seeds import core_class, size_of
-from tests.simulation.raft.world import World
+from tests.simulation.raft.world import CoreWorld
 
 
 def main() -> int:
@@ -15,7 +15,7 @@ def main() -> int:
     size = int(sys.argv[2]) if len(sys.argv) > 2 else size_of(seed)
     assert not bug or bug in BUGS, f"bugs are {', '.join(BUGS)}"
     with tempfile.TemporaryDirectory() as directory:
-        world = World(seed, size, Path(directory), core_class(bug))
+        world = CoreWorld(seed, size, Path(directory), core_class(bug))
         world.log.clear()
         trace = world.trace
         world.trace = lambda line: (trace(line), print(world.log[-1]))[0]  # type: ignore[method-assign]

@@ -20,7 +20,7 @@ from flota.manager.raft.storage import Storage
 from flota.v1.raft_pb2 import ConfChange, ConfState, Entry, HardState, Member, RaftMessage, SnapshotMeta
 
 if TYPE_CHECKING:
-    from tests.simulation.raft.world import World
+    from tests.simulation.raft.world import CoreWorld
 
 ELECTION_TICKS, HEARTBEAT_TICKS, LEASE_TICKS = 12, 3, 9
 SNAPSHOT_EVERY, KEEP_ENTRIES = 25, 5
@@ -55,7 +55,7 @@ class Registers:
 class Machine:
     """A simulated manager, which is up or down. Its disk survives crashes."""
 
-    def __init__(self, id: int, directory: Path, world: World) -> None:
+    def __init__(self, id: int, directory: Path, world: CoreWorld) -> None:
         self.id, self.directory, self.world = id, directory, world
         self.up = False
         self.removed = False

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from flota.manager.raft.core import Raft
 from tests.simulation.raft.bugs import BUGS
-from tests.simulation.raft.world import World
+from tests.simulation.raft.world import CoreWorld
 
 # Syncs are real system calls, and their cost is irrelevant here.
 _MEMORY = Path("/dev/shm")
@@ -30,10 +30,10 @@ def core_class(bug: str = "") -> type[Raft]:
 
 # Allocating the full reserve in memory for each log segment would take half of a seed's CPU time.
 @patch("flota.manager.raft.disk_reserve._MAX_BYTES", 64 << 10)
-def run_seed(seed: int, bug: str = "") -> World:
+def run_seed(seed: int, bug: str = "") -> CoreWorld:
     """Run one seed. Raises an AssertionError that ends with the command to replay it."""
     directory = directory_in_memory()
-    world = World(seed, size_of(seed), Path(directory.name), core_class(bug))
+    world = CoreWorld(seed, size_of(seed), Path(directory.name), core_class(bug))
     try:
         world.run()
     except Exception as error:

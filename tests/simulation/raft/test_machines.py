@@ -6,10 +6,10 @@ import pytest
 
 from flota.v1.raft_pb2 import ConfChange, Member
 from tests.simulation.raft.history import check
-from tests.simulation.raft.world import CALM, World
+from tests.simulation.raft.world import CALM, CoreWorld
 
 
-class Scripted(World):
+class Scripted(CoreWorld):
     """A world with clients and only the faults that the test injects."""
 
     def __enter__(self):

@@ -36,7 +36,7 @@ class Stuck(AssertionError):
     """The faults are over, and the managers do not agree."""
 
 
-class World:
+class CoreWorld:
     """See the module's docstring. `core_class` is Raft, or one with a seeded bug."""
 
     def __init__(self, seed: int, size: int, directory: Path, core_class: type[Raft] = Raft) -> None:

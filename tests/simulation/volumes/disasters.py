@@ -134,7 +134,7 @@ class Machine(world.Machine):
         return former
 
 
-class World(world.World):
+class BackupWorld(world.World):
     machine_kind, promises_kind = Machine, Promises
     swarm_file = None
 

@@ -27,7 +27,7 @@ _BURSTS, _ACTIONS_PER_BURST = 6, 4
 _ACTIONS = ("update", "add_secret", "reschedule", "back_up", "move", "change_leader", "change_volume", *["restore"] * 2)
 
 
-class World(disasters.World):
+class RecoveryWorld(disasters.BackupWorld):
     promises_kind = Record
 
     @asynccontextmanager

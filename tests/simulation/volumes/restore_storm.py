@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.simulation.volumes.restores import World
+from tests.simulation.volumes.restores import SnapshotWorld
 from tests.simulation.volumes.stories import begin_move
 
 SERVICES = {"auto": "copies=2,every=8s,on-loss=copy,lease=8s", "manual": "copies=2,every=8s,lease=8s"}
@@ -72,7 +72,7 @@ class Storm:
 
 
 async def storm(seed, strikes=2):
-    async with World(seed).alive(3) as world, asyncio.timeout(_TIMEOUT):
+    async with SnapshotWorld(seed).alive(3) as world, asyncio.timeout(_TIMEOUT):
         world.ledger.latency, world.ledger.fails = (0.001, 0.1), 0.02
         for name, mount in SERVICES.items():
             await world.deploy_database(name, mount, plan="")

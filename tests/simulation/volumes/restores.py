@@ -107,7 +107,7 @@ class Machine(disasters.Machine):
         self.volumes.changed()
 
 
-class World(disasters.World):
+class SnapshotWorld(disasters.BackupWorld):
     machine_kind, promises_kind = Machine, Promises
 
     async def swarm_file(self):

@@ -14,7 +14,7 @@ from tests.simulation.orchestration.clocks import YEAR, LeadersClock
 from tests.simulation.orchestration.homes import machines
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.virtual_time import run
-from tests.simulation.volumes.disasters import World
+from tests.simulation.volumes.disasters import BackupWorld
 from tests.simulation.volumes.stories import home, with_volume
 
 pytestmark = pytest.mark.slow
@@ -26,7 +26,7 @@ MAX_GAP = 2 * PERIOD + statuses.MAX_SKEW + 15
 
 
 async def storm(seed):
-    async with World(seed).alive(1) as world:
+    async with BackupWorld(seed).alive(1) as world:
         await world.deploy_database("db", plan=f"schedule=@every {PERIOD}s,keep-last={KEPT}")
         await asyncio.sleep(KEPT * PERIOD + 10)
         restic = world.restic

@@ -13,7 +13,7 @@ from flota.worker.volumes import identities, storage_markers
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.virtual_time import run
-from tests.simulation.volumes.disasters import World
+from tests.simulation.volumes.disasters import BackupWorld
 from tests.simulation.volumes.stories import begin_move
 
 SERVICES = {
@@ -106,7 +106,7 @@ class Disasters:
 
 
 async def storm(seed, kinds=KINDS, disasters=5):
-    async with World(seed).alive(3) as world:
+    async with BackupWorld(seed).alive(3) as world:
         world.ledger.latency, world.ledger.fails = (0.001, 0.1), 0.02
         for name, settings in SERVICES.items():
             await world.deploy_database(name, **settings)

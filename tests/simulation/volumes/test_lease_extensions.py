@@ -25,7 +25,7 @@ LEASE = 20
 MANAGERS = (1, 2, 3)
 
 
-class Scene(Volumes):
+class LeasingManagers(Volumes):
     """Three managers, of which the first may lead, and node a with its watchdog."""
 
     def __init__(self):
@@ -87,7 +87,7 @@ class Scene(Volumes):
 
 @asynccontextmanager
 async def running():
-    scene = await Scene().fill(f"copies=2,lease={LEASE}s")
+    scene = await LeasingManagers().fill(f"copies=2,lease={LEASE}s")
     leases = Leases(lambda: scene)
     loops = scene.leader.run(), leases.run(scene.renew), leases.extend_overdue(lambda: MANAGERS, scene.extend)
     tasks = list(map(asyncio.create_task, loops))

@@ -16,7 +16,7 @@ from flota.v1.stack_pb2 import Stack, StackBatch, StackRun
 from flota.worker.volumes.backups import swap
 from tests.simulation.orchestration.homes import errors, machines
 from tests.simulation.scenes import in_scene
-from tests.simulation.volumes.disasters import World
+from tests.simulation.volumes.disasters import BackupWorld
 from tests.simulation.volumes.stories import begin_move
 from tests.unit.manager.problems.support import found
 
@@ -26,7 +26,7 @@ def with_database(mount="", **plan):
 
     @asynccontextmanager
     async def scene():
-        async with World(1).alive(3) as world:
+        async with BackupWorld(1).alive(3) as world:
             await world.deploy_database("db", mount, **plan)
             await asyncio.sleep(30)
             yield world, world.home_of("db")

@@ -37,7 +37,7 @@ from flota.worker.volumes.transfer import journal, receiver
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.virtual_time import run
-from tests.simulation.volumes.month import User, World
+from tests.simulation.volumes.month import RecoveryWorld, User
 from tests.simulation.volumes.record import now, rows_in
 from tests.simulation.volumes.restic import Snapshot
 
@@ -153,7 +153,7 @@ async def snapshots(name):
 
 
 async def month(seed, only_plans=False, **options):
-    async with World(seed).alive() as world:
+    async with RecoveryWorld(seed).alive() as world:
         losses = Losses(world)
         strikes = world.spawn(losses.strike_at_random())
         await User(world).spend_month(with_jobs=not only_plans, **options)
@@ -211,7 +211,7 @@ def test_a_month_finds_the_bug(bug, monkeypatch):
 
 def test_the_default_plan_leaves_the_target_of_another_swarm_alone():
     async def story():
-        async with World(0).alive(1) as world:
+        async with RecoveryWorld(0).alive(1) as world:
             other = Snapshot("1", datetime.now(UTC), "other swarm", [], {}, {}, 0.0)
             world.restic.kept["swarm"], world.restic.made["swarm"] = [other], []
             await asyncio.sleep(30)

@@ -16,7 +16,7 @@ from tests.simulation.scenes import in_scene, on_virtual_time
 from tests.simulation.virtual_time import run
 from tests.simulation.volumes.record import rows_in
 from tests.simulation.volumes.restore_storm import storm
-from tests.simulation.volumes.restores import World
+from tests.simulation.volumes.restores import SnapshotWorld
 from tests.simulation.volumes.stories import begin_move, deploy
 
 
@@ -25,7 +25,7 @@ def with_database(mount, plan=""):
 
     @asynccontextmanager
     async def scene():
-        async with World(1).alive(2) as world:
+        async with SnapshotWorld(1).alive(2) as world:
             await world.deploy_database("db", mount, plan)
             await asyncio.sleep(12)
             yield world, *sorted(world.machines, key=lambda machine: machine is not world.home_of("db"))
@@ -84,7 +84,7 @@ async def test_retention_keeps_the_backups_that_a_restored_volume_lacks(world, h
 @pytest.mark.parametrize("seconds_before_snapshot", [0, 28])
 @on_virtual_time
 async def test_retention_keeps_the_backups_that_restored_managers_lack(seconds_before_snapshot):
-    async with World(1).alive(1) as world:
+    async with SnapshotWorld(1).alive(1) as world:
         target = copy.deepcopy(world.store.backup_targets.get("nas"))
         target.swarm.schedule, target.swarm.keep_last = "@every 10s", 1
         await world.store.update(lambda tx: tx.update(target))
@@ -103,7 +103,7 @@ async def test_retention_keeps_the_backups_that_restored_managers_lack(seconds_b
 @pytest.mark.parametrize("choice", ["promote", "--accept"])
 @on_virtual_time
 async def test_the_unapplied_sync_cycle_of_volumes_that_are_copied_together_is_kept(choice):
-    async with World(1).alive(2) as world:
+    async with SnapshotWorld(1).alive(2) as world:
         await deploy(world, "db", [f"source={name},copies=2,every=30s" for name in ("db", "wal")])
         await asyncio.sleep(20)
         snapshots, home = world.take_snapshots(), world.home_of("db")
