@@ -17,6 +17,7 @@ _SLOT = pytest.StashKey[admission.Slot]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--record", type=Path, required=True, help="append a line of JSON for each test to this file")
     parser.addoption("--slots", type=Path, help="start tests only as the load allows, with lock files in this folder")
+    parser.addoption("--override-timeout", type=int, help="seconds for every test, even for one with its own timeout")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -25,6 +26,11 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(_Recorder(config.getoption("record").absolute()))
     elif folder := config.getoption("slots"):
         config.stash[_SLOT] = admission.Slot(Path(folder).absolute())
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if seconds := item.config.getoption("override_timeout"):
+        item.add_marker(pytest.mark.timeout(seconds), append=False)
 
 
 @pytest.hookimpl(trylast=True)
