@@ -17,8 +17,17 @@ def used_seconds() -> float:
     """Return the CPU seconds used so far."""
     times = os.times()
     exited = times.children_user + times.children_system
-    running = _descendant_ticks(str(os.getpid())) / os.sysconf("SC_CLK_TCK")
+    running = _descendant_ticks(str(os.getpid())) / os.sysconf("SC_CLK_TCK") if _has_children() else 0
     return time.process_time() + exited + running + sum(source() for source in other_sources)
+
+
+def _has_children() -> bool:
+    """Ask the kernel, without reaping any child. A search of /proc costs more than most unit tests."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
 
 
 def _descendant_ticks(pid: str) -> int:

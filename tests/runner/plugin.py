@@ -1,5 +1,6 @@
 """The runner's pytest plugin. It puts long tests first, admits tests by load, and records each outcome and cost."""
 
+import fcntl
 import re
 from collections import Counter
 from collections.abc import Generator
@@ -26,6 +27,16 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(_Recorder(config.getoption("record").absolute()))
     elif folder := config.getoption("slots"):
         config.stash[_SLOT] = admission.Slot(Path(folder).absolute())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let one worker at a time import a test file, so that only the first one rewrites and compiles it."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
