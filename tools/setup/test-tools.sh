@@ -5,6 +5,26 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 say() { printf '\033[2m· %s\033[0m\n' "$*"; }
 
+# Programs that Debian 12 lacks, such as the newest Docker client, buildx and Compose v2.
+fetch_conda() {  # FOLDER PROGRAM PACKAGE…: the packages are installed in .cache/FOLDER
+  [ ! -x ".cache/$1/bin/$2" ] && command -v micromamba >/dev/null || return 0
+  say "fetching ${*:3} of conda-forge, for tests"
+  micromamba create --quiet --yes --prefix "$PWD/.cache/$1" --channel conda-forge --override-channels "${@:3}" \
+    >/dev/null 2>&1 || say "$2 is unavailable"
+}
+# These are fetched while apt runs.
+{
+  fetch_conda buildx docker-buildx docker-cli=29.5 docker-buildx=0.34
+  fetch_conda traefik traefik traefik=3.7
+  # Debian 12's rclone cannot serve S3.
+  fetch_conda rclone rclone rclone
+  fetch_conda oauth2-proxy oauth2-proxy oauth2-proxy=7
+  fetch_conda cosign cosign cosign=3.0
+  fetch_conda sops sops go-sops
+  fetch_conda compose docker-compose docker-compose
+} &
+trap wait EXIT
+
 tools/setup/packages.sh --optional tools/setup/debian-packages-tests.txt
 
 # Extract only single files, because installing these packages would start their daemons on this machine.
@@ -46,22 +66,6 @@ fetch_program libusrsctp2 "/usr/lib/$(dpkg-architecture -q DEB_HOST_MULTIARCH 2>
 for library in libfiu.so.1.1 fiu/fiu_run_preload.so fiu/fiu_posix_preload.so; do
   fetch_program libfiu0 "/usr/lib/$library" "fiu/${library##*/}"
 done
-
-# Programs that Debian 12 lacks, such as the newest Docker client, buildx and Compose v2.
-fetch_conda() {  # FOLDER PROGRAM PACKAGE…: the packages are installed in .cache/FOLDER
-  [ ! -x ".cache/$1/bin/$2" ] && command -v micromamba >/dev/null || return 0
-  say "fetching ${*:3} of conda-forge, for tests"
-  micromamba create --quiet --yes --prefix "$PWD/.cache/$1" --channel conda-forge --override-channels "${@:3}" \
-    >/dev/null 2>&1 || say "$2 is unavailable"
-}
-fetch_conda buildx docker-buildx docker-cli=29.5 docker-buildx=0.34
-fetch_conda traefik traefik traefik=3.7
-# Debian 12's rclone cannot serve S3.
-fetch_conda rclone rclone rclone
-fetch_conda oauth2-proxy oauth2-proxy oauth2-proxy=7
-fetch_conda cosign cosign cosign=3.0
-fetch_conda sops sops go-sops
-fetch_conda compose docker-compose docker-compose
 
 # An OpenID provider, in a separate virtual environment.
 if [ ! -x .cache/canaille/bin/canaille ]; then
