@@ -13,6 +13,7 @@ from flota.lab import Lab, LabNode
 from tests.cluster.daemon.addresses import answers, renumber, serve
 from tests.cluster.mesh.sites import SERVER, faults, go_back, on_the_wire
 from tests.cluster.waiting import wait_until
+from tests.examples import soak
 from tests.needs import TOOLS
 
 pytestmark = pytest.mark.slow
@@ -146,10 +147,11 @@ def test_lost_handshakes_are_not_reported_as_a_fault(make_lab: MakeLab) -> None:
     assert said.endswith("All is well.\n"), said
 
 
-def test_task_churn_is_not_reported_as_a_fault(make_lab: MakeLab) -> None:
+@pytest.mark.parametrize("updates", [5, *soak([30])])
+def test_task_churn_is_not_reported_as_a_fault(make_lab: MakeLab, updates: int) -> None:
     m1, _ = make_lab(1, 1).nodes.values()
     quick = ("--stop-signal", "KILL", "--update-monitor", "0s", "--update-order", "start-first")
     m1.flota("service", "create", "-q", "--name", "web", "--replicas", "2", "-p", "8080:80", *quick, *SERVER)
-    for _ in range(12):
+    for _ in range(updates):
         m1.flota("service", "update", "-d", "--force", "web")
         assert not faults(m1, "network", "doctor")

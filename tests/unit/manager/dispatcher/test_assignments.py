@@ -15,6 +15,7 @@ from flota.v1.dispatcher_pb2 import AssignmentsMessage
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
 from flota.v1.reverse_proxy import CERTIFICATE, PAGE, PURPOSE
 from flota.v1.types_pb2 import EndpointSpec, NodeState, NodeTunnels, PortConfig, TaskState
+from tests.examples import soak
 from tests.unit.manager.dispatcher.swarm import ASSIGNED, DOWN, RUNNING, Held, network, service, task
 
 PENDING, STARTING, READY = TaskState.TASK_STATE_PENDING, TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_READY
@@ -206,7 +207,7 @@ async def step(world: AssignmentFeed, rng: Random) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", [*range(10), *soak(range(10, 30))])
 async def test_changes_add_up_to_the_complete_set(seed: int) -> None:
     rng = Random(seed)
     world = AssignmentFeed()
