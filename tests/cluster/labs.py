@@ -4,6 +4,7 @@ import itertools
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -35,7 +36,7 @@ def lab_up(managers: int, workers: int, *, forked: bool = True, **options: objec
     lab = Lab.up(lab_name(), managers, workers, forked=forked, **options)  # type: ignore[arg-type]
     fork_commands(lab)
     if forked and not options.get("command"):
-        lab._boot = partial(_boot_again, lab)  # type: ignore[method-assign]
+        fork_reboots(lab)
     return lab
 
 
@@ -60,9 +61,17 @@ class SharedLab:
             self._lab = None
 
 
-def _boot_again(lab: Lab, names: Sequence[str]) -> None:
+def _runs_this_release(node: LabNode) -> bool:
+    return layout.interpreter(node.disk) in ("", f"{sys.prefix}/bin/python")
+
+
+def fork_reboots(lab: Lab) -> None:
     """Fork the daemon of a node that `Lab.start` boots, unless the node runs another release."""
-    forked = not any(layout.interpreter(lab.nodes[name].disk) for name in names)
+    lab._boot = partial(_boot_again, lab)  # type: ignore[method-assign]
+
+
+def _boot_again(lab: Lab, names: Sequence[str]) -> None:
+    forked = all(_runs_this_release(lab.nodes[name]) for name in names)
     with lab._launcher(forked) as boot:
         Lab._boot(lab, names, boot, forked=forked)
 
@@ -87,9 +96,9 @@ def _run(
         assignments = list(itertools.takewhile(lambda word: "=" in word, command[1:]))
         variables.update(dict(word.split("=", 1) for word in assignments))
         del command[: 1 + len(assignments)]
-    if command[:1] != ["flota"] or layout.interpreter(node.disk):
-        return run(argv, input, timeout)
-    return forking.run("flota.cli", command, input, timeout, variables, node.pid)
+    if command[:1] == [f"{sys.prefix}/bin/flota"] or (command[:1] == ["flota"] and _runs_this_release(node)):
+        return forking.run("flota.cli", command, input, timeout, variables, node.pid)
+    return run(argv, input, timeout)
 
 
 def _cpu_seconds() -> float:

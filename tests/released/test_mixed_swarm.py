@@ -15,6 +15,7 @@ from flota.lab import Lab, layout
 from flota.v1 import features
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
+from tests.cluster.labs import fork_commands
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
@@ -111,6 +112,7 @@ def mixed(request, tmp_path_factory):
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
         with Lab.up("rel-mixed", 1, 1, furnish=install_previous) as lab, LabSwarm(lab) as swarm:
+            fork_commands(lab)
             # A busy machine takes long to start a daemon.
             lab._form([], swarm=True, heartbeat=10, say=print)
             one = Mixed(swarm, folder, previous, request.param)

@@ -11,6 +11,7 @@ import grpc
 import pytest
 
 from flota.specs.reboots import is_pending, phase_word
+from tests.cluster.labs import fork_reboots
 from tests.cluster.mesh.web import HEALTH, PROGRAM, answers, ask
 from tests.cluster.power import booting_again
 from tests.cluster.swarm import LabSwarm
@@ -66,6 +67,7 @@ def kill_leader(lab, nodes):
 def test_five_nodes_reboot_in_turn_and_no_request_fails(make_lab, kills):
     # /proc does not show the environment of a forked daemon.
     lab, kills = make_lab(3, 2, forked=False), dict(kills)
+    fork_reboots(lab)
     m1 = lab.nodes["m1"]
     for node in lab.nodes.values():
         environment = node.exec(["cat", f"/proc/{node.daemon}/environ"]).stdout.split("\0")
