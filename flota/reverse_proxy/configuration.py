@@ -61,6 +61,8 @@ global
     {owner}
     hard-stop-after 1h
     ssl-default-bind-options ssl-min-ver TLSv1.2
+    # Nothing uses HAProxy's own HTTP client. Loading the system's CAs for it would take most of each start.
+    httpclient.ssl.verify none
     tune.ssl.default-dh-param 2048
     tune.bufsize {buffer}
     tune.maxrewrite {added}
