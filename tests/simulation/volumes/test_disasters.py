@@ -21,7 +21,7 @@ SERVICES = {
     "copied": {"mount": "copies=2,every=8s", "plan": ""},
     "both": {"mount": "copies=2,every=8s"},
 }
-KINDS = ("lose_node", "unmount_disk", "unmount_data", "roll_back", "new_swarm", "move")
+KINDS = ("lose_node", "unmount_disk", "unmount_data", "roll_back", "roll_back_past_reboot", "new_swarm", "move")
 _MAX_REMEDIES = 25
 
 
@@ -51,6 +51,13 @@ class Disasters:
         image = machine.image_of(path)
         await asyncio.sleep(self.rng.choice([2, 30]))
         await self._swap(name, machine, path, image)
+
+    async def roll_back_past_reboot(self, name, machine):
+        image = machine.image_of("volumes")
+        await machine.lose_power()
+        machine.boot()
+        await asyncio.sleep(30)
+        await self._swap(name, machine, "volumes", image)
 
     async def new_swarm(self, name, machine):
         await self.world.remove_service(name)
@@ -130,7 +137,7 @@ BUGS = {
     "IgnoresForgottenCopies": ("lose_node", [(forgotten_copies, "holders", lambda *_: [])]),
     "IgnoresMarks": ("unmount_data", [(storage_markers, "fault", lambda _: "")]),
     "IgnoresLineage": (
-        "roll_back",
+        "roll_back_past_reboot",
         [(lineages, "difference", lambda *_: ""), (identities, "difference", lambda *_: "")],
     ),
 }
