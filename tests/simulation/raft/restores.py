@@ -14,6 +14,7 @@ import json
 import os
 import shutil
 import sys
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from flota.v1.raft_pb2 import Entry
 from tests.simulation.raft.driven import DrivenWorld, live
 from tests.simulation.raft.machine import Registers
 from tests.simulation.raft.seeds import directory_in_memory
+from tests.simulation.seed_runs import check_seeds, prepare_process
 
 STEPS, CALM = 10, 40.0
 
@@ -245,22 +247,20 @@ def run_restores(seed, directory, story=RestoredWorld.run):
 
 
 def main(first, end=None):
-    structlog.configure(processors=[], logger_factory=structlog.ReturnLoggerFactory())
-    failed = rejoined = forced = 0
-    for seed in range(first, end or first + 1):
-        if seed > first and seed % 100 == 0:
-            print(f"at seed {seed}: {failed} failed", flush=True)
+    outcomes = Counter()
+
+    def check(seed):
         with directory_in_memory() as directory:
-            try:
-                world = run_restores(seed, Path(directory))
-            except AssertionError as error:
-                failed += 1
-                print(error, flush=True)
-                continue
-        rejoined += any("rejoined" in line for line in world.log)
-        forced += world.needed_operator
-    print(f"{failed} seeds failed; a manager rejoined in {rejoined}, and {forced} needed a forced cluster")
-    return bool(failed)
+            world = run_restores(seed, Path(directory))
+        outcomes["rejoined"] += any("rejoined" in line for line in world.log)
+        outcomes["forced"] += world.needed_operator
+
+    prepare_process()
+    # Managers log each conflict as an error.
+    structlog.configure(processors=[], logger_factory=structlog.ReturnLoggerFactory())
+    has_passed = check_seeds(range(first, end or first + 1), check)
+    print(f"a manager rejoined in {outcomes['rejoined']} seeds, and {outcomes['forced']} needed a forced cluster")
+    return not has_passed
 
 
 if __name__ == "__main__":
