@@ -1,4 +1,7 @@
-"""Creates a cluster, or joins one with a token. Both are atomic: a failure leaves nothing behind."""
+"""Creates a cluster, or joins one with a token. Both are atomic: a failure leaves nothing behind.
+
+The exception is a manager whose removal from the Raft group is not confirmed. It stays, because a quorum may need it.
+"""
 
 import asyncio
 import copy
@@ -15,6 +18,7 @@ from flota.manager.bootstrap import DEFAULT_DATA_PATH_PORT, first_identity, pool
 from flota.manager.ca.external_root import given_root
 from flota.manager.ca.join import IssuedIdentity, request_certificate, with_port
 from flota.manager.operations.rules import check_cluster_spec, check_pools
+from flota.manager.raft.storage import Storage
 from flota.node import addresses
 from flota.node import record as records
 from flota.node.address_changes import take_addresses
@@ -50,6 +54,10 @@ ALREADY = 'This node is already part of a swarm. Use "flota swarm leave" to leav
 _LIMIT = 30.0
 # The timeout, in seconds, for telling the managers that a join was aborted.
 _UNDO_LIMIT = 5.0
+_STAYS = (
+    "The managers may already need this node's vote, so the join continues in the background: "
+    "see `flota info`, or run `flota swarm leave`"
+)
 
 
 async def init(node: Node, request: InitRequest) -> InitResponse:
@@ -265,6 +273,8 @@ async def entering(node: Node, what: str) -> AsyncIterator[None]:
         except BaseException as failure:  # noqa: BLE001 - raised again, with a message for users
             reason = _reason(node, what, failure)
             await node.finish(_undo(node))
+            if node.is_member and isinstance(reason, FlotaError):
+                raise FailedPrecondition(f"{reason}. {_STAYS}") from None
             raise reason from None
         finally:
             node.operation = ""
@@ -299,7 +309,13 @@ async def _undo(node: Node) -> None:
         await _withdraw(node, from_cluster=False)
     await node.manager.stop()
     if was_known and bootstrap is None:
-        await _withdraw(node, from_cluster=True)
+        has_left = await _withdraw(node, from_cluster=True)
+        if not has_left and Storage.is_of_a_member(node.paths.raft):
+            _log.warning("the join continues, because the managers have not confirmed its rollback")
+            await node.manager.ensure_running(node.manager_config)
+            await asyncio.to_thread(records.adopt_joining, node.paths.record)
+            await node.worker.ensure_running(node.worker_config)
+            return
     if was_known:
         await node.worker.stop()
     node.forget()
@@ -309,14 +325,15 @@ async def _undo(node: Node) -> None:
         await node.run_outside_cluster()
 
 
-async def _withdraw(node: Node, from_cluster: bool) -> None:
-    """Leave the Raft group and, with `from_cluster`, the cluster.
+async def _withdraw(node: Node, from_cluster: bool) -> bool:
+    """Leave the Raft group and, with `from_cluster`, the cluster. Return whether the node is surely out of the group.
 
     Call this without `from_cluster` before the local manager stops: in a Raft group of two, removing a member needs
     both votes. Set `from_cluster` only after the manager has stopped, so that the manager cannot rejoin the group.
     """
     identity = node.identity
     assert identity is not None
+    has_left = False
     with suppress(TimeoutError):
         async with asyncio.timeout(_UNDO_LIMIT):
             for address in node.other_managers():
@@ -324,8 +341,12 @@ async def _withdraw(node: Node, from_cluster: bool) -> None:
                     async with node_channel(identity, address) as channel:
                         if identity.is_manager:
                             await RaftMembershipStub(channel).Leave(RaftLeaveRequest(node_id=identity.node_id))
+                        has_left = True
                         if from_cluster:
                             await NodeCaStub(channel).WithdrawNode(WithdrawNodeRequest())
-                    return
+                    break
                 except grpc.aio.AioRpcError as error:
                     _log.info("cannot undo a join", manager=address, reason=error.details())
+                    # A node loses a manager's rights only after it has left the group.
+                    has_left |= error.code() == grpc.StatusCode.PERMISSION_DENIED
+    return has_left

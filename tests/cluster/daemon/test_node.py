@@ -135,10 +135,11 @@ async def test_a_join_without_a_session_times_out_and_leaves_no_state(
         await node.stop()
 
 
-async def test_a_join_that_is_cancelled_while_its_voter_starts_keeps_the_quorum(
+async def test_a_join_that_ends_while_its_voter_starts_keeps_the_quorum(
     one: Daemon, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun = await one.init()
+    open_channel = node.manager._open_channel
 
     async def cancel_before_ready() -> None:
         attempt.cancel()
@@ -149,6 +150,18 @@ async def test_a_join_that_is_cancelled_while_its_voter_starts_keeps_the_quorum(
     with pytest.raises(asyncio.CancelledError):
         await attempt
     assert (await one.nodes()).keys() == {begun.node_id}
+
+    async def crash_before_ready() -> None:
+        monkeypatch.setattr(node.manager, "_open_channel", open_channel)
+        raise OSError("out of memory")
+
+    # Without this voter, the first manager cannot remove it.
+    monkeypatch.setattr(node.manager, "_open_channel", crash_before_ready)
+    with pytest.raises(FailedPrecondition, match=r"out of memory\. .* the join continues"):
+        await join.join(node, joining(begun, begun.tokens.manager, begun.address))
+    await asyncio.wait_for(node.until_in_session(), 60)
+    assert node.paths.record.exists()
+    assert len(await one.nodes()) == 2
 
 
 async def test_a_concurrent_join_is_refused(one: Daemon, node: Node) -> None:
