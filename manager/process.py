@@ -293,7 +293,7 @@ class Manager:
     def _add_services(self, server: grpc.aio.Server) -> None:
         raft_pb2_grpc.add_RaftTransportServicer_to_server(self._transport.servicer, server)
         raft_pb2_grpc.add_RaftMembershipServicer_to_server(self._membership, server)
-        ca_pb2_grpc.add_NodeCaServicer_to_server(NodeCa(self.store), server)
+        ca_pb2_grpc.add_NodeCaServicer_to_server(NodeCa(self.store, removed_members=self._removed_members), server)
         control_pb2_grpc.add_ControlServicer_to_server(self._control, server)
         dispatcher_pb2_grpc.add_DispatcherServicer_to_server(self._dispatcher, server)
         dispatcher_pb2_grpc.add_FloatingAddressesServicer_to_server(self._floating_addresses, server)
@@ -432,6 +432,9 @@ class Manager:
 
     def _members(self) -> list[MemberStatus]:
         return self.raft.members if self.raft is not None else []
+
+    def _removed_members(self) -> list[int]:
+        return list(self.raft.raft.conf.removed) if self.raft is not None else []
 
     def _level_of(self, raft_id: int) -> int:
         return self._transport.servicer.levels.get(raft_id, 0)

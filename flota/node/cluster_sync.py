@@ -19,7 +19,7 @@ from flota.base.background import TaskGroup
 from flota.base.backoff import Backoff
 from flota.base.conditions import PERSISTENCE, RETRY_TTL, Code
 from flota.manager.ca.certificates import BACKDATE
-from flota.manager.ca.join import renew_certificate
+from flota.manager.ca.join import IssuedIdentity, renew_certificate
 from flota.manager.ca.service import wants_new_certificate
 from flota.node import clone, kept_logs
 from flota.node.certificate import is_good
@@ -67,8 +67,6 @@ class ClusterSync:
         # consider the certificate delivered.
         self._failed_to_store = False
         self._outdated_since: float | None = None
-        # An earlier process may have marked the log too.
-        self._log_may_be_marked = True
         self._due: tuple[x509.Certificate, datetime.datetime] | None = None
 
     async def run(self) -> None:
@@ -178,7 +176,6 @@ class ClusterSync:
             session, identity, record = node.session, node.identity, node.record
             if identity is None or record is None:
                 return True
-            await self._unmark_log_if_manager(session)
             if self._waits_for_newer_leader(session, identity):
                 return True
             asked = (
@@ -193,10 +190,11 @@ class ClusterSync:
                 return True
             managers = [*node.other_managers(), record.advertise_address] if node.is_manager else node.other_managers()
             try:
-                await self._mark_log_if_newer(session, identity)
                 issued = await renew_certificate(identity, managers)
                 if asked and session is not None and issued.role != session.node.role:
                     raise Unavailable("the manager does not know this node's new role yet")
+                if identity.is_manager and issued.role == NodeRole.NODE_ROLE_WORKER:
+                    await self._mark_log(issued, session, identity)
                 await node.renewed(issued)
             except (FlotaError, OSError) as error:
                 _log.warning("cannot renew this node's certificate yet", reason=str(error))
@@ -210,17 +208,14 @@ class ClusterSync:
                 self._answered = session
             return True
 
-    async def _mark_log_if_newer(self, session: SessionMessage | None, identity: Identity) -> None:
-        if session is not None and predates_promotion(session.node.certificate, identity):
-            self._log_may_be_marked = True
-            await asyncio.to_thread(kept_logs.mark, self._node.paths.raft)
-
-    async def _unmark_log_if_manager(self, session: SessionMessage | None) -> None:
-        """Once a leader knows this node as a manager, a later demotion is an ordinary one."""
-        if self._log_may_be_marked and session is not None and session.node.role == NodeRole.NODE_ROLE_MANAGER:
-            with suppress(OSError):
-                await asyncio.to_thread(kept_logs.unmark, self._node.paths.raft)
-                self._log_may_be_marked = False
+    async def _mark_log(self, issued: IssuedIdentity, session: SessionMessage | None, identity: Identity) -> None:
+        raft = self._node.paths.raft
+        if issued.removed_members is not None:
+            keep = await asyncio.to_thread(kept_logs.is_unknown, raft, issued.removed_members)
+            await asyncio.to_thread(kept_logs.mark, raft, keep)
+        elif session is not None and predates_promotion(session.node.certificate, identity):
+            # Managers before 0.6.0 give no better evidence.
+            await asyncio.to_thread(kept_logs.mark, raft, keep=True)
 
     def _waits_for_newer_leader(self, session: SessionMessage | None, identity: Identity) -> bool:
         if session is None or not predates_promotion(session.node.certificate, identity) or not self._seconds_left():

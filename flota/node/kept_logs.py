@@ -1,13 +1,15 @@
-"""Keeps the Raft log of a manager that restored managers make a worker, because they do not know of its promotion.
+"""Keeps the Raft log of a manager that restored managers make a worker.
 
-The log is newer than theirs. It is marked before the node asks for a worker's certificate, because that request
-replaces the evidence in the managers' store. The demotion then renames it to STATE/raft.set-aside-NUMBER.
+A demoted node deletes its log, which holds the swarm's secrets, only if the managers have removed the log's member.
+Otherwise their history is from before that member joined, or from a backup, and the log may be the only newer one.
+The node marks such a log before it stores a worker's certificate, and then renames it to STATE/raft.set-aside-NUMBER.
 The functions other than `report` block, and raise OSError.
 """
 
 import asyncio
 import itertools
 import os
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,22 +18,31 @@ import structlog
 from flota.base import conditions
 from flota.base.conditions import Code
 from flota.base.durable_files import sync_directory, write_durably
+from flota.manager.raft.interface import StorageCorrupt
+from flota.manager.raft.storage import Storage
 
 _log = structlog.get_logger("node")
 _MARKER, _SUFFIX = "keep-at-demotion", ".set-aside-"
-_CAUSE = "managers that were restored to a time before its promotion have made it a worker"
+_CAUSE = "managers that were restored to an earlier state have made it a worker"
 _POLL_INTERVAL = 2.0
 
 
-def mark(raft: Path) -> None:
-    """Make the next demotion keep the log, if there is one."""
+def is_unknown(raft: Path, removed_members: Collection[int]) -> bool:
+    """Whether the log belongs to a member that the managers have not removed."""
+    try:
+        member = Storage.member_of(raft)
+    except StorageCorrupt:
+        return True
+    return member is not None and member.raft_id not in removed_members
+
+
+def mark(raft: Path, keep: bool) -> None:
+    """Record whether the demotion keeps the log, if there is one."""
     with suppress(FileNotFoundError):
-        write_durably(raft / _MARKER, b"")
-
-
-def unmark(raft: Path) -> None:
-    """Undo `mark`."""
-    (raft / _MARKER).unlink(missing_ok=True)
+        if keep:
+            write_durably(raft / _MARKER, b"")
+        else:
+            (raft / _MARKER).unlink()
 
 
 def keep_if_marked(raft: Path) -> Path | None:

@@ -54,6 +54,8 @@ class IssuedIdentity:
     data_path_port: int = 0
     # Warnings for the user who joins the node.
     warnings: tuple[str, ...] = ()
+    # The Raft ids that the issuer's group has removed. None from an issuer before 0.6.0.
+    removed_members: tuple[int, ...] | None = None
 
 
 def with_port(address: str) -> str:
@@ -186,4 +188,5 @@ async def _issue(
         root_pem=root_pem,
         data_path_port=answer.data_path_port,
         warnings=tuple(answer.warnings),
+        removed_members=tuple(answer.removed_members.raft_ids) if answer.HasField("removed_members") else None,
     )

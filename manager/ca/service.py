@@ -2,6 +2,7 @@
 
 import copy
 import datetime
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from cryptography import x509
@@ -20,6 +21,7 @@ from flota.v1.ca_pb2 import (
     IssueNodeCertificateResponse,
     IssueServerCertificateRequest,
     IssueServerCertificateResponse,
+    RemovedMembers,
     WithdrawNodeRequest,
     WithdrawNodeResponse,
 )
@@ -36,7 +38,10 @@ KEPT_REMOVALS = 100
 class NodeCa(ca_pb2_grpc.NodeCaServicer):
     """The NodeCa service. Every node certificate is stored in the node's object before it is returned."""
 
-    def __init__(self, store: Store, clock: WallClock | None = None) -> None:
+    def __init__(
+        self, store: Store, clock: WallClock | None = None, removed_members: Callable[[], Iterable[int]] = tuple
+    ) -> None:
+        self._removed_members = removed_members
         self._store = store
         self._clock = clock or SystemClock()
 
@@ -79,6 +84,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
             cluster_id=cluster.id,
             data_path_port=cluster.data_path_port,
             warnings=warnings_for_node(ranges, cluster, list(self._store.networks), self._store.nodes) if joins else (),
+            removed_members=RemovedMembers(raft_ids=self._removed_members()),
         )
 
     async def WithdrawNode(self, request: WithdrawNodeRequest, context: Any) -> WithdrawNodeResponse:

@@ -103,7 +103,12 @@ class Storage:
 
     def member(self) -> Member | None:
         """The member this directory belongs to, if it has joined a group."""
-        path = self._directory / MEMBER
+        return self.member_of(self._directory)
+
+    @staticmethod
+    def member_of(directory: Path) -> Member | None:
+        """Like `member`, for a directory that is locked or in use. Raises StorageCorrupt."""
+        path = directory / MEMBER
         try:
             stored = read_json(path)
             if stored is None:

@@ -58,6 +58,28 @@ class IssueNodeCertificateRequest(_message.Message):
 Global___IssueNodeCertificateRequest: _TypeAlias = IssueNodeCertificateRequest  # noqa: Y015
 
 @_typing.final
+class RemovedMembers(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RAFT_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def raft_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in ConfState.removed."""
+
+    def __init__(
+        self,
+        *,
+        raft_ids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["raft_ids", b"raft_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemovedMembers: _TypeAlias = RemovedMembers  # noqa: Y015
+
+@_typing.final
 class IssueNodeCertificateResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -67,6 +89,7 @@ class IssueNodeCertificateResponse(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    REMOVED_MEMBERS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     role: _types_pb2.NodeRole.ValueType
     cluster_id: _builtins.str
@@ -80,6 +103,12 @@ class IssueNodeCertificateResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For a joiner: networks that collide with its address ranges, each with the remedy."""
 
+    @_builtins.property
+    def removed_members(self) -> Global___RemovedMembers:
+        """The former members of the issuer's Raft group. A demoted manager deletes its log only if it is among them. Absent
+        before 0.6.0.
+        """
+
     def __init__(
         self,
         *,
@@ -89,10 +118,11 @@ class IssueNodeCertificateResponse(_message.Message):
         cluster_id: _builtins.str = ...,
         data_path_port: _builtins.int = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        removed_members: Global___RemovedMembers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "removed_members", b"removed_members"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster_id", b"cluster_id", "data_path_port", b"data_path_port", "node_id", b"node_id", "role", b"role", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster_id", b"cluster_id", "data_path_port", b"data_path_port", "node_id", b"node_id", "removed_members", b"removed_members", "role", b"role", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

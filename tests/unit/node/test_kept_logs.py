@@ -8,6 +8,7 @@ import pytest
 from flota.base import conditions
 from flota.manager.ca.certificates import Signer, create_request
 from flota.manager.ca.join import IssuedIdentity
+from flota.manager.raft.storage import Storage
 from flota.node.cluster_sync import ClusterSync
 from flota.node.node import Node
 from flota.node.options import DaemonOptions
@@ -17,6 +18,7 @@ from flota.rpc.errors import Unavailable
 from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.objects_pb2 import Certificate
 from flota.v1.process_pb2 import NodeRecord
+from flota.v1.raft_pb2 import Member
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
 from tests.unit.manager.roots import new_root
 
@@ -27,6 +29,7 @@ class Machine:
     def __init__(self, directory):
         self.root, self.certificate, self.role = new_root(), Certificate(), NODE_ROLE_WORKER
         self.loses_answers = False
+        self.raft_id, self.removed = 0, ()
         self.node = Node(DaemonOptions(), NodePaths(directory / "state", directory / "run"))
         self.sync = ClusterSync(self.node)
 
@@ -36,7 +39,7 @@ class Machine:
         self.certificate = Certificate(state=Certificate.STATE_ISSUED, role=self.role, certificate_chain=chain)
         if self.loses_answers:
             raise Unavailable("the connection was lost")
-        return IssuedIdentity("n1", "c1", self.role, chain, key, self.root.certificate)
+        return IssuedIdentity("n1", "c1", self.role, chain, key, self.root.certificate, removed_members=self.removed)
 
     async def announce(self, role):
         self.role = role
@@ -45,8 +48,15 @@ class Machine:
 
     async def promote(self):
         await self.announce(NODE_ROLE_MANAGER)
-        self.node.paths.raft.mkdir()
+        self.raft_id += 1
+        storage, _ = Storage.open(self.node.paths.raft)
+        storage.save_member(Member(raft_id=self.raft_id))
+        storage.close()
         (self.node.paths.raft / "entries").touch()
+
+    async def demote(self):
+        self.removed += (self.raft_id,)
+        await self.announce(NODE_ROLE_WORKER)
 
     async def promote_and_restore_managers(self):
         snapshot = self.certificate
@@ -104,7 +114,7 @@ async def test_an_ordinary_demotion_erases_all_logs(machine):
     await machine.promote_and_restore_managers()
     await machine.promote()
     assert machine.logs() == ["raft", "raft.set-aside-1", "raft.set-aside-2"]
-    await machine.announce(NODE_ROLE_WORKER)
+    await machine.demote()
     assert not machine.logs()
 
 
@@ -119,5 +129,29 @@ async def test_an_interrupted_demotion_keeps_the_log_unless_it_was_called_off(ma
     assert machine.node.is_manager
     if is_manager_again:
         await machine.announce(NODE_ROLE_MANAGER)
+        await machine.demote()
     await machine.announce(NODE_ROLE_WORKER)
     assert machine.logs() == ([] if is_manager_again else ["raft.set-aside-1"])
+
+
+@pytest.mark.parametrize("has_session", [False, True], ids=["renewal before the first session", "rotation"])
+async def test_the_log_is_kept_whatever_causes_the_renewal(machine, has_session):
+    await machine.promote()
+    await machine.demote()
+    await machine.promote()
+    if has_session:
+        machine.certificate.state = Certificate.STATE_ROTATE
+        await machine.announce(NODE_ROLE_WORKER)
+    else:
+        machine.role, machine.node.session, machine.node.key_exposed = NODE_ROLE_WORKER, None, True
+        await machine.sync._renew_if_due()
+    assert machine.logs() == ["raft.set-aside-1"]
+
+
+async def test_under_managers_of_an_earlier_release_the_certificates_decide(machine):
+    machine.removed = None
+    await machine.promote_and_restore_managers()
+    assert machine.logs() == ["raft.set-aside-1"]
+    await machine.promote()
+    await machine.announce(NODE_ROLE_WORKER)
+    assert not machine.logs()
