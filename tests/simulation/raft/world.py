@@ -114,7 +114,8 @@ class CoreWorld:
     def _live_until_agreement(self) -> None:
         while self.now < STORM + CALM:
             self._live_until(self.now + 0.5)
-            with suppress(Stuck):
+            # Values also differ while a snapshot is installed. A real difference lasts until the final check.
+            with suppress(AssertionError):
                 self._check_agreement()
                 return
         self._check_agreement()
