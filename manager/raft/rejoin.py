@@ -15,6 +15,7 @@ from flota.base import conditions
 from flota.base.conditions import Code
 from flota.manager.raft.core import NO_MEMBER
 from flota.manager.raft.history import conflict, must_rejoin
+from flota.manager.raft.membership import may_vote
 from flota.manager.raft.node import RaftNode
 from flota.manager.raft.set_aside import conflicting_logs
 from flota.rpc.errors import FlotaError, PermissionDenied
@@ -35,7 +36,7 @@ async def until_rejoined(node: RaftNode, named: Collection[str] = ()) -> None:
     had_leader = True
     for checks in itertools.count():
         await asyncio.sleep(_INTERVAL)
-        has_leader = node.raft.leader != NO_MEMBER and not node.exclusion
+        has_leader = _has_leader(node)
         is_led, had_leader = has_leader or had_leader, has_leader
         is_asked = named and checks < _NAMED_CHECKS
         if node.disk_problem or (is_led and not is_asked and not node.history.opponents):
@@ -52,6 +53,12 @@ async def until_rejoined(node: RaftNode, named: Collection[str] = ()) -> None:
                 continue
             await node.retire(answer.raft_id, has_conflict=conflict(node.history.current(), history))
             return
+
+
+def _has_leader(node: RaftNode) -> bool:
+    # Only an election makes a member forget its leader, and a member without a vote never begins one.
+    raft = node.raft
+    return raft.leader != NO_MEMBER and may_vote(raft.conf, raft.id) and not node.exclusion
 
 
 async def report_conflicting_logs(directory: Path) -> None:

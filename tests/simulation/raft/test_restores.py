@@ -13,9 +13,11 @@ from tests.simulation.raft.restores import run_restores
 
 # A seed with three managers.
 THREE = 4
+# The others are restored while a new member knows its leader, but has no vote yet.
+FORGOTTEN_LEARNER = 200584
 
 
-@pytest.mark.parametrize("seed", [*slow(range(6)), *soak(range(6, 6 + EXPLORED // 5))])
+@pytest.mark.parametrize("seed", [*slow([*range(6), FORGOTTEN_LEARNER]), *soak(range(6, 6 + EXPLORED // 5))])
 def test_no_seed_loses_a_surviving_row(seed, tmp_path):
     assert run_restores(seed, tmp_path).rows
 
