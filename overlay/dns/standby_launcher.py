@@ -9,8 +9,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-# Seconds. The daemon gives a worker eight to stop.
-_START_TIMEOUT = 3.0
+# Seconds. The daemon kills a worker that has not stopped after 16.
+_START_TIMEOUT = 10.0
 
 
 class StandbyLauncher:
