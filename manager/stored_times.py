@@ -34,7 +34,7 @@ WAITS = frozenset({
     "UpdateStatus.retried_at", "UpdateStatus.started_at", "VolumeMove.began_at",
     "VolumeMove.ready_at", "VolumeMove.since", "VolumeMove.stopped_at",
     "Task.confirmation_asked_at", "Task.confirmed_until", "NodeReboot.since", "NodeReboot.back_since",
-    "Rollout.last_progress_at", "Rollout.stable_at", "Task.recovered_at", "Task.blocked_since",
+    "Rollout.last_progress_at", "Rollout.stable_at", "Task.recovered_at", "Task.blocked_since", "NodeStatus.booted_at",
 })  # fmt: skip
 # Expiry times of credentials. Unlike waits, they must never be restarted.
 EXPIRIES = frozenset({"BrowserSession.expires_at", "Invitation.expires_at"})

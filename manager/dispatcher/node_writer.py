@@ -174,6 +174,8 @@ class NodeWriter:
             _set_times(changed.status, change)
         if description is not None:
             note_machine(changed, description, self._clock.now())
+            if stored.description.boot_id not in ("", description.boot_id):
+                changed.status.booted_at.CopyFrom(timestamp(self._clock.now()))
             changed.description.CopyFrom(description)
         if elsewhere:
             changed.status.address = change.address or ""

@@ -6,6 +6,7 @@ It accounts for its choices in the scheduler's `NodeSet`, and commits nothing.
 from dataclasses import replace
 
 from flota.manager.clock import Clock
+from flota.manager.scheduler.booting_nodes import BootingNodes
 from flota.manager.scheduler.demand import Demand, bound_volumes, followed_volumes, reserves_resources
 from flota.manager.scheduler.filters import first_refusal
 from flota.manager.scheduler.flapping import avoided_by, avoiding
@@ -30,7 +31,13 @@ class Assigner:
     """Decides for the scheduler's loop."""
 
     def __init__(
-        self, view: NodeSnapshot, tables: ReadTables, kept: SlotReservations, priorities: Priorities, clock: Clock
+        self,
+        view: NodeSnapshot,
+        tables: ReadTables,
+        kept: SlotReservations,
+        priorities: Priorities,
+        booting: BootingNodes,
+        clock: Clock,
     ) -> None:
         self._view = view
         self._nodes = view.nodes
@@ -38,6 +45,7 @@ class Assigner:
         self._tables = tables
         self._kept = kept
         self._priorities = priorities
+        self._booting = booting
         self._clock = clock
         # The tasks of the current decision that wait for their predecessor's place.
         self._waiting: list[Task] = []
@@ -47,7 +55,7 @@ class Assigner:
         outcome = Outcome()
         replacements: dict[tuple[str, int], list[Task]] = {}
         others = []
-        for task in tasks:
+        for task in self._without_awaiting_boot(tasks, now, outcome):
             if task.former_node_id and self._kept.of(task) is not None:
                 replacements.setdefault((task.service_id, task.spec_version.index), []).append(task)
             else:
@@ -65,6 +73,23 @@ class Assigner:
             self._nodes.room += 1
         self._waiting.clear()
         return outcome
+
+    def _without_awaiting_boot(self, tasks: list[Task], now: float, outcome: Outcome) -> list[Task]:
+        """Leave the tasks unplaced that wait for their former nodes to boot. Return the rest."""
+        expecting = self._booting.expecting(tasks, now)
+        waiting = {task.id: task for task in expecting if not homes.follows_volumes(task, self._tables)}
+        if not waiting:
+            return tasks
+        rest = [task for task in tasks if task.id not in waiting]
+        served = {task.service_id for task in rest}
+        for task in waiting.values():
+            if task.service_id in served or self._booting.has_task(task.service_id):
+                name = node_name(self._nodes.nodes[task.former_node_id].node)
+                outcome.unplaced.append((task.id, f"waits for its former node {name} while other nodes boot"))
+            else:
+                rest.append(task)
+            served.add(task.service_id)
+        return rest
 
     def _place_awaited(self, tasks: list[Task], outcome: Outcome) -> list[Task]:
         """Place the tasks for which another task was stopped, before others take its capacity. Return the rest."""

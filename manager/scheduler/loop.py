@@ -20,6 +20,7 @@ from flota.base.background import TaskGroup
 from flota.base.fairness import round_robin
 from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.scheduler.assignment import Assigner
+from flota.manager.scheduler.booting_nodes import BootingNodes
 from flota.manager.scheduler.demand import reserves_resources
 from flota.manager.scheduler.flapping import has_time
 from flota.manager.scheduler.metrics import DECISIONS, LATENCY, PASS
@@ -83,7 +84,8 @@ class Scheduler(WatchLoop):
         self._successions = Successions(self._nodes, self._tables)
         self._kept = SlotReservations(self._nodes, self._tables)
         self._priorities = Priorities(self._nodes, self._tables)
-        self._assigner = Assigner(self._view, self._tables, self._kept, self._priorities, self._clock)
+        self._booting = BootingNodes(self._nodes)
+        self._assigner = Assigner(self._view, self._tables, self._kept, self._priorities, self._booting, self._clock)
         self._usage_read_at = 0.0
         # The tasks to place now, and the tasks for which no node was found. Both are by id, oldest first.
         self._waiting: dict[str, Task] = {}
@@ -97,6 +99,9 @@ class Scheduler(WatchLoop):
     def _begin(self) -> Iterator[None]:
         self._forget_all()
         yield from self._view.read(self._tables, ())
+        for node in self._tables.nodes:
+            self._booting.note(node)
+            yield
         for service in self._tables.services:
             self._priorities.note(service)
             yield
@@ -199,18 +204,21 @@ class Scheduler(WatchLoop):
             info.version, info.node = node.meta.version.index, node
             return
         self._nodes.put_node(node)
+        self._booting.note(node)
 
     # Decisions.
 
     def _wake_at(self) -> float | None:
         retry_at = self._storage_retried_at + self._storage_retry_delay if self._bindings_changed else None
         place_at = self._leads_since + _RECONNECT_TIME if self._waiting else None
-        return min((at for at in (self._nodes.next_stable, retry_at, place_at) if at is not None), default=None)
+        times = self._nodes.next_stable, self._booting.retry_at, retry_at, place_at
+        return min((at for at in times if at is not None), default=None)
 
     def _is_due(self) -> bool:
         now = self._clock.now()
         # A node that has stopped flapping may unblock stuck tasks.
         self._nodes.flapping(now)
+        self._booting.expire(now)
         if self._stuck and self._nodes.room != self._capacity_seen:
             self._waiting |= self._stuck
             self._stuck.clear()
@@ -379,15 +387,15 @@ class Scheduler(WatchLoop):
     async def _explain(self, unplaced: list[tuple[str, str]], tasks: dict[str, Task], turn: asyncio.Semaphore) -> bool:
         """Store in each unplaced task why it waits. An unchanged message is not written again."""
         DECISIONS.labels("no_node").inc(len(unplaced))
-        news = []
+        changes = []
         for task_id, why in sorted(unplaced, key=lambda one: not tasks[one[0]].room_after):
             task = tasks[task_id]
             after, why = self._successions.outlook(task, why, self._assigner.demand_of)
             if after != task.room_after or task.status.error != why:
-                news.append((task_id, task.status.state, why, after))
+                changes.append((task_id, task.status.state, why, after))
 
-        for start in range(0, len(news), _TASKS_PER_TRANSACTION):
-            pack = news[start : start + _TASKS_PER_TRANSACTION]
+        for start in range(0, len(changes), _TASKS_PER_TRANSACTION):
+            pack = changes[start : start + _TASKS_PER_TRANSACTION]
 
             def change(tx: Transaction, pack: list[tuple[str, TaskState.ValueType, str, str]] = pack) -> None:
                 for task_id, state, why, after in pack:
@@ -430,7 +438,7 @@ def _placement_inputs(task: Task) -> object:
 
 def _assign(task: Task, placed: Placed, now: Timestamp) -> None:
     _, info, given, why = placed
-    told = _why(task, info, why)
+    explanation = _why(task, info, why)
     task.node_id = info.id
     task.room_after = ""
     task.assigned_generic.extend(given)
@@ -440,7 +448,7 @@ def _assign(task: Task, placed: Placed, now: Timestamp) -> None:
     status.applied_at.CopyFrom(now)
     status.message = "scheduler assigned task to node"
     status.error = ""
-    task.decisions.add(at=now, by="scheduler", text=told)
+    task.decisions.add(at=now, by="scheduler", text=explanation)
 
 
 def _why(task: Task, info: NodeInfo, why: Why) -> str:

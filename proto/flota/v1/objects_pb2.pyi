@@ -595,6 +595,7 @@ class NodeStatus(_message.Message):
     DRAINED_BEFORE_FIELD_NUMBER: _builtins.int
     MAY_SERVE_FIELD_NUMBER: _builtins.int
     DAEMON_STOPPED_FIELD_NUMBER: _builtins.int
+    BOOTED_AT_FIELD_NUMBER: _builtins.int
     state: _types_pb2.NodeState.ValueType
     message: _builtins.str
     address: _builtins.str
@@ -631,6 +632,10 @@ class NodeStatus(_message.Message):
 
     @_builtins.property
     def returned_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def booted_at(self) -> _timestamp_pb2.Timestamp:
+        """When the node first reported its present boot id, unless it joined with that. Leaders before 0.6.0 set none."""
+
     def __init__(
         self,
         *,
@@ -646,10 +651,11 @@ class NodeStatus(_message.Message):
         drained_before: _builtins.bool = ...,
         may_serve: _builtins.bool = ...,
         daemon_stopped: _builtins.bool = ...,
+        booted_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["back_by", b"back_by", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["back_by", b"back_by", "booted_at", b"booted_at", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "back_by", b"back_by", "daemon_stopped", b"daemon_stopped", "drained_before", b"drained_before", "losses", b"losses", "may_serve", b"may_serve", "message", b"message", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "back_by", b"back_by", "booted_at", b"booted_at", "daemon_stopped", b"daemon_stopped", "drained_before", b"drained_before", "losses", b"losses", "may_serve", b"may_serve", "message", b"message", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -168,6 +168,8 @@ class Machine:
         self.exit_delay = 0.0
         # Seconds by which the machine's wall clock is ahead.
         self.clock_offset = 0.0
+        # If set, each session reports it.
+        self.boot_id = ""
         self.kernel = self.kernel_kind(self)
         # The ids of the tasks that the machine's load balancers route to.
         self.balanced: set[str] = set()
@@ -275,7 +277,11 @@ class Machine:
             await self._tasks.stop()
 
     async def _keep_session(self, term: Term) -> None:
-        session = term.open_session(Caller(Kind.CALLER_WORKER, self.id), SessionRequest(session_id=self._resume))
+        request = SessionRequest(session_id=self._resume)
+        if self.boot_id:
+            request.description.CopyFrom(self.world.store.nodes.get(self.id).description)
+            request.description.boot_id = self.boot_id
+        session = term.open_session(Caller(Kind.CALLER_WORKER, self.id), request)
         self._hear()
         try:
             messages = term.session_messages(session)
