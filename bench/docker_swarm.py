@@ -28,13 +28,13 @@ class DockerNode:
     def __init__(self, node: LabNode) -> None:
         self.node = node
         self.name, self.address = node.name, node.address
+        self.host = f"unix://{node.run_directory}/docker.sock"
         self.api = self._client(20)
         # A client with a short timeout, because a manager may block while it waits for a dead leader.
         self.impatient = self._client(CALL_TIMEOUT)
 
     def _client(self, timeout: int) -> Any:
-        socket = f"unix://{self.node.run_directory}/docker.sock"
-        return docker.APIClient(base_url=socket, version="1.41", timeout=timeout)
+        return docker.APIClient(base_url=self.host, version="1.41", timeout=timeout)
 
     def answers(self) -> bool:
         try:
@@ -72,6 +72,9 @@ class DockerSwarm:
         """The lab, once `up` has run."""
         assert self._lab is not None
         return self._lab
+
+    def docker_host(self) -> str:
+        return self.nodes[0].host
 
     def up(self, machines: int) -> None:
         self._lab = Lab.up(_NAME, 3, machines - 3, swarm=False, command=["/bin/sh", "-c", daemon_command(_NAME)])

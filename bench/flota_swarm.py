@@ -56,6 +56,9 @@ class FlotaSwarm:
         assert self._lab is not None
         return self._lab
 
+    def docker_host(self) -> str:
+        return self._nodes[0].environment()["DOCKER_HOST"]
+
     def up(self, machines: int) -> None:
         with tempfile.TemporaryDirectory() as folder:
             archive = Path(folder) / f"{IMAGE}.tar"

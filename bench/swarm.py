@@ -2,7 +2,8 @@
 
 Both sides run bench/workload.py through their APIs, on three managers and two workers in network namespaces. Needs
 root, and Debian's docker.io (installed when missing). Cleans up after itself. The column "limit" is the lower bound for
-a row's container operations, measured in the same lab by bench/container_baseline.py.
+a row's container operations, measured in the same lab by bench/container_baseline.py. The last rows are from
+bench/full_swarm.py.
 
 A task counts as running from the time that the managers store, because polling would slow down what is measured. Memory
 is read after 12 seconds without work: shared pages count by their proportional share (Pss_Anon), and mapped files once.
@@ -24,6 +25,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from bench import full_swarm
 from bench.workload import LIMIT, Swarm, day
 from flota.lab import LabError
 
@@ -45,6 +47,11 @@ ROWS: dict[str, tuple[str, str, float | None]] = {
     "node_rss_idle": ("memory of all daemons of a manager's machine, shared pages once, idle", "MiB", 1),
     "node_rss_100": ("the same, 100 tasks in the cluster", "MiB", 1),
     "idle_processor": ("processor time of all daemons of the leader's machine, idle", "%", None),
+    "full_deploy": ("60 services with health checks on one network, create → running", "s", 10),
+    "full_deploy_processor": ("its processor time", "s", 10),
+    "full_update": ("rolling update of one service among them", "s", None),
+    "full_update_processor": ("its processor time", "s", 2),
+    "full_idle_processor": ("processor time of their three nodes, idle", "%", 5),
 }
 # flota's goal: at most this multiple of the machine's lower bound.
 OF_LIMIT = 1.5
@@ -99,7 +106,7 @@ def measure(sides: list[str], runs: int) -> dict[str, dict[str, float]]:
     for run in range(1, runs + 1):
         for side in sides:
             note(f"{side}: day {run} of {runs}")
-            days[side].append(day(SIDES[side]()))
+            days[side].append(day(SIDES[side]()) | full_swarm.measure(SIDES[side]()))
     return {side: {row: statistics.median(one[row] for one in of) for row in of[0]} for side, of in days.items()}
 
 

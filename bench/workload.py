@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from flota.lab import Lab
+
 IMAGE = "bench:1"
 MANAGERS = 3
 # Seconds before a call is retried, in case the leader has died.
@@ -46,6 +48,10 @@ class Swarm(Protocol):
     # How often containers are started and removed in one run of the workload. The rows are the medians.
     rounds: int
 
+    @property
+    def lab(self) -> Lab: ...
+    # The address of Docker's API on the first machine.
+    def docker_host(self) -> str: ...
     def up(self, machines: int) -> None: ...
     def init(self) -> None: ...
     def join(self, index: int, manager: bool) -> None: ...
