@@ -206,7 +206,7 @@ def write_pid_file(path: Path, pid: int) -> None:
 
 
 async def until_predecessor_ended(name: str, path: Path) -> None:
-    """Wait for a former daemon's child to exit, and kill it after a timeout."""
+    """Wait for a former daemon's child to exit, and kill it as late as `ChildProcess.end` would."""
     pid, started = read_pid_file(path)
     try:
         handle = os.pidfd_open(pid) if pid else -1
@@ -217,7 +217,7 @@ async def until_predecessor_ended(name: str, path: Path) -> None:
     try:
         if _start_time(pid) == started:
             _log.info("waiting for an earlier daemon's child process to end", child=name, pid=pid)
-            if not await asyncio.to_thread(_ended, handle, _TIMEOUT):
+            if not await asyncio.to_thread(_ended, handle, 2 * _TIMEOUT):
                 _log.warning("killing an earlier daemon's child process, which does not end", child=name, pid=pid)
                 signal.pidfd_send_signal(handle, signal.SIGKILL)
                 await asyncio.to_thread(_ended, handle, _TIMEOUT)

@@ -9,8 +9,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-# Seconds. The daemon kills a worker that has not stopped after 16.
-_START_TIMEOUT = 10.0
+from flota.base.deadlines import STANDBY_DNS_TIMEOUT
 
 
 class StandbyLauncher:
@@ -41,6 +40,6 @@ class StandbyLauncher:
             flags.write(b"--wait\n")
             loop.add_reader(output, ready.set)
             try:
-                await asyncio.wait_for(ready.wait(), _START_TIMEOUT)
+                await asyncio.wait_for(ready.wait(), STANDBY_DNS_TIMEOUT)
             finally:
                 loop.remove_reader(output)
