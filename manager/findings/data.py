@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from posixpath import normpath
 
 from flota.manager.findings.change import Change
-from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.store import ReadTables
 from flota.manager.volumes import forecast, lineages
 from flota.specs.constraints import placement_selects
@@ -93,7 +92,8 @@ async def of_tasks(tables: ReadTables, change: Change) -> list[Finding]:
     before, after = change
     if before is None or after is None or after.spec.task.placement == before.spec.task.placement:
         return []
-    if not written_storage(after.spec) or not any(eligible_nodes(after.spec, tables.nodes, tables)):
+    # The task moves as soon as a selected node can take it, so a taken port or an affinity must not hide the loss.
+    if not written_storage(after.spec) or not any(placement_selects(after.spec, node) for node in tables.nodes):
         return []
     findings = []
     for task in tables.tasks.by("service", before.id):
