@@ -253,7 +253,10 @@ class ImageReferences:
         index = self._index.catalogue.index
         if self.raise_checkpoint is None or not checkpoints.forgotten(index, 0):
             return set()
-        return checkpoints.forgotten(index, await self.raise_checkpoint(0) or 0)
+        stored = await self.raise_checkpoint(0) or 0
+        # During the call, `record_needs` may have raised the counter, and images may have arrived that services need.
+        current = self._index.catalogue.index
+        return checkpoints.forgotten(current, stored) | (current.images.keys() - index.images.keys())
 
     async def prune_steps(self) -> int:
         """Remove all cached build steps, and return the bytes freed. Raises OSError."""

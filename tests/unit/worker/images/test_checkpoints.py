@@ -76,3 +76,16 @@ async def test_a_restarted_worker_keeps_a_forgotten_image(images, tmp_path):
         assert not await collect_on_full_disk(restarted)
     finally:
         await restarted.stop()
+
+
+async def test_a_forgotten_image_stays_if_the_counter_rises_during_a_collection(images):
+    await Managers(images).deploy("1")
+    restored = Managers(images)
+
+    async def answer_after_a_deploy(at_least):
+        images.ask_for_needs(restored._needs, raise_checkpoint=restored._raise)
+        await restored.deploy("2")
+        return await restored._raise(at_least)
+
+    images.ask_for_needs(restored._needs, raise_checkpoint=answer_after_a_deploy)
+    assert not await collect_on_full_disk(images)
