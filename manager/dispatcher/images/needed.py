@@ -7,16 +7,20 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from flota.base.message_cache import MessageCache
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import NotFound
 from flota.specs.services.task_images import images_of
 from flota.stacks import records
 from flota.v1.image_references import ImageReference
+from flota.v1.objects_pb2 import Config, Service, ServiceHistory
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.stack_pb2 import StoredRevision
 from flota.v1.stack_records import RECORD
 
 # An image id or a prefix of one.
 _ID = re.compile(r"(?:sha256:)?([0-9a-f]{1,64})")
+_Source = Service | ServiceHistory | Config | StoredRevision
 
 
 class Use(NamedTuple):
@@ -26,31 +30,36 @@ class Use(NamedTuple):
     constraints: tuple[str, ...]
 
 
+class _Needs(NamedTuple):
+    """The images of one stored object. `references` are their ids, digests and full names."""
+
+    uses: tuple[Use, ...]
+    references: tuple[str, ...]
+    id_prefixes: tuple[str, ...]
+
+
 class NeededImages:
     """Finds the needed images in the store."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        # A cache of the images in each packed stack revision, from the last call.
-        self._unpacked: dict[bytes, frozenset[Use]] = {}
+        # Each node may ask once a minute.
+        self._cache = MessageCache(_needs_of)
 
     async def uses(self) -> set[Use]:
         """All needed images."""
-        store = self._store
-        specs = [spec for service in store.services for spec in (service.spec, service.previous_spec)]
-        specs += [revision.spec for history in store.histories for revision in history.revisions]
-        packed = [one.spec.data for one in store.configs if one.spec.annotations.labels.get(RECORD) == records.REVISION]
-        packed += [one.content for one in store.stack_revisions]
-        # Stored messages never change, so a thread may read them.
-        return await asyncio.to_thread(self._uses, specs, packed)
+        return await asyncio.to_thread(_uses, await self._needs())
 
     async def among(self, references: Sequence[str]) -> list[str]:
         """Return the ids, digests and full names in `references` that are needed."""
-        return await asyncio.to_thread(_among, references, await self.uses())
+        return await asyncio.to_thread(_among, references, await self._needs())
 
-    def _uses(self, specs: list[ServiceSpec], packed: list[bytes]) -> set[Use]:
-        self._unpacked = unpacked = {data: self._unpacked.get(data) or _of_revision(data) for data in packed}
-        return set(_images(specs)).union(*unpacked.values())
+    async def _needs(self) -> list[_Needs]:
+        store = self._store
+        sources: list[_Source] = [*store.services, *store.histories, *store.stack_revisions]
+        sources += [one for one in store.configs if one.spec.annotations.labels.get(RECORD) == records.REVISION]
+        # Stored messages never change, so a thread may read them.
+        return await asyncio.to_thread(self._cache.values, sources)
 
 
 def raise_checkpoint(tx: Transaction, node_id: str, at_least: int) -> int:
@@ -64,21 +73,36 @@ def raise_checkpoint(tx: Transaction, node_id: str, at_least: int) -> int:
     return node.image_checkpoint
 
 
-def _among(references: Sequence[str], uses: Iterable[Use]) -> list[str]:
-    names, ids = set(), []
+def _uses(all_needs: list[_Needs]) -> set[Use]:
+    return {use for needs in all_needs for use in needs.uses}
+
+
+def _among(references: Sequence[str], all_needs: list[_Needs]) -> list[str]:
+    needed = {reference for needs in all_needs for reference in needs.references}
+    prefixes = tuple({prefix for needs in all_needs for prefix in needs.id_prefixes})
+    return [reference for reference in references if reference in needed or reference.startswith(prefixes)]
+
+
+def _needs_of(source: _Source) -> _Needs:
+    uses = set(_images(_specs(source)))
+    references: list[str] = []
+    prefixes: list[str] = []
     for image in {use.image for use in uses}:
         if found := _ID.fullmatch(image):
-            ids.append(f"sha256:{found[1]}")
+            (references if len(found[1]) == 64 else prefixes).append(f"sha256:{found[1]}")
         with suppress(ValueError):
             name = ImageReference.parse(image).tagged()
-            names.add(name.digest or str(name))
-    beginnings = tuple(ids)
-    return [one for one in references if one in names or one.startswith(beginnings)]
+            references.append(name.digest or str(name))
+    return _Needs(tuple(uses), tuple(references), tuple(prefixes))
 
 
-def _of_revision(data: bytes) -> frozenset[Use]:
-    revision = records.unpack(data)
-    return frozenset(_images(revision.services if revision is not None else ()))
+def _specs(source: _Source) -> Iterable[ServiceSpec]:
+    if isinstance(source, Service):
+        return source.spec, source.previous_spec
+    if isinstance(source, ServiceHistory):
+        return [revision.spec for revision in source.revisions]
+    unpacked = records.unpack(source.spec.data if isinstance(source, Config) else source.content)
+    return unpacked.services if unpacked is not None else ()
 
 
 def _images(specs: Iterable[ServiceSpec]) -> Iterator[Use]:
