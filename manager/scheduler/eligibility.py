@@ -12,7 +12,7 @@ from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import FILTERS
 from flota.manager.scheduler.nodes import NodeSet
 from flota.manager.store import ReadTables
-from flota.specs.constraints import affinities_of
+from flota.specs.constraints import affinities_of, node_fits
 from flota.specs.rollout.lifecycle import is_in_service
 from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import creation_order
@@ -46,6 +46,9 @@ def eligible_nodes(spec: ServiceSpec, nodes: Iterable[Node], tables: ReadTables)
     task = next_task(Service(id=stored.id if stored is not None else "", spec=spec))
     demand = _demand(task, tables)
     for node in nodes:
+        # A shortcut: a pinned service excludes almost every node, and preparing all filters costs far more.
+        if not node_fits(demand.constraints, node):
+            continue
         if not _refusal(demand, node, tables, lambda other: other.service_id == task.service_id):
             yield node
 

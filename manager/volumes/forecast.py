@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from itertools import islice
 
 from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.store import ReadTables
@@ -157,7 +158,7 @@ def separate_folders(spec: ServiceSpec, changes: Changes, tables: ReadTables) ->
         for one in mounts
         if not one.read_only and not nodes_with_files(one.source, tables)
     }
-    if new and len(list(eligible_nodes(spec, tables.nodes, tables))) > 1:
+    if new and any(islice(eligible_nodes(spec, tables.nodes, tables), 1, None)):
         yield Finding(
             f"replicas on different nodes do not share {', '.join(sorted(new))}",
             remedy="constrain the service to one node, or use shared storage",
