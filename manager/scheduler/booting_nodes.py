@@ -16,7 +16,7 @@ MAX_WAIT = 180.0
 
 
 class BootingNodes:
-    """Pass every stored node to `note`."""
+    """Pass every stored node to `note`, in the order of their boots."""
 
     def __init__(self, nodes: NodeSet) -> None:
         self._nodes = nodes

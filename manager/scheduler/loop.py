@@ -99,7 +99,7 @@ class Scheduler(WatchLoop):
     def _begin(self) -> Iterator[None]:
         self._forget_all()
         yield from self._view.read(self._tables, ())
-        for node in self._tables.nodes:
+        for node in (yield from sorted_in_steps(self._tables.nodes, lambda node: node.status.booted_at.seconds)):
             self._booting.note(node)
             yield
         for service in self._tables.services:

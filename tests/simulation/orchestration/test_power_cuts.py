@@ -68,6 +68,20 @@ async def test_a_machine_that_keeps_booting_delays_no_task_for_ever(world, monke
     assert len(world.programs(service_id)) == 3
 
 
+@story(5)
+async def test_a_new_leader_does_not_extend_the_wait(world, monkeypatch):
+    monkeypatch.setattr(booting_nodes, "MAX_WAIT", 20.0)
+    service_id = await world.deploy(world.spec("web", 5))
+    await cut_power(world)
+    await asyncio.sleep(200)
+    await boot_in_turn(world.machines[3:1:-1], 9)
+    await boot_in_turn([world.machines[1]], 1)
+    world.stop_leader()
+    world.start_leader()
+    await asyncio.sleep(6)
+    assert len(world.programs(service_id)) == 5
+
+
 @story(4)
 async def test_a_boot_does_not_delay_the_failover_of_a_node_that_failed_alone(world):
     service_id = await world.deploy(world.spec("web", 4))
