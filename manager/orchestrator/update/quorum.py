@@ -28,6 +28,17 @@ def may_seek_peers(task: Task, slots: Iterable[Slot], plan: UpdatePlan, world: W
     return may_need_peers and decision.has_passed(launched_at(task) + plan.delay, world)
 
 
+def may_join(slot: Slot, seekers: Iterable[Task], plan: UpdatePlan, world: World, decision: Decision) -> bool:
+    """Whether a slot that is down may get the version of the tasks that seek peers.
+
+    A slot that has not crashed may only be slow to start, so it is kept from a version that crashes within the monitor
+    time. A task that waits for ports counts as running in Docker Swarm, which would go on too.
+    """
+    if any(classify(task) is Phase.FAILED for task in slot.tasks[-2:]):
+        return True
+    return any(awaits_ports(task) or decision.has_passed(launched_at(task) + plan.trial, world) for task in seekers)
+
+
 def is_down(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
     """Whether the slot answers no client, and is not about to."""
     if any(is_up(task) or (is_last_resort(task) and has_open_target(task)) for task in slot.live):

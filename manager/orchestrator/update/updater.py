@@ -240,7 +240,9 @@ class _Step:
 
     def _begins(self, slot: Slot, reserved: set[Key]) -> bool:
         """Take a turn for the slot, if one is free."""
-        is_needed = self.seeking_peers and quorum.is_down(self.service, slot, self.world, self.decision)
+        seekers = (verdict.task for key, verdict in self.verdicts.items() if key in self.seeking_peers)
+        is_down = self.seeking_peers and quorum.is_down(self.service, slot, self.world, self.decision)
+        is_needed = is_down and quorum.may_join(slot, seekers, self.plan, self.world, self.decision)
         if self._is_held() or not self.budget.acquire(slot, reserved - self.seeking_peers if is_needed else reserved):
             return False
         reserved.add(slot.key)

@@ -92,6 +92,11 @@ def test_the_remedies_that_no_random_history_reaches_succeed(flags, script):
     assert [command.status for command in record.commands if command.is_remedy] == [0], record.timeline()
 
 
+def test_a_version_that_crashes_spares_the_replicas_that_are_still_starting():
+    record = play(parse("create very-slow --replicas=3 --health --publish &; sleep 3; update crashes; sleep 20"))
+    assert [run.image for run in record.runs if run.answers(record.end)].count("very-slow:1") == 2, record.timeline()
+
+
 def test_the_printed_remedy_ends_a_drain_that_waits_for_a_job():
     record = play(parse("create quick --unusual; job; drain n1 &; sleep 1; remedy kill; sleep 3"))
     assert not record.during(record.end, record.end, "drain"), record.timeline()

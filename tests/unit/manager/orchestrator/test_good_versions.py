@@ -35,12 +35,14 @@ def test_a_late_crash_counts_unless_the_old_version_crashed_too():
 
 
 def test_a_fix_reaches_the_slots_that_are_down():
-    table = """
+    crashed = "old,failed,unwanted,status.applied_at.seconds:700"
+    table = f"""
         web=updating,two task=old,waiting task2=slot2,waiting                      | create new
         web=updating,two task=old task2=slot2,waiting                              |
         web=updating,two task=old,waiting,http,routed_ports:80 task2=slot2,waiting |
         web=updating,two task=old,starting task2=slot2,starting,pid                | create new
-        web=updating,two task=old,starting task2=slot2,starting,pid,young          | create new
+        web=updating,two task=old,starting task2=slot2,starting,pid,young          |
+        web=updating,two task={crashed} task2=slot2,starting,pid,young task3=old,starting | create new
         web=updating,three task=old,starting task2=slot2,starting,pid task3=slot:3,old |
         web=updating,two task=old,failed,unwanted task2=slot2,waiting task3=old,waiting |
     """
