@@ -9,6 +9,7 @@ import os
 import select
 import signal
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +19,7 @@ import structlog
 
 from flota.base import memory_budgets
 from flota.base.background import cancel
+from flota.base.deadlines import allowing_for
 from flota.base.own_memory import ARENAS, TRIM_THRESHOLD
 from flota.rpc.errors import FailedPrecondition
 
@@ -85,6 +87,8 @@ class ChildProcess:
         # The reason from the child's "failed" message.
         self.failure = ""
         self._failed = asyncio.Event()
+        # Seconds. A child that was slow to become ready gets more time to stop.
+        self._startup_time = 0.0
         self._listening = asyncio.create_task(self._listen(), name=f"output of the {name}")
 
     @classmethod
@@ -118,11 +122,13 @@ class ChildProcess:
         """Send a configuration line, and wait until the child is ready. Raises ChildFailed."""
         stdin = self._process.stdin
         assert stdin is not None
+        began = time.monotonic()
         with suppress(BrokenPipeError, ConnectionResetError):
             stdin.write(line + b"\n")
             await stdin.drain()
         answer = await self._answers.get()
         if answer == "ready":
+            self._startup_time = self._startup_time or time.monotonic() - began
             return
         if answer:
             raise ChildFailed(answer.removeprefix("failed "))
@@ -178,9 +184,10 @@ class ChildProcess:
         stdin = self._process.stdin
         assert stdin is not None
         stdin.close()
-        for number in (signal.SIGTERM, signal.SIGKILL):
+        timeouts = {signal.SIGTERM: _TIMEOUT, signal.SIGKILL: allowing_for(_TIMEOUT, self._startup_time)}
+        for number, timeout in timeouts.items():
             with suppress(TimeoutError):
-                async with asyncio.timeout(_TIMEOUT):
+                async with asyncio.timeout(timeout):
                     await self._process.wait()
                 break
             _log.warning("a child process does not end", child=self.name, sending=number.name)
@@ -206,7 +213,7 @@ def write_pid_file(path: Path, pid: int) -> None:
 
 
 async def until_predecessor_ended(name: str, path: Path) -> None:
-    """Wait for a former daemon's child to exit, and kill it as late as `ChildProcess.end` would."""
+    """Wait for a former daemon's child to exit, and kill it after both timeouts of `ChildProcess.end`."""
     pid, started = read_pid_file(path)
     try:
         handle = os.pidfd_open(pid) if pid else -1

@@ -6,16 +6,19 @@ Until then only a shell waits, on a pipe that closes with the worker.
 import asyncio
 import subprocess
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
-from flota.base.deadlines import STANDBY_DNS_TIMEOUT
+from flota.base.deadlines import STANDBY_DNS_TIMEOUT, allowing_for
 
 
 class StandbyLauncher:
     """One instance per worker. Raises OSError."""
 
     def __init__(self, run_directory: Path) -> None:
+        # The server's start is mostly imports, like that of this process so far.
+        self._timeout = allowing_for(STANDBY_DNS_TIMEOUT, time.process_time())
         program = [sys.executable, "-P", "-m", "flota.overlay.dns_standby", str(run_directory)]
         self._shell = subprocess.Popen(
             ["/bin/sh", "-c", 'read -r flag; exec "$@" $flag', "sh", *program],
@@ -40,6 +43,6 @@ class StandbyLauncher:
             flags.write(b"--wait\n")
             loop.add_reader(output, ready.set)
             try:
-                await asyncio.wait_for(ready.wait(), STANDBY_DNS_TIMEOUT)
+                await asyncio.wait_for(ready.wait(), self._timeout)
             finally:
                 loop.remove_reader(output)

@@ -20,7 +20,7 @@ from flota.overlay.tasks import egress, interfaces
 from flota.v1.task_states import is_canary, is_replica
 
 # In seconds. The timeout is TimeoutStopSec of flota.service.
-_POLL_INTERVAL, _STOP_TIMEOUT = 0.2, 30.0
+_POLL_INTERVAL, _STOP_TIMEOUT = 0.2, 90.0
 # A worker binds the ports of all tasks together, so it is enough to poll a few.
 _SAMPLE_SIZE = 4
 
