@@ -193,7 +193,7 @@ class AttachedTasks:
         unserved = {task_id: result for task_id, result in reopened.items() if isinstance(result, Sockets)}
         for task_id in list(unserved):
             if self.dns.has_saved_names(egress.without(keep[task_id])):
-                self.dns.start(keep[task_id], unserved.pop(task_id))
+                self.dns.resume(keep[task_id], unserved.pop(task_id))
         if self.segments.linger:
             await self.kernel.call(self.segments.make_ready)
         await self.publisher.adopt(await self.kernel.call(self.segments.uplinks))
@@ -210,7 +210,7 @@ class AttachedTasks:
             except (OverlayError, OSError) as error:
                 _report_not_restored(task_id, error)
         for task_id, listening in unserved.items():
-            self.dns.start(keep[task_id], listening)
+            self.dns.resume(keep[task_id], listening)
         self.reconciler.touch(self.wanted.in_use())
 
     def expect_tasks(self) -> None:

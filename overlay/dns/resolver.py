@@ -99,17 +99,24 @@ class Resolver:
             and any(_record(address.partition("/")[0]) in self._answered_at for address in peer.addresses)
         ]
 
-    @contextmanager
-    def with_own_name(self, task: Task, *, is_checked: bool) -> Iterator[None]:
-        """During the block, resolve the task's service name to the task's own address if needed, as Compose does.
+    def add_own_name(self, task: Task, *, is_checked: bool) -> None:
+        """Resolve the task's service name to the task's own address if needed, as Compose does.
 
         A service's only replica may bind to that name. A health check may connect to the name before the task is ready.
         """
         self._replicas[task.id] = task, is_checked
+
+    def remove_own_name(self, task_id: str) -> None:
+        self._replicas.pop(task_id, None)
+
+    @contextmanager
+    def with_own_name(self, task: Task, *, is_checked: bool) -> Iterator[None]:
+        """Like `add_own_name`, during the block."""
+        self.add_own_name(task, is_checked=is_checked)
         try:
             yield
         finally:
-            self._replicas.pop(task.id, None)
+            self.remove_own_name(task.id)
 
     @contextmanager
     def with_starting_tasks(self, task_id: str) -> Iterator[None]:

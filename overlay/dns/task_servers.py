@@ -15,6 +15,7 @@ from flota.overlay.dns.upstream import HostConfiguration, Open, Upstream, make_s
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import is_canary, is_replica
 
 
 class TaskServers:
@@ -53,6 +54,12 @@ class TaskServers:
         if self.resolver.model.complete:
             self._saved.save(self.resolver.model, changes, complete)
 
+    def resume(self, task: Task, sockets: Sockets) -> None:
+        """Like `start`, for a task of an earlier worker. Its own name resolves as before, from the first query on."""
+        if is_replica(task) or is_canary(task):
+            self.resolver.add_own_name(task, is_checked=False)
+        self.start(task, sockets)
+
     def start(self, task: Task, sockets: Sockets) -> None:
         """Answer the task's queries on these sockets."""
         # The server must not forward queries to itself.
@@ -71,6 +78,7 @@ class TaskServers:
 
     async def stop(self, task_id: str) -> None:
         """Close a task's server, if it has one."""
+        self.resolver.remove_own_name(task_id)
         if (server := self._servers.pop(task_id, None)) is not None:
             await server.close()
 

@@ -17,7 +17,6 @@ from flota.overlay.dns_standby.task_sockets import open_in_tasks
 from flota.overlay.errors import KernelRefused
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.tasks import egress, interfaces
-from flota.v1.task_states import is_canary, is_replica
 
 # In seconds. The timeout is TimeoutStopSec of flota.service.
 _POLL_INTERVAL, _STOP_TIMEOUT = 0.2, 90.0
@@ -54,12 +53,10 @@ async def _answer(
         namespace = task_namespace(run_directory, task.id)
         listening = opened.get(namespace)
         if listening and servers.has_saved_names(task):
-            if is_replica(task) or is_canary(task):
-                stack.enter_context(servers.resolver.with_own_name(task, is_checked=False))
             # On a kernel without nft_tproxy, TCP clients wait for the next worker.
             with suppress(KernelRefused, OSError):
                 listening = replace(listening, stream=await threads.inside(namespace, sockets.open_standby_listener))
-            servers.start(task, listening)
+            servers.resume(task, listening)
     # Serve at least once: the queued queries have not reached a worker that started meanwhile.
     while True:
         await asyncio.sleep(_POLL_INTERVAL)

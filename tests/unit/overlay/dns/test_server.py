@@ -102,3 +102,20 @@ def test_a_local_network_that_an_older_release_did_not_save_has_no_saved_names(t
     servers.follow([AssignmentChange(network={"id": "bridge", "local": True})], complete=False)
     assert servers.has_saved_names(Task(networks=[{"network_id": "n1"}]))
     assert not servers.has_saved_names(Task(networks=[{"network_id": "n1"}, {"network_id": "bridge"}]))
+
+
+async def test_a_single_replica_resolves_itself_as_soon_as_its_server_is_resumed(tmp_path):
+    model = a_model(("n1", "db", "10.0.1.7/24"))
+    web = {"network_id": "n1", "service_id": "web", "service_name": "web", "virtual_ip": "10.0.1.99/24"}
+    model.apply([AssignmentChange(service=web | {"single_replica": True})], complete=False)
+    SavedNames(tmp_path).save(model, [], complete=True)
+    servers = TaskServers(tmp_path, Model(), None, HostConfiguration(Path("/dev/null")))
+    task = Task(id="t1", service_id="web", slot=1, networks=[{"network_id": "n1", "addresses": ["10.0.1.1/24"]}])
+    datagram, client = (socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) for _ in range(2))
+    datagram.bind(("127.0.0.1", 0))
+    with client:
+        client.sendto(DNSRecord.question("web").pack(), datagram.getsockname())
+        servers.resume(task, Sockets(datagram, None, has_uplink=True))
+        answer = DNSRecord.parse(await asyncio.get_running_loop().sock_recv(client, 4096))
+    await servers.stop_all()
+    assert [str(record.rdata) for record in answer.rr] == ["10.0.1.1"]
