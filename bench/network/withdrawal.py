@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 from flota.lab import Lab, LabNode
 from flota.v1.control_pb2 import GetTaskRequest
@@ -136,12 +137,8 @@ def rounds(swarm: LabSwarm, polling: list[Watcher], count: int) -> Iterator[dict
         running = [task for task in swarm.tasks("web") if task.status.state == TASK_STATE_RUNNING]
         assert len(running) == REPLICAS
         for task in running:
-            task_addresses = addresses_of(task)
-            wait_until(
-                lambda task_addresses=task_addresses: all(one.leads_to(task_addresses) for one in polling),
-                "all lead to all tasks",
-                60,
-            )  # type: ignore[misc]
+            for poller in polling:
+                wait_until(partial(poller.leads_to, addresses_of(task)), "all lead to all tasks", 60)
         victim = running[number % REPLICAS]
         gone = addresses_of(victim)
         m1.flota("task", "kill", "-s", "KILL", victim.id)
