@@ -163,8 +163,8 @@ class AttachedTasks:
             self.publisher.release_ports(task_id)
             conditions.clear(Code.NETWORK_NOT_APPLIED, _restoring(task_id))
             await self.proxies.remove(task_id)
+            await self.dns.stop(task_id)
             if task is not None:
-                await self.dns.stop(task_id)
                 await self._drain(task_id)
             await self.kernel.call(self.segments.detach, task_id)
             if task is not None and (task.endpoint.ports or self.publisher.flows.may_lead_to(task)):

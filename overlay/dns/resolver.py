@@ -111,12 +111,10 @@ class Resolver:
 
     @contextmanager
     def with_own_name(self, task: Task, *, is_checked: bool) -> Iterator[None]:
-        """Like `add_own_name`, during the block."""
+        """Like `add_own_name`, until the block completes. A stopping worker cancels it, and must answer as before."""
         self.add_own_name(task, is_checked=is_checked)
-        try:
-            yield
-        finally:
-            self.remove_own_name(task.id)
+        yield
+        self.remove_own_name(task.id)
 
     @contextmanager
     def with_starting_tasks(self, task_id: str) -> Iterator[None]:

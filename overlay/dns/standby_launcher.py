@@ -17,7 +17,7 @@ class StandbyLauncher:
     """One instance per worker. Raises OSError."""
 
     def __init__(self, run_directory: Path) -> None:
-        # The server's start is mostly imports, like that of this process so far.
+        # The CPU time of the worker's own start shows how slow the machine is.
         self._timeout = allowing_for(STANDBY_DNS_TIMEOUT, time.process_time())
         program = [sys.executable, "-P", "-m", "flota.overlay.dns_standby", str(run_directory)]
         self._shell = subprocess.Popen(

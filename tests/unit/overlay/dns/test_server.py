@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
 
@@ -104,7 +104,8 @@ def test_a_local_network_that_an_older_release_did_not_save_has_no_saved_names(t
     assert not servers.has_saved_names(Task(networks=[{"network_id": "n1"}, {"network_id": "bridge"}]))
 
 
-async def test_a_single_replica_resolves_itself_as_soon_as_its_server_is_resumed(tmp_path):
+@pytest.mark.parametrize("worker_stops", [False, True])
+async def test_a_single_replica_resolves_itself_while_it_has_no_controller(tmp_path, worker_stops):
     model = a_model(("n1", "db", "10.0.1.7/24"))
     web = {"network_id": "n1", "service_id": "web", "service_name": "web", "virtual_ip": "10.0.1.99/24"}
     model.apply([AssignmentChange(service=web | {"single_replica": True})], complete=False)
@@ -116,6 +117,9 @@ async def test_a_single_replica_resolves_itself_as_soon_as_its_server_is_resumed
     with client:
         client.sendto(DNSRecord.question("web").pack(), datagram.getsockname())
         servers.resume(task, Sockets(datagram, None, has_uplink=True))
+        if worker_stops:
+            with suppress(asyncio.CancelledError), servers.resolver.with_own_name(task, is_checked=False):
+                raise asyncio.CancelledError
         answer = DNSRecord.parse(await asyncio.get_running_loop().sock_recv(client, 4096))
     await servers.stop_all()
     assert [str(record.rdata) for record in answer.rr] == ["10.0.1.1"]
