@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from flota.worker.images.registry.fetching import Note
 
 Holder = GetImageHoldersResponse.Holder
+# Seconds. A client waits ten for a name to be resolved.
+_RECONNECT_TIMEOUT, _RECONNECT_POLL_INTERVAL = 6.0, 0.2
 # Calls to the leader. They raise FlotaError.
 Find = Callable[[GetImageHoldersRequest], Awaitable[GetImageHoldersResponse]]
 Claim = Callable[[ClaimLayerRequest], Awaitable[ClaimLayerResponse]]
@@ -77,6 +79,16 @@ class OtherNodes:
             )
         except FlotaError:
             return None
+
+    async def find_after_reconnect(self, reference: str) -> GetImageHoldersResponse | None:
+        """Like `find`, but waits briefly for this node's session, as after a restart or a failover."""
+        with suppress(FlotaError, TimeoutError):
+            async with asyncio.timeout(_RECONNECT_TIMEOUT):
+                while True:
+                    with suppress(Unavailable):
+                        return await self._find(GetImageHoldersRequest(reference=reference))
+                    await asyncio.sleep(_RECONNECT_POLL_INTERVAL)
+        return None
 
     async def claim(self, request: ClaimLayerRequest) -> Sequence[Holder]:
         """Return the nodes to fetch a layer from; empty if no manager responds, or only one of an older release."""

@@ -181,7 +181,22 @@ async def test_a_node_refuses_transfers_when_busy_and_refuses_unauthorized_peers
             await NodeImagesStub(channel).GetHeldImage(serving.GetHeldImageRequest(id=APP.id))
 
 
-async def test_without_managers_only_the_nodes_own_images_and_registries_are_used(cluster: ImageNodes) -> None:
+async def test_a_loaded_image_is_pinned_although_its_node_is_still_reconnecting(cluster: ImageNodes) -> None:
+    store = await cluster.node("n2", "127.0.0.12")
+    await store.load(parts(docker_save([(APP, ["app:latest"])])))
+    errors = [Unavailable("there is no session yet")] * 2
+
+    async def find(request: object) -> GetImageHoldersResponse:
+        if errors:
+            raise errors.pop()
+        return GetImageHoldersResponse()
+
+    store.nodes = OtherNodes(cluster.identity("n2"), find, find)
+    assert (await store.resolve("app")).digest == APP.id
+
+
+async def test_without_managers_only_the_nodes_own_images_and_registries_are_used(cluster, monkeypatch) -> None:
+    monkeypatch.setattr(fetching, "_RECONNECT_TIMEOUT", 0.01)
     two = await cluster.node("n2", "127.0.0.12")
 
     async def nobody(request: object) -> GetImageHoldersResponse:
