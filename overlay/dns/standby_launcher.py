@@ -12,13 +12,15 @@ from pathlib import Path
 
 from flota.base.deadlines import STANDBY_DNS_TIMEOUT, allowing_for
 
+_IMPORTED_AT = time.monotonic()
+
 
 class StandbyLauncher:
     """One instance per worker. Raises OSError."""
 
     def __init__(self, run_directory: Path) -> None:
-        # The CPU time of the worker's own start shows how slow the machine is.
-        self._timeout = allowing_for(STANDBY_DNS_TIMEOUT, time.process_time())
+        # The duration of the worker's own start shows how slow the machine is.
+        self._timeout = allowing_for(STANDBY_DNS_TIMEOUT, time.monotonic() - _IMPORTED_AT)
         program = [sys.executable, "-P", "-m", "flota.overlay.dns_standby", str(run_directory)]
         self._shell = subprocess.Popen(
             ["/bin/sh", "-c", 'read -r flag; exec "$@" $flag', "sh", *program],
