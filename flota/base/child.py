@@ -18,6 +18,11 @@ def ready() -> None:
     _write("ready")
 
 
+def extend_stop() -> None:
+    """Tell the daemon that this process is stopping slowly, and does not hang."""
+    _write("stopping")
+
+
 def failed(reason: str) -> int:
     """Tell the daemon why this process cannot serve, and return the exit status."""
     _write(f"failed {' '.join(reason.split())}")

@@ -98,8 +98,10 @@ REPORT_TIMEOUT = MAX_DELAY
 # The base and the longest time for announcing a restart. The daemon kills a stopping worker soon afterwards.
 ANNOUNCE_TIMEOUT = 3.0
 MAX_ANNOUNCE_TIMEOUT = 6.0
-# Before it announces the restart, a stopping worker waits this base time for the standby DNS server.
-STANDBY_DNS_TIMEOUT = 10.0
+# Before it announces the restart, a stopping worker waits this long for the standby DNS server. It then asks its daemon
+# for an extension, and waits for that time too.
+STANDBY_DNS_TIMEOUT = 3.0
+STOP_EXTENSION = 60.0
 
 
 # Between nodes.

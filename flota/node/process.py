@@ -9,7 +9,6 @@ import os
 import select
 import signal
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -19,7 +18,7 @@ import structlog
 
 from flota.base import memory_budgets
 from flota.base.background import cancel
-from flota.base.deadlines import allowing_for
+from flota.base.deadlines import STOP_EXTENSION
 from flota.base.own_memory import ARENAS, TRIM_THRESHOLD
 from flota.rpc.errors import FailedPrecondition
 
@@ -87,8 +86,7 @@ class ChildProcess:
         # The reason from the child's "failed" message.
         self.failure = ""
         self._failed = asyncio.Event()
-        # Seconds. A child that was slow to become ready gets more time to stop.
-        self._startup_time = 0.0
+        self._stop_extension = 0.0
         self._listening = asyncio.create_task(self._listen(), name=f"output of the {name}")
 
     @classmethod
@@ -122,13 +120,11 @@ class ChildProcess:
         """Send a configuration line, and wait until the child is ready. Raises ChildFailed."""
         stdin = self._process.stdin
         assert stdin is not None
-        began = time.monotonic()
         with suppress(BrokenPipeError, ConnectionResetError):
             stdin.write(line + b"\n")
             await stdin.drain()
         answer = await self._answers.get()
         if answer == "ready":
-            self._startup_time = self._startup_time or time.monotonic() - began
             return
         if answer:
             raise ChildFailed(answer.removeprefix("failed "))
@@ -152,6 +148,8 @@ class ChildProcess:
                 self._failed.set()
             if word == "ready" or word.startswith("failed "):
                 self._answers.put_nowait(word)
+            elif word == "stopping":
+                self._stop_extension = STOP_EXTENSION
             elif word:
                 _log.info("output of a child process", child=self.name, word=word)
         self._answers.put_nowait("")
@@ -184,17 +182,23 @@ class ChildProcess:
         stdin = self._process.stdin
         assert stdin is not None
         stdin.close()
-        timeouts = {signal.SIGTERM: _TIMEOUT, signal.SIGKILL: allowing_for(_TIMEOUT, self._startup_time)}
-        for number, timeout in timeouts.items():
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout):
-                    await self._process.wait()
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            if await self._ends_within(_TIMEOUT):
+                break
+            if number == signal.SIGKILL and await self._ends_within(self._stop_extension):
                 break
             _log.warning("a child process does not end", child=self.name, sending=number.name)
             with suppress(ProcessLookupError):
                 self._process.send_signal(number)
         await self._process.wait()
         await cancel(self._listening)
+
+    async def _ends_within(self, seconds: float) -> bool:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._process.wait()
+            return True
+        return False
 
 
 def _exit_reason(status: int) -> str:

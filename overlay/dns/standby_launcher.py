@@ -6,21 +6,17 @@ Until then only a shell waits, on a pipe that closes with the worker.
 import asyncio
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
-from flota.base.deadlines import STANDBY_DNS_TIMEOUT, allowing_for
-
-_IMPORTED_AT = time.monotonic()
+from flota.base import child
+from flota.base.deadlines import STANDBY_DNS_TIMEOUT, STOP_EXTENSION
 
 
 class StandbyLauncher:
     """One instance per worker. Raises OSError."""
 
     def __init__(self, run_directory: Path) -> None:
-        # The duration of the worker's own start shows how slow the machine is.
-        self._timeout = allowing_for(STANDBY_DNS_TIMEOUT, time.monotonic() - _IMPORTED_AT)
         program = [sys.executable, "-P", "-m", "flota.overlay.dns_standby", str(run_directory)]
         self._shell = subprocess.Popen(
             ["/bin/sh", "-c", 'read -r flag; exec "$@" $flag', "sh", *program],
@@ -45,6 +41,9 @@ class StandbyLauncher:
             flags.write(b"--wait\n")
             loop.add_reader(output, ready.set)
             try:
-                await asyncio.wait_for(ready.wait(), self._timeout)
+                await asyncio.wait_for(ready.wait(), STANDBY_DNS_TIMEOUT)
+            except TimeoutError:
+                child.extend_stop()
+                await asyncio.wait_for(ready.wait(), STOP_EXTENSION)
             finally:
                 loop.remove_reader(output)
