@@ -142,11 +142,10 @@ class PullPolicy:
         if name.digest and (held := await self._resolve_id(name)) is not None:
             return held
         if self._sources.nodes is not None and not name.digest:
-            holders = await self._sources.nodes.find(str(name))
+            nodes = self._sources.nodes
+            # Without an answer, a deploy would drop the ID from an unchanged service, and so replace its tasks.
+            holders = await (nodes.find_after_reconnect(str(name)) if self._own(name) else nodes.find(str(name)))
             mine = self._own(name)
-            if mine and holders is None:
-                # Otherwise a deploy would drop the ID from an unchanged service, and so replace its tasks.
-                holders = await self._sources.nodes.find_after_reconnect(str(name))
             if mine and (holders is None or holders.several_platforms):
                 raise ImageNotFound(f"{reference} was built or loaded by hand: each node has its own")
             if mine and not self._is_copy(mine):

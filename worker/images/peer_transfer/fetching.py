@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 Holder = GetImageHoldersResponse.Holder
 # Seconds. A client waits ten for a name to be resolved.
-_RECONNECT_TIMEOUT, _RECONNECT_POLL_INTERVAL = 6.0, 0.2
+_RECONNECT_TIMEOUT, _RECONNECT_POLL_INTERVAL = 5.0, 0.2
 # Calls to the leader. They raise FlotaError.
 Find = Callable[[GetImageHoldersRequest], Awaitable[GetImageHoldersResponse]]
 Claim = Callable[[ClaimLayerRequest], Awaitable[ClaimLayerResponse]]
