@@ -18,9 +18,9 @@ def ready() -> None:
     _write("ready")
 
 
-def extend_stop() -> None:
-    """Tell the daemon that this process is stopping slowly, and does not hang."""
-    _write("stopping")
+def extend_stop() -> bool:
+    """Tell the daemon that this process is stopping slowly, and does not hang. False if the daemon has exited."""
+    return _write("stopping")
 
 
 def failed(reason: str) -> int:
@@ -55,8 +55,10 @@ def serve_metrics(address: str, stack: AsyncExitStack) -> None:
     stack.callback(Exposition(listener).close)
 
 
-def _write(line: str) -> None:
+def _write(line: str) -> bool:
     # The write fails if the daemon has exited. This process detects that exit from EOF on standard input.
     with suppress(OSError):
         sys.stdout.write(f"{line}\n")
         sys.stdout.flush()
+        return True
+    return False

@@ -100,7 +100,7 @@ ANNOUNCE_TIMEOUT = 3.0
 MAX_ANNOUNCE_TIMEOUT = 6.0
 # Before it announces the restart, a stopping worker waits this long for the standby DNS server. It then asks its daemon
 # for an extension, and waits for that time too.
-STANDBY_DNS_TIMEOUT = 3.0
+STANDBY_DNS_TIMEOUT = 5.0
 STOP_EXTENSION = 60.0
 
 

@@ -43,7 +43,8 @@ class StandbyLauncher:
             try:
                 await asyncio.wait_for(ready.wait(), STANDBY_DNS_TIMEOUT)
             except TimeoutError:
-                child.extend_stop()
-                await asyncio.wait_for(ready.wait(), STOP_EXTENSION)
+                # The successor of a crashed daemon grants no extension, and the announcement matters more.
+                if child.extend_stop():
+                    await asyncio.wait_for(ready.wait(), STOP_EXTENSION)
             finally:
                 loop.remove_reader(output)

@@ -19,7 +19,7 @@ from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.tasks import egress, interfaces
 
 # In seconds. The timeout is TimeoutStopSec of flota.service.
-_POLL_INTERVAL, _STOP_TIMEOUT = 0.2, 90.0
+_POLL_INTERVAL, _STOP_TIMEOUT = 0.2, 120.0
 # A worker binds the ports of all tasks together, so it is enough to poll a few.
 _SAMPLE_SIZE = 4
 

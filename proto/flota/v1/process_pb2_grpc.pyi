@@ -4,7 +4,8 @@ isort:skip_file
 The protocol by which the daemon configures its child processes. A child is started in advance, finishes its imports
 and waits. The daemon then writes the configuration as one line of JSON to its standard input. End of input means
 that the daemon has exited, and the child stops. A child writes the line "ready" to its standard output when it can
-serve. Otherwise it writes "failed " and a one-sentence reason, and exits. Logs go to standard error.
+serve. Otherwise it writes "failed " and a one-sentence reason, and exits. Logs go to standard error. A child that
+needs more time to stop writes "stopping".
 
 A worker keeps reading. Each further line makes it join or leave a cluster without a restart, and it writes "ready"
 again. A worker without an identity removes any tasks that it finds.
