@@ -353,7 +353,8 @@ async def test_a_start_failure_is_recorded_when_the_volume_cannot_move_back(worl
     await asyncio.sleep(60)
     assert disks.last().phase == VolumeMove.PHASE_DONE
     assert disks.last().start_failure
-    assert case in disks.last().error.partition("cannot go back")[2]
+    reason = f"node.id!={home.id}" if case == "constraints" else case
+    assert reason in disks.last().error.partition("cannot go back")[2]
     assert world.store.volume_homes.by("name", "data")[0].node_id == disks.last().target_id != home.id
 
 
