@@ -122,7 +122,8 @@ _TASK = (
         "metrics": "status.container.listening_ports=9100",
         "pid": "status.container.pid=7",
         "image-volume": "status.container.unmounted_volumes='/data'",
-        "excluded": r"status={state:TASK_STATE_PENDING,error:'scheduling\x20constraints'} node_id=''",
+        "excluded": r"status={state:TASK_STATE_PENDING,error:'scheduling\x20constraints\x20not\x20satisfied'} "
+        "node_id=''",
         "too-large": r"status={state:TASK_STATE_PENDING,error:'insufficient\x20resources'} node_id=''",
         "follows": "keeps_affinities=true",
         "earlier": "meta.created_at.seconds=700",
