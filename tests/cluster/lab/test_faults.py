@@ -1,5 +1,6 @@
 """Containers exhaust their limits on a node: its other tasks still respond, and nothing leaks."""
 
+import glob
 import itertools
 import json
 import os
@@ -228,7 +229,9 @@ def traces(lab: Lab, node: LabNode) -> Counter[str]:
     found = [f"mount {line.split()[4]}" for line in Path(f"/proc/{node.pid}/mountinfo").read_text().splitlines()]
     for name in ("tasks", "runtime", "netns", "looked-at"):
         found += [f"file {path}" for path in (node.run_directory / "flota" / name).glob("*")]
-    found += [f"group {path}" for group in groups(lab) for depth in ("*/", "*/*/") for path in group.glob(depth)]
+    # Path.glob fails if a group is removed meanwhile.
+    patterns = [f"{group}/{depth}" for group in groups(lab) for depth in ("*/", "*/*/")]
+    found += [f"group {Path(path)}" for pattern in patterns for path in glob.glob(pattern)]
     shown = node.exec(["sh", "-c", "ip -o link | cut -d: -f2; echo; ps -eo args"]).stdout
     links, _, processes = shown.partition("\n\n")
     found += [f"interface {name}" for name in links.split()]
