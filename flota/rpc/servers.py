@@ -20,6 +20,7 @@ from flota.rpc.auth.callers import Authenticator, Caller, Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import KEEPALIVE, MAX_MESSAGE_BYTES
 from flota.rpc.grpc_workarounds.accepting import AcceptingServer
+from flota.rpc.grpc_workarounds.certificate_fetcher import CertificateFetcher, ServerKeys
 from flota.rpc.handler_runner import LARGEST_TAKEN, Audit
 from flota.rpc.interceptor import Interceptor, Router
 
@@ -82,25 +83,18 @@ def node_server(
     `trust` is evaluated at every handshake and every call, so that token rotations and node removals apply at once.
     `audit` is called for mutating calls. For `watch`, see OpenStreams. Raises OSError if the address cannot be bound.
     """
-    served_version = identity.version
-    served_trust: Trust | None = None
 
-    def configuration() -> grpc.ServerCertificateConfiguration | None:
-        nonlocal served_version, served_trust
+    def read_keys() -> ServerKeys:
         # Reload first: `trust` may read its root from the identity.
         identity.reload()
-        version, now = identity.version, trust()
-        if version == served_version and now is served_trust:
-            return None
-        served_version, served_trust = version, now
+        now = trust()
         roots = b"".join((now.root_pem, *(pem for pem, _ in now.joiners), *now.invited, now.former_root_pem))
-        return grpc.ssl_server_certificate_configuration([(identity.key_pem, identity.certificate_pem)], roots)
+        return ServerKeys(identity.key_pem, identity.certificate_pem, roots)
 
-    first = configuration()
-    assert first is not None
+    fetcher = CertificateFetcher(read_keys)
     credentials = grpc.dynamic_ssl_server_credentials(
-        first,
-        configuration,  # type: ignore[arg-type]  # None = unchanged, which the stubs do not know
+        fetcher.current(),
+        fetcher,  # type: ignore[arg-type]  # None = unchanged, which the stubs do not know
         require_client_authentication=True,
     )
     interceptor = Interceptor(_LateAuthenticator(trust), router, watch, audit)
