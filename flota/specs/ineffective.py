@@ -56,6 +56,8 @@ def clean_service(spec: ServiceSpec) -> list[Finding]:
 
 def _clean_container(container: ContainerSpec) -> Iterator[Finding]:
     for server in _removed(container.dns.nameservers, lambda server: not is_address(server)):
+        if not container.dns.ByteSize():
+            container.ClearField("dns")
         yield _ignored("dns", f"DNS server {server!r}", "it is no IP address")
     for line in _removed(container.hosts, lambda line: len(line.split()) < 2):
         yield _ignored("extra_hosts", f"host {line.strip()!r}", "it needs both an address and a name")

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
-from hypothesis import assume, given
+from hypothesis import assume, example, given
 
 from flota.specs.defaults import with_defaults
 from flota.stacks.compose.loading import Source, load
@@ -45,6 +45,7 @@ def test_example_stacks_round_trip_through_an_export(case: Case) -> None:
 @pytest.mark.slow
 @fewer()
 @given(DOCUMENTS)
+@example({"services": {"web": {"image": "web", "dns": "no-address"}}})
 def test_generated_stacks_round_trip_through_an_export(tree: Any) -> None:
     try:
         wanted = translate(load([Source("c.yml", written(tree))], "/nowhere", ENVIRONMENT, name="s"), "s")
