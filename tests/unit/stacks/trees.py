@@ -67,7 +67,8 @@ def _mapping(schema: dict[str, Any], depth: int) -> st.SearchStrategy[Any]:
     required = schema.get("required", [])
 
     def made(keys: list[str]) -> st.SearchStrategy[Any]:
-        return st.fixed_dictionaries({key: of_schema(known[key], depth + 1) for key in {*keys, *required}})
+        # Sorted, because the order of a set would give each process different examples.
+        return st.fixed_dictionaries({key: of_schema(known[key], depth + 1) for key in sorted({*keys, *required})})
 
     return st.lists(st.sampled_from(sorted(known)), max_size=4, unique=True).flatmap(made)
 
