@@ -200,7 +200,7 @@ class Operator:
                     getattr(spec, config).parallelism = int(value)
                     self._record.flags["parallelism"] = value
                 case _:
-                    raise NotImplementedError(flag)
+                    raise AssertionError(f"a remedy has a flag that the checker cannot type: {flag}")
         return await self._send(spec=spec)
 
     async def restart(self, name=SERVICE):
