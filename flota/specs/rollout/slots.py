@@ -258,9 +258,12 @@ def is_recycled(service: Service, slot: Slot) -> bool:
     period, status = max(updates.monitor_of(service.spec.update), STABLE_AFTER), service.update_status
     exits = [other for other in slot.history if ended_by_itself(other) and (ran_for(other) or 0.0) >= period]
     began, completed = seconds_of(status.started_at), seconds_of(status.completed_at)
-    return old in exits and (
-        task.restarts.after_success or any(began < stopped_at(other) <= completed for other in exits)
-    )
+    is_tolerated = any(began < stopped_at(other) <= completed for other in exits)
+    config = service.spec.update
+    if config.failure_action == config.FAILURE_ACTION_CONTINUE or config.max_failure_ratio:
+        # Such an update also completes after crashes that it has counted as failures.
+        is_tolerated &= any(other.spec != task.spec for other in exits)
+    return old in exits and (task.restarts.after_success or is_tolerated)
 
 
 def way_back(service: Service) -> str:

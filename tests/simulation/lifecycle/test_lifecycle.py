@@ -55,6 +55,7 @@ HISTORIES = [
     "create needs-lock --unusual --replicas=2 --publish; sleep 7; power-off n1 60; update needs-lock",
     "create debug-port --unusual --publish; update recycles",
     "create debug-port --unusual --replicas=2; update recycles",
+    "create very-slow --replicas=2 --publish --start-first --on-failure=continue; sleep 7; update crashes-late",
 ]
 
 
