@@ -438,6 +438,11 @@ def _can_know_readiness(record: Record, run: Run) -> bool:
             other.node in outage.words and outage.start < other.answers_from + _POLL_TIME for other in replicas + routed
         ):
             return False
+    # So does one that was stopped before it listened, until its slot has served: a guess must not fail the update.
+    last_routed = {other.slot: other for other in record.runs if other.started < time and record.routings_to(other)}
+    seems_passive = any(other.signalled < min(time, other.answers_from) for other in last_routed.values())
+    if seems_passive and run.answers_from == inf:
+        return False
     return bool(replicas) and have_listened and not record.during(time - _LATENCY, time, "start")
 
 
