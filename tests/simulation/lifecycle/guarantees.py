@@ -428,6 +428,9 @@ def _can_know_readiness(record: Record, run: Run) -> bool:
     if run.answers_from == inf and not record.is_exposed:
         # Nothing says that the new version of an internal service has to listen.
         return False
+    if run.answers_from == inf and record.claim_at(run.started).update_state.startswith("rollback"):
+        # Closed ports never fail a rollback, not even a second one that returns to a version that hangs.
+        return False
     time = run.created
     replicas = [other for other in record.runs if other.is_alive(time - _LATENCY) and record.routings_to(other)]
     have_listened = all(other.answers_from < time - _POLL_TIME for other in replicas)
