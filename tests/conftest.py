@@ -18,12 +18,12 @@ from flota.manager.raft import disk_reserve
 from flota.v1.enums import settle_enums
 from tests import needs, suites
 from tests.examples import EXPLORED
-from tests.runner import summary
+from tests.runner import hangs, summary
 
 # Characters of a parameter in a test's id. pytest-xdist sends all ids between its processes, several times each.
 _MAX_ID_LENGTH = 60
-# Seconds after which a short unit test hangs. Beside busy labs, a test of two seconds can take thirty.
-_UNIT_TIMEOUT = 60
+# Seconds of wall time for a short unit test. Beside busy labs, a test of two seconds can take thirty.
+_UNIT_TIMEOUT = pytest.mark.timeout(60)
 # The speed of generating examples depends on the machine's load, and must not fail a test.
 _IGNORED_CHECKS = [HealthCheck.too_slow, HealthCheck.filter_too_much]
 
@@ -89,7 +89,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             if getattr(getattr(item, "obj", None), "is_hypothesis_test", False):
                 item.add_marker("soak")
         elif _is_short_unit_test(item) and not item.get_closest_marker("timeout"):
-            item.add_marker(pytest.mark.timeout(_UNIT_TIMEOUT))
+            item.add_marker(_UNIT_TIMEOUT)
+
+
+@pytest.hookimpl(wrapper=True, optionalhook=True)
+def pytest_timeout_set_timer(item: pytest.Item) -> Generator[None, object, object]:
+    """Notice most hangs of a short unit test before its timeout."""
+    result = yield
+    if item.get_closest_marker("timeout") is _UNIT_TIMEOUT.mark:
+        hangs.watch()
+    return result
 
 
 def _is_short_unit_test(item: pytest.Item) -> bool:
