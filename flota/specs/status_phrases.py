@@ -2,6 +2,10 @@
 
 As in Docker, a status has no code for its cause. Nodes and clients of other releases, and a worker that reads an
 earlier one's journal, recognize these phrases, so they never change. The text around them may.
+
+The status's fields cannot replace the phrases: an eviction has an exit code like a program's own exit, and a reboot
+sets `lost` like an expired lease. A new code for the scheduler's reasons would go stale, because a leader of an earlier
+release rewrites the error and keeps unknown fields.
 """
 
 from __future__ import annotations
@@ -43,12 +47,12 @@ def has_lost_lease(status: TaskStatus) -> bool:
 
 
 def awaits_readiness(status: TaskStatus) -> bool:
-    """Whether the start is complete except for the health check and the ports."""
+    """Whether only the health check and the ports remain. For journals without `PreparedTask.post_start_done`."""
     return status.message.startswith((AWAITS_HEALTH, AWAITS_PORTS))
 
 
 def awaits_volume_move(status: TaskStatus) -> bool:
-    """Whether the scheduler waits for a volume to move. The leader itself reads this from the store."""
+    """Whether the scheduler waits for a volume to move. For clients that lack the leader's rollout."""
     from flota.v1.volume_moves import MOVES_TO
 
     return MOVES_TO in status.error

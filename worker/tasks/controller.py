@@ -442,10 +442,12 @@ class Controller:
                 self._pid = (await self._parts.containers.launch(self.id)).pid
             except ContainerError as error:
                 return Outcome(FAILED, "failed", str(error))
-        # The hooks may have finished under an earlier worker.
-        hooks_have_run = awaits_readiness(self.status)
+        # The hooks may have finished under an earlier worker. One before 0.6.0 recorded that only in its message.
+        hooks_have_run = (self.prepared is not None and self.prepared.post_start_done) or awaits_readiness(self.status)
         if not hooks_have_run and (outcome := await self._post_start()) is not None:
             return outcome
+        if self.prepared is not None and self.task.spec.container.post_start:
+            self.prepared.post_start_done = True
         check = check_of(self.prepared)
         if check is None:
             exit = await self._readiness.until_listening()

@@ -308,8 +308,9 @@ class Tasks:
         status = controller.status
         # States before READY are not recorded: after a restart the container is created again.
         if status.state >= READY:
-            prepared = controller.prepared if status.state == READY else None
-            self._journal.observed(controller.id, status, prepared)
+            prepared = controller.prepared
+            is_new = status.state == READY or (status.state < RUNNING and prepared and prepared.post_start_done)
+            self._journal.observed(controller.id, status, prepared if is_new else None)
         if status.state == RUNNING and not controller.is_counted:
             controller.is_counted = True
             metrics.STARTED.inc()

@@ -8,10 +8,11 @@ from contextlib import suppress
 
 from flota.cli.output.screen import echo
 from flota.cli.session import Session
-from flota.client.watch import Selector, View, watch_until
+from flota.client.compat.rollouts import watch_with_rollouts
+from flota.client.watch import Selector, View
 from flota.specs.rollout.shortfalls import shortfall_of
 from flota.specs.rollout.slots import Slot, survey
-from flota.specs.rollout.status import evaluate, monitor_time
+from flota.specs.rollout.status import evaluate, is_about, monitor_time
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_warnings import about_closed_ports
 from flota.v1.objects_pb2 import Service, Task
@@ -44,7 +45,9 @@ async def shortfalls(
     def is_stalled(service: Service, tasks: list[Task], view: View, now: float) -> bool:
         if stall_timeout is None:
             return False
-        rollout = evaluate(service, tasks, view.nodes, None, now).rollout
+        rollout = view.rollouts.get(service.id)
+        if rollout is None or not is_about(rollout, service):
+            rollout = evaluate(service, tasks, view.nodes, None, now).rollout
         since = progress_seen_at.setdefault((service.id, rollout.last_progress_at.ToNanoseconds()), now)
         return not rollout.working and now >= since + rollout.expected_pause.seconds + stall_timeout
 
@@ -71,7 +74,7 @@ async def shortfalls(
     if ids:
         with suppress(TimeoutError):
             async with asyncio.timeout(limit):
-                await watch_until(session, selectors, is_decided, lambda: _POLL_INTERVAL)
+                await watch_with_rollouts(session, selectors, ids, is_decided, lambda: _POLL_INTERVAL)
     for warning in warnings:
         echo(f"Warning: {warning}", err=True)
     return messages

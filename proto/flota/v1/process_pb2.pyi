@@ -440,6 +440,7 @@ class PreparedTask(_message.Message):
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
     CHECKS_EARLY_FIELD_NUMBER: _builtins.int
     NODE_VOLUME_NAMES_FIELD_NUMBER: _builtins.int
+    POST_START_DONE_FIELD_NUMBER: _builtins.int
     image_id: _builtins.str
     """sha256:… of the image's configuration."""
     stop_signal: _builtins.str
@@ -448,6 +449,8 @@ class PreparedTask(_message.Message):
     """Why the task runs the node's local image, which may differ from the registry's; empty otherwise."""
     checks_early: _builtins.bool
     """Until its first success, the health check is also tried between the scheduled checks."""
+    post_start_done: _builtins.bool
+    """The task has post_start hooks, and they have run. Workers before 0.6.0 never set it."""
     @_builtins.property
     def healthcheck(self) -> _types_pb2.HealthConfig:
         """The spec's health check, with defaults from the image. An empty test means no health check."""
@@ -486,10 +489,11 @@ class PreparedTask(_message.Message):
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
         checks_early: _builtins.bool = ...,
         node_volume_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        post_start_done: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_early", b"checks_early", "healthcheck", b"healthcheck", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "image_warning", b"image_warning", "mounted_image_ids", b"mounted_image_ids", "node_volume_names", b"node_volume_names", "ports", b"ports", "stop_signal", b"stop_signal", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_early", b"checks_early", "healthcheck", b"healthcheck", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "image_warning", b"image_warning", "mounted_image_ids", b"mounted_image_ids", "node_volume_names", b"node_volume_names", "ports", b"ports", "post_start_done", b"post_start_done", "stop_signal", b"stop_signal", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -223,3 +223,24 @@ async def test_a_volume_gets_no_new_writer_while_a_step_survives_sigkill(tmp_pat
     node.end("old" + STEP_SUFFIX, 137)
     await settle()
     assert worker.reports == {"old": "SHUTDOWN", "new": "RUNNING"}
+
+
+@pytest.mark.parametrize(("hook_seconds", "runs_again"), [(0, False), (20, True)])
+@virtual
+async def test_a_restarted_worker_repeats_only_an_unfinished_post_start_whatever_its_message(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hook_seconds: int, runs_again: bool
+) -> None:
+    monkeypatch.setattr("flota.worker.tasks.controller.AWAITS_HEALTH", "reworded")
+    node, task = Node(delays={"hook": hook_seconds}), named("a")
+    task.spec.container.post_start.add(command=["hello"])
+    task.spec.container.healthcheck.test[:] = ["CMD", "true"]
+    first = Worker(tmp_path, node)
+    first.tasks.apply(update(task), complete=True)
+    await settle()
+    assert first.reports == {"a": "STARTING"}
+    await first.crash()
+    node.notes.clear()
+
+    second = Worker(tmp_path, node, {"a": found(Phase.RUNNING)})
+    await asyncio.sleep(100)
+    assert (second.reports, "hook hello" in node.notes) == ({"a": "RUNNING"}, runs_again)
