@@ -77,45 +77,45 @@ async def clamp(store: Store, now: float, reached: float = 0.0) -> int:
     events: set[float] = set()
 
     def find() -> Iterator[None]:
-        for thing in store.everything():
-            written_at = seconds(thing.meta.updated_at)
-            if written_at > now + MAX_SKEW and (isinstance(thing, _TIMED_BY_META) or _has_waits(thing.DESCRIPTOR)):
-                ahead.append(thing)
-                events.update(at for at in map(seconds, _waits(thing)) if now < at <= written_at)
-            elif reached > now + MAX_SKEW and _expiries(thing):
-                ahead.append(thing)
+        for obj in store.everything():
+            written_at = seconds(obj.meta.updated_at)
+            if written_at > now + MAX_SKEW and (isinstance(obj, _TIMED_BY_META) or _has_waits(obj.DESCRIPTOR)):
+                ahead.append(obj)
+                events.update(at for at in map(seconds, _waits(obj)) if now < at <= written_at)
+            elif reached > now + MAX_SKEW and _expiries(obj):
+                ahead.append(obj)
             yield
 
     await go_through(find())
     clamped = {at: now + rank * _TICK for rank, at in enumerate(sorted(events))}
-    await store.batch(partial(_rewrite, found=thing, clamped=clamped, now=now, reached=reached) for thing in ahead)
+    await store.batch(partial(_rewrite, found=obj, clamped=clamped, now=now, reached=reached) for obj in ahead)
     return len(ahead)
 
 
 def _rewrite(tx: Transaction, found: StoreObject, clamped: dict[float, float], now: float, reached: float) -> None:
-    thing = copy.deepcopy(tx.table(type(found)).get(found.id))
-    if thing is None:
+    obj = copy.deepcopy(tx.table(type(found)).get(found.id))
+    if obj is None:
         return
     written_at = seconds(found.meta.updated_at)
-    if isinstance(thing, VolumeHome):
-        for one in (thing.promoted, *thing.copies):
+    if isinstance(obj, VolumeHome):
+        for one in (obj.promoted, *obj.copies):
             if seconds(one.taken_at) > now + MAX_SKEW:
                 one.ClearField("taken_at")
-    for stamp in _waits(thing):
+    for stamp in _waits(obj):
         if (at := seconds(stamp)) > written_at:
             stamp.CopyFrom(timestamp(now + at - written_at))
         elif at in clamped:
             stamp.CopyFrom(timestamp(clamped[at]))
-    for end in _expiries(thing):
+    for end in _expiries(obj):
         end.CopyFrom(timestamp(now + seconds(end) - max(reached, written_at)))
-    tx.update(thing)
+    tx.update(obj)
 
 
-def _expiries(thing: StoreObject) -> list[Timestamp]:
-    if not isinstance(thing, Cluster):
+def _expiries(obj: StoreObject) -> list[Timestamp]:
+    if not isinstance(obj, Cluster):
         return []
-    invitations = [user.invitation.expires_at for user in thing.users.values() if user.HasField("invitation")]
-    return invitations + [session.expires_at for session in thing.sessions.values()]
+    invitations = [user.invitation.expires_at for user in obj.users.values() if user.HasField("invitation")]
+    return invitations + [session.expires_at for session in obj.sessions.values()]
 
 
 def _waits(message: Message) -> Iterator[Timestamp]:

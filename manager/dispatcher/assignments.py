@@ -131,12 +131,12 @@ class Assignments:
         for cluster in self._tables.clusters:
             self._set_cluster(cluster)
         for secret in self._tables.secrets:
-            self._proxies.set_thing(("secret", secret.id), secret, removed=False)
+            self._proxies.set_object(("secret", secret.id), secret, removed=False)
         for config in self._tables.configs:
-            self._proxies.set_thing(("config", config.id), config, removed=False)
+            self._proxies.set_object(("config", config.id), config, removed=False)
         objects: tuple[Secret | Config, ...] = (*self._tables.secrets, *self._tables.configs)
         for obj in objects:
-            self._proxies.catalog.set_thing(obj, removed=False)
+            self._proxies.catalog.set_object(obj, removed=False)
         for service in self._tables.services:
             self._proxies.note_service(service)
             yield
@@ -283,13 +283,13 @@ class Assignments:
                     now = Service(id=service.id) if removed else service
                     affected |= self._proxies.note_service(now)
                     self._set_service(now)
-                case Secret() | Config() | Network() as thing:
-                    if isinstance(thing, Network):
-                        self._set_network(thing, removed)
+                case Secret() | Config() | Network() as obj:
+                    if isinstance(obj, Network):
+                        self._set_network(obj, removed)
                     else:
-                        self._proxies.set_thing((event.word, thing.id), thing, removed)
-                        affected |= self._proxies.routed if self._proxies.catalog.set_thing(thing, removed) else set()
-                    key = (event.word, thing.id)
+                        self._proxies.set_object((event.word, obj.id), obj, removed)
+                        affected |= self._proxies.routed if self._proxies.catalog.set_object(obj, removed) else set()
+                    key = (event.word, obj.id)
                     if key in self._holders:
                         self._touch(self._holders[key], (key,), Urgency.OWN)
                 case _:

@@ -140,7 +140,7 @@ def _of_middlewares(tx: Transaction, obj: Secret | Config) -> list[Use]:
         return []
     catalog = Catalog.of(tx.clusters, tx.services, (*tx.secrets, *tx.configs))
     before = [resolve(service, catalog) for service in routed]
-    catalog.set_thing(obj, removed=True)
+    catalog.set_object(obj, removed=True)
     changed = (service for service, routes in zip(routed, before, strict=True) if resolve(service, catalog) != routes)
     return [use._replace(yields=True) for use in of_services(changed)]
 

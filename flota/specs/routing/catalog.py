@@ -125,7 +125,7 @@ class Catalog:
             catalog.set_service(service)
             catalog.set_reachable(service)
         for obj in objects:
-            catalog.set_thing(obj, removed=False)
+            catalog.set_object(obj, removed=False)
         return catalog
 
     def set_cluster(self, cluster: Cluster) -> bool:
@@ -160,7 +160,7 @@ class Catalog:
         reachable = _Reachable(Source.of_service(service), aliases, hosts, is_offered, labelled)
         return _put(self._reachable, service.id, reachable)
 
-    def set_thing(self, obj: Secret | Config, removed: bool) -> bool:
+    def set_object(self, obj: Secret | Config, removed: bool) -> bool:
         """Update a user list (a secret) or a middleware file (a config)."""
         purpose = "" if removed else obj.spec.annotations.labels.get(PURPOSE)
         source = Source.of(obj.id, obj.spec.annotations) if purpose else None

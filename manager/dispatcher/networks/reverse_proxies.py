@@ -86,7 +86,7 @@ class ReverseProxies:
             self._open.remove(node.id)
         return True
 
-    def set_thing(self, key: Key, obj: Secret | Config, removed: bool) -> None:
+    def set_object(self, key: Key, obj: Secret | Config, removed: bool) -> None:
         """Handle a secret or config that was created, relabelled or removed."""
         is_needed = not removed and obj.spec.annotations.labels.get(PURPOSE) in SHOWN
         if is_needed and key not in self._needed:

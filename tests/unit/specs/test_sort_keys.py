@@ -34,7 +34,7 @@ def test_the_later_config_defines_a_middleware():
     for name, meta in (("old", EARLIER), ("new", LATER)):
         data = f"[http.middlewares.path.addPrefix]\nprefix = '/{name}'".encode()
         spec = {"annotations": {"name": name, "labels": {PURPOSE: MIDDLEWARES}}, "data": data}
-        catalog.set_thing(Config(id=name, meta=meta, spec=spec), removed=False)
+        catalog.set_object(Config(id=name, meta=meta, spec=spec), removed=False)
     assert "/new" in repr(catalog.in_file(Source("web", "web", "", frozenset()), "http", "path"))
 
 
