@@ -4,6 +4,14 @@ The children then start sooner, and share the memory of those modules. The daemo
 second thread or uses gRPC. Forking is unsafe once gRPC has been used
 (https://github.com/grpc/grpc/blob/master/doc/fork_support.md). Later children, including restarted ones, are started
 with exec, so that they run the newly installed version after an upgrade.
+
+Memory that a process writes to is no longer shared, and Python writes reference counts into every object that it uses:
+the process gets a copy of the page. Two rules follow:
+
+* A child imports its own modules after the fork. Otherwise they would take memory twice: for the child's copies, and
+  for the originals, which the other two processes keep but never use.
+* One-time work that touches all imported modules or objects is done before the fork, so that no process copies those
+  pages.
 """
 
 import asyncio

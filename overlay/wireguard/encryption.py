@@ -1,6 +1,6 @@
 """Manages the WireGuard tunnels, keys and peers of encrypted networks, on the event loop.
 
-keys.py defines the keys, key_rotation.py decides when they change, and mesh.py configures the devices.
+desired/tunnel_keys.py defines the keys, key_rotation.py decides when they change, and mesh.py configures the devices.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from flota.v1.types_pb2 import TunnelKey
 class Encryption:
     """Manages the tunnels and keys of encrypted networks. Owned by one Network.
 
-    `key_life` and `key_settle` are in seconds (LIFE and SETTLE in keys.py).
+    `key_life` and `key_settle` are in seconds (LIFE and SETTLE in tunnel_keys.py).
     """
 
     def __init__(self, model: Model, key_life: float = LIFE, key_settle: float = SETTLE) -> None:

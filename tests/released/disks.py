@@ -42,6 +42,7 @@ class Stored(NamedTuple):
     subnet: str
 
 
+# A lab's name is also its folder in the release's archive.
 LABS = {
     "rel": Stored("0.1.0-initial", 3, 1, "198.19.200.0/24"),
     "locked": Stored("0.1.0-initial", 1, 0, "198.19.201.0/24"),

@@ -18,6 +18,13 @@ controllers from the start.
 
 Moving a process into a group takes a kernel lock. After an idle period, taking that lock waits for an RCU grace period
 of 5 to 20 ms. Every container start moves a process, so `warm_up` takes the lock beforehand.
+
+The groups are neither below flota.service nor in systemd scopes:
+
+* Containers outlive the service. cgroup v2 allows no process in a group that delegates controllers, and systemd puts a
+  service's main process into the service's group. With containers below that group, the service could not restart.
+* systemd removes a scope as soon as it is empty, and with it the kernel's record of an out-of-memory kill. Creating a
+  container would also have to wait while systemd or D-Bus is busy.
 """
 
 import os

@@ -2,7 +2,7 @@
 
     RUN/tasks/ID/            the bundle: config.json, record.json, conmon's files (exit, pid, …), and
                  rootfs      the overlay
-                 files       secrets and configs, a tmpfs
+                 files       secrets and configs, a tmpfs without swap
                  mounts/N    parts of volumes
                  volumes/N   anonymous volumes with driver options
                  network     /etc/hosts, hostname and resolv.conf, writable in the container: a small tmpfs

@@ -175,7 +175,9 @@ Global___SessionMessage: _TypeAlias = SessionMessage  # noqa: Y015
 
 @_typing.final
 class LocalSubnets(_message.Message):
-    """LocalSubnets lists the IPv4 subnets available for node-local networks, best first (specs/local_subnets.py)."""
+    """LocalSubnets lists the IPv4 subnets available for node-local networks, best first
+    (specs/networks/local_subnets.py).
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

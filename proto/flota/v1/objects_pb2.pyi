@@ -849,7 +849,9 @@ class Node(_message.Message):
 
     @_builtins.property
     def former_machines(self) -> _containers.RepeatedCompositeFieldContainer[Global___FormerMachine]:
-        """The machines that held this node's identity before the current one, earliest first (manager/dispatcher/clones.py)."""
+        """The machines that held this node's identity before the current one, earliest first
+        (manager/dispatcher/identity/clones.py).
+        """
 
     @_builtins.property
     def displaced_machine(self) -> Global___FormerMachine:
