@@ -3,12 +3,13 @@
 A situation lists how its objects differ from the normal one, as in `web=job task=failed,unwanted n1=down`. Normally the
 service `web` has one replica, whose `task` has run on `n1` from the time 900 until now, which is 1000. These objects
 exist only if they are named: `n2`, the later tasks `task2` and `task3`, the service `db` with its `db-task`, and the
-`home` of the volume `data` on `n1`.
+`home` of the volume `data` on `n1`. A line that is indented further continues its row.
 """
 
 import re
 from collections.abc import Callable
 from random import Random
+from textwrap import dedent
 
 from google.protobuf import text_format
 
@@ -31,6 +32,8 @@ _TASK_SPEC = {
     "step": "container.pre_start={}",
     "read-only": "container.mounts={type:TYPE_VOLUME,source:'data',read_only:true}",
     "reader": "container.mounts={type:TYPE_VOLUME,source:'data',read_only:true,volume_on_loss:ON_LOSS_WAIT}",
+    "bound": "container.mounts={type:TYPE_VOLUME,source:'data',read_only:true,volume_node_affinity:true}",
+    "leased": "container.mounts={type:TYPE_VOLUME,source:'data',volume_on_loss:ON_LOSS_COPY}",
     "tmpfs": "container.mounts={type:TYPE_TMPFS}",
     "checked": "container.healthcheck={test:'CMD',start_period:{seconds:40}}",
     "grace": "container.stop_grace_period.seconds=30",
@@ -99,6 +102,8 @@ _TASK = (
         "unwanted": "desired_state=TASK_STATE_SHUTDOWN",
         "removed": "desired_state=TASK_STATE_REMOVE",
         "stopped": "status.state=TASK_STATE_SHUTDOWN desired_state=TASK_STATE_SHUTDOWN",
+        "retired": "status.state=TASK_STATE_SHUTDOWN desired_state=TASK_STATE_REMOVE interrupted=true node_id='n3'",
+        "serves": r"target_ports={key:'tcp\x2080',value:80}",
         "with-service": "decisions={by:'stop'}",
         "unhealthy": "status.unready=true",
         "lost": "status={state:TASK_STATE_FAILED,lost:true}",
@@ -255,7 +260,7 @@ class Situation:
 def check(table: str, rule: Callable[..., object]) -> None:
     """Assert that the rule gives the result of each row. With `BEFORE -> AFTER`, the rule gets both situations."""
     wrong = []
-    for row in table.strip().splitlines():
+    for row in re.sub(r"\n +", " ", dedent(table).strip()).splitlines():
         text, expected = map(str.strip, row.split("|"))
         result = str(rule(*map(Situation, text.split("->")))).strip()
         if not re.fullmatch(re.escape(expected).replace(r"\*", "[^()]*"), result):

@@ -1,9 +1,13 @@
 """Release commands, canaries, one-off tasks and scheduled runs, as tables of situations."""
 
-from flota.manager.orchestrator import one_offs, reaper
+import pytest
+
+from flota.manager.orchestrator import one_offs, reaper, runs
 from flota.manager.orchestrator.rollout import gate_status
+from flota.specs.schedules import RETRIES
 from flota.v1.releases_pb2 import Gate
 from tests.unit.manager.orchestrator.situations import Situation, check
+from tests.unit.manager.orchestrator.tables import SHUTDOWN
 
 
 def closed_gate(case: Situation) -> str:
@@ -134,6 +138,9 @@ def test_history_that_a_decision_needs_is_kept():
         task=unwanted,failed task2 web=updating                       |
         task=unwanted,failed,moves task2                              | task
         task=unwanted,failed,moves,status.timestamp.seconds:901 task2 |
+        task=unwanted,exited-early,failed,moves task2=young           |
+        task=unwanted,exited-early,failed,moves task2=meta.created_at.seconds:1250 | task
+        task=unwanted,exited-early task2                              | task
     """
     check(table, lambda case: " ".join(task.id for task in reaper.surplus(case.tasks, 0, case.tables)))
 
@@ -175,3 +182,27 @@ def test_the_release_task_runs_the_steps_of_its_service():
         task=none web=gate.stage:STAGE_RELEASE,step | 1 0 True
     """
     check(table, release_task)
+
+
+@pytest.mark.parametrize(("limit", "removed"), [(-1, [0]), (0, [0, 1, 3]), (2, [0, 1])])
+def test_the_newest_runs_and_the_last_failed_one_keep_their_tasks(limit, removed):
+    case = Situation(f"web=job task=none cluster=spec.orchestration.task_history_retention_limit:{limit}")
+    for number, state in enumerate(["STATE_FAILED", "STATE_TIMED_OUT", "STATE_SUCCEEDED", "STATE_SUCCEEDED"], 1):
+        case.web.schedule_status.history.add(iteration=number, state=state, started_at={})
+    case.web.schedule_status.history.add(state="STATE_SKIPPED")
+    for number in range(5):
+        case.tables.task(1, SHUTDOWN, SHUTDOWN).job_iteration.index = number
+    assert sorted(group.update[0].job_iteration.index for group in runs.retire(case.web, case.world)) == removed
+
+
+def test_a_run_keeps_its_spec_knows_its_name_and_has_limited_retries():
+    def job_of(case):
+        job = runs.as_job(case.web)
+        task = job.spec.task
+        return f"{task.container.image} {job.spec_version.index} {task.restart.max_attempts} {task.container.env[0]}"
+
+    table = f"""
+        web=job,runs,one-attempt                                            | new 2 1 FLOTA_RUN=*
+        web=job,runs,schedule_status.active_spec.task.container.image:'old' | old 0 {RETRIES} FLOTA_RUN=*
+    """
+    check(table, job_of)

@@ -16,6 +16,7 @@ def test_the_time_until_a_task_counts_as_lost():
         cluster=spec.lost_after.duration.seconds:7                                             | 7.0
         web=volume cluster=spec.volume_on_loss:ON_LOSS_WAIT                                    | inf
         web=volume,spec.lost_after.duration.seconds:7 cluster=spec.volume_on_loss:ON_LOSS_WAIT | 7.0
+        web=leased,spec.lost_after.duration.seconds:7                                          | inf
     """
     check(table, lambda case: replacing.lost_after(case.web, case.cluster))
 
@@ -36,6 +37,7 @@ def test_a_task_says_what_happens_to_it():
         n1=down web=never-lost     | * until the node is drained or removed (lost-after is never)
         n1=down,status.drained_before:true web=never-lost | * made active and drained again (lost-after is never)
         n1=down web=volume cluster=spec.volume_on_loss:ON_LOSS_WAIT | * only writer of volume data
+        n1=down web=leased                                          | * when its lease of * has run out
     """
     check(table, lambda case: replacing.waiting_in_words(case.task, case.web, case.n1, case.cluster))
 

@@ -45,6 +45,9 @@ def test_a_task_runs_on_only_if_it_can_be_moved():
         n2 n1=rebooting task=bind_search.suitable_node_ids:'n2' | True
         n2 n1=drained web=alone task2=n2,slot2                  | False
         n2 n1=drained,has-data web=volume home=of-web           | False
+        n2 n1=drained,has-data web=bound                        | False
+        n2=has-data n1=drained,has-data web=bound               | True
+        n2 n1=drained web=bound                                 | True
     """
     check(table, lambda case: relocation_policy.is_moved(case.web, case.task, case.tables))
 

@@ -58,6 +58,9 @@ def test_a_task_that_no_longer_fits_is_evicted():
         n2=has-data home=node_id:'n2' web=reader                      | RUNNING volume data, which it reads, *
         n2=has-data home=node_id:'n2' web=reader,no-restart           |
         n2=has-data home=node_id:'n2' web=reader,alone                |
+        n1=has-data home web=reader                                   |
+        task=assigned_generic.count:1 task2=assigned_generic.count:1 n1=description.resources.generic.count:1
+            | RUNNING *
     """
     check(table, evictions)
 
@@ -184,6 +187,9 @@ def test_an_unproven_move_holds_up_the_others():
         task=young,moves                                 | True
         task=held,failed_move                            | True
         task=held,failed_move web=spec.update.monitor:{} | False
+        task=young,moves task2=slot2,moves,running_since.seconds:995 | False
+        task=young,moves task2=slot2,moves,running_since.seconds:931 | False
+        task=young,moves task2=slot2,moves,running_since.seconds:930 | True
     """
     check(table, lambda case: bool(first_move.unproven_moves(case.web, case.tasks, 1000).slots))
 
@@ -214,6 +220,7 @@ def test_a_stop_waits_for_a_slot_that_is_back_soon():
         task2=slot2,n2,confirmed n2=just-back web=slot-volume            |
         task2=slot2,n2,status.applied_at.seconds:991 n2=just-back web=slot-volume |
         task2=slot2,n2 n2=status.since.seconds:960 web=slot-volume       |
+        task2=slot2,starting web=failed                                  | * (* --update-parallelism 2 web)
     """
     check(table, lambda case: disruption.waits_for([case.task], case.tables, 1000))
 
@@ -299,6 +306,8 @@ def test_a_version_that_ended_early_awaits_the_ports_that_are_in_use():
         task=unwanted,lost,proven:true task2=http,slot2 web=two                  | []
         task=unwanted,lost task2=http,slot2 web=two                              | [80]
         task=metrics,slot2 task2=old,http,metrics web=two                        | [9100]
+        task=stopped,metrics,status.timestamp.seconds:960 task2=old,http,metrics | [9100]
+        task=unwanted,complete,metrics task2=old,http,metrics                    | [9100]
     """
     check(table, lambda case: created(case).awaited_ports)
 
@@ -330,3 +339,24 @@ def test_the_restart_of_a_task_on_trial_is_on_trial():
         task=failed                                           | False
     """
     check(table, lambda case: created(case).on_trial)
+
+
+def test_a_new_version_must_listen_only_if_every_replica_has_served():
+    late = "status.container.started_at.seconds:1"
+    table = f"""
+        web=published task=old,http                                              | True
+        web=published task=old,metrics                                           | False
+        task=old,http                                                            | False
+        web=published,rolling-back task=old,http                                 | False
+        web=published task=old,http,serves,must_listen:true,awaited_ports:80     | True
+        web=published task=old,http task2=serves,must_listen:true,awaited_ports:80 | True
+        web=published task=old,http task2=old,slot2,waiting                      | False
+        web=published task=old,http task2=old,slot2,waiting,must_listen:true     | True
+        web=published task=old,http task2=old,slot2,starting                     | True
+        web=published task=old,http,{late},status.error:'late'                   | False
+        web=published task=old,http,{late},status.error:'late',predecessor_ports:81 | True
+        web=published task=old,http,{late}                                       | True
+        web=published task=old,http,status:{{error:'late';container:{{started_at:{{seconds:899}}}}}} | True
+        web=published task=old,http,status.error:'late'                          | True
+    """
+    check(table, lambda case: slots.new_slot_task(case.web, 1, case.world, case.task.desired_state, "").must_listen)

@@ -317,3 +317,18 @@ def test_a_scheduled_job_meets_a_dependency_between_its_runs() -> None:
     assert dependencies.waits_for(web, tables) == "service report to complete"
     job.schedule_status.succeeded_at.seconds = 1
     assert not dependencies.waits_for(web, tables)
+
+
+@pytest.mark.parametrize(
+    ("places", "zones", "kept"),
+    [("aaabbb", "xx", [1, 4]), ("bbaaaa", "xx", [1, 3]), ("abcc", "xxy", [1, 3]), ("abcd", "xxyy", [1, 3])],
+)
+def test_scaling_down_keeps_the_spread_over_nodes_and_zones(places, zones, kept) -> None:
+    tables, placement = Tables(), {"preferences": [{"spread": {"descriptor": "node.labels.zone"}}]}
+    tables.service(replicas=2, spec=ServiceSpec(task={"placement": placement}))
+    for name, zone in zip("abcd", zones, strict=False):
+        tables.node(name, zone=zone)
+    for slot, name in enumerate(places, 1):
+        tables.task(slot, node=name)
+    tables.decide()
+    assert [task.slot for task in tables.wanted()] == kept

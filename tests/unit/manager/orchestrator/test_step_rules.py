@@ -38,6 +38,12 @@ def test_a_job_runs_until_it_is_complete():
         web=global-job task=held n1=drained            | task SHUTDOWN
         web=global-job task=presumed-lost n1=just-back |
         web=job,runs task=failed task2=slot2,removed   | create new, task SHUTDOWN
+        web=global-job n1=none                         | task REMOVE
+        web=global-job task=complete,unwanted          |
+        web=job,no-restart task=failed,unwanted        |
+        web=job,no-restart,spec.replicated_job:{total_completions:3;max_concurrent:1} task=failed,unwanted | create new
+        web=job,spec.replicated_job.total_completions:3 task2=slot2 | create new
+        web=job,spec.replicated_job:{total_completions:3;max_concurrent:1} task2=slot2 |
     """
     check(table, Situation.task_writes)
 
@@ -152,6 +158,9 @@ def test_a_move_goes_on_in_the_order_of_its_service():
         n2 n1=drained task=old,secret web=release,paused                 |
         n2 n1=drained task=old task2=starting,n2 web=release,paused      | task2 SHUTDOWN
         n2 n1=drained task=old task2=starting,n2 web=updating,start-first |
+        n2 n1=drained task=moves,young task2=slot2,moves,young web=two    | create new
+        n2 task2=move,n2,preparing web=failed                             |
+        n1=drained n2=drained task2=move,n2,not_before.seconds:1001 web=start-first | create new, task2 SHUTDOWN
     """
     check(table, Situation.task_writes)
 
@@ -184,5 +193,9 @@ def test_a_global_update_leaves_the_excluded_nodes_last():
         web=global,updating n2 task=old task2=n2,old            | create new
         web=global,paused n2 task=old task2=n2,proven           |
         web=global,updating task=old                            |
+        web=global,updating,serial,spec.update.delay.seconds:60 n2 task=old task2=n2,proven task3=retired |
+        web=global,updating,serial,spec.update.delay.seconds:50 n2 task=old task2=n2,proven task3=retired
+            | task SHUTDOWN
+        web=global,updating n2 task=old,failed task2=n2,proven  | create old, task SHUTDOWN
     """
     check(table, excluding_n1)

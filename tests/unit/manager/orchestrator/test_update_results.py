@@ -88,3 +88,28 @@ def test_the_failure_action():
         web=rolled-back task=old                                         | rollback in progress
     """
     check(table, Situation.update_message)
+
+
+def test_a_global_update_fails_if_it_excludes_every_node():
+    def excluding_n1(case):
+        case.web.spec.task.placement.constraints.append("node.id!=n1")
+        return case.update_result()
+
+    table = """
+        web=global,updating,short-deadline task=old                    | no node took a task of the new version *
+        web=global,updating,short-deadline task=old n2 task2=n2,proven | update in progress
+    """
+    check(table, excluding_n1)
+
+
+def test_a_task_that_may_wait_for_an_old_one_names_the_remedy():
+    table = """
+        web=updating,short-deadline task=waiting,closed | * starting,
+        web=updating,short-deadline task=old task2=waiting,closed | * starting,
+        web=updating,short-deadline,start-first task=waiting,closed | * starting,
+        web=updating,short-deadline,start-first task=old task2=waiting,closed
+            | * (*, to go on: flota service update --update-order stop-first web)
+        web=updating,short-deadline,two,rolls-back task=old task2=slot2,waiting,closed
+            | * (*, repeat the change with --update-parallelism 2)
+    """
+    check(table, Situation.update_result)

@@ -10,6 +10,8 @@ from flota.manager.scheduler.nodes import Held
 from flota.v1.objects_pb2 import Network, Task
 from tests.unit.manager.scheduler.objects import (
     CPU,
+    DOWN,
+    FLAPPING,
     GPU,
     HOST_PORT,
     STOPPED,
@@ -113,3 +115,59 @@ def test_a_one_off_task_is_no_replica():
     assert [view.demand_of(task("new", of=name)).is_single for name in ("web", "api", "agent")] == [True, False, False]
     demand = view.demand_of(task("new", kind=Task.KIND_RUN))
     assert (demand.service_id, demand.is_single, bool(demand.feature)) == ("web/one-off", False, True)
+
+
+@pytest.mark.parametrize("gpu", [NAMED, COUNTED])
+def test_reservations_survive_a_change_of_their_node_and_a_trial_without_them(gpu):
+    host = node("a", description__resources__generic=[gpu, COUNTED | {"kind": "tpu"}, COUNTED | {"kind": "tpu"}])
+    tpu = COUNTED | {"kind": "tpu"}
+    nodes = view_of(host, task("old", "a", cpus=1, gib=1, assigned_generic=[gpu, tpu])).nodes
+
+    def free():
+        info = nodes.nodes["a"]
+        devices = [sum(info.generic.has([(kind, count)]) for count in (1, 2, 3)) for kind in ("gpu", "tpu")]
+        return info.cpu // CPU, info.memory >> 30, *devices
+
+    nodes.put_node(host)
+    room = nodes.room
+    assert free() == (3, 3, 0, 1)
+    with nodes.without("old"):
+        assert free() == (4, 4, 1, 2)
+    assert (free(), nodes.room) == ((3, 3, 0, 1), room)
+    nodes.release("old")
+    nodes.put_node(host)
+    assert free() == (4, 4, 1, 2)
+
+
+def test_requests_for_one_kind_of_device_add_up():
+    generic = [NAMED, COUNTED | {"count": 2}, {"kind": "tpu"}]
+    assert Demand.of(task("new", spec__resources__reservations__generic=generic)).generic == (("gpu", 3),)
+
+
+def test_the_candidates_follow_the_nodes_and_pending_tasks_are_retried_for_a_new_one():
+    view, lost = view_of(node("a")), task("lost", "a", set_aside={}, **UNWANTED)
+    nodes, before = view.nodes, set()
+    for apply, event, expected in (
+        (nodes.put_node, node("b"), {"a", "b"}),
+        (nodes.put_task, lost, {"b"}),
+        (nodes.put_task, task("lost", "a", **UNWANTED), {"a", "b"}),
+        (nodes.drop_node, "b", {"a"}),
+    ):
+        room = nodes.room
+        apply(event)
+        assert set(view.placement.scorer(Demand("web"), 0).candidates.nodes) == expected
+        assert nodes.room > room or expected < before
+        before = expected
+
+
+def test_a_node_is_down_or_flapping_only_until_it_returns_or_is_removed():
+    nodes = view_of(node("a", **DOWN), node("b", **DOWN | FLAPPING)).nodes
+    nodes.put_node(node("a"))
+    nodes.drop_node("b")
+    assert nodes.down == nodes.flapping(0) == set()
+
+
+@pytest.mark.parametrize(("state", "desired"), [("ASSIGNED", "READY"), ("RUNNING", "COMPLETE")])
+def test_a_task_counts_from_its_assignment_also_in_a_job(state, desired):
+    assigned = task("new", "a", status__state=f"TASK_STATE_{state}", desired_state=f"TASK_STATE_{desired}")
+    assert view_of(node("a"), assigned).nodes.replicas("web", "a") == 1

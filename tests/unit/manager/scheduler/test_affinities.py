@@ -64,8 +64,19 @@ def test_a_task_without_a_replica_of_the_other_service_beside_it_breaks_its_affi
     assert "".join(sorted(task.id for task, _ in broken_affinities(service("web", NEAR), store))) == broken
 
 
-@pytest.mark.parametrize(("constraint", "places", "broken"), [(NEAR, "abb", "a"), (APART, "abb", "bb"), (NEAR, "", "")])
+@pytest.mark.parametrize(
+    ("constraint", "places", "broken"), [(NEAR, "abb", "a"), (APART, "abb", "bb"), (APART, "ab", ""), (NEAR, "", "")]
+)
 def test_an_affinity_of_a_service_to_itself(constraint, places, broken):
     db = service("db", constraint)
     tasks = [task(str(number), name, of="db", constraints=[constraint]) for number, name in enumerate(places)]
     assert "".join(task.node_id for task, _ in broken_affinities(db, store_of(db, *tasks))) == broken
+
+
+def test_followers_count_whichever_service_is_created_first_until_one_is_removed():
+    affinities = view_of(node("a"), service("web", NEAR), task("web", "a")).affinities
+    for removed in ("db", "web"):
+        affinities.note(service("db"))
+        assert affinities.has_followers("db", "a")
+        affinities.forget(removed)
+        assert not affinities.has_followers("db", "a")

@@ -11,6 +11,8 @@ from flota.v1.types_pb2 import TaskState
 from tests.unit.manager.scheduler.cluster import GIB
 from tests.unit.manager.scheduler.objects import (
     BEFORE_REBOOT,
+    CPU,
+    DOWN,
     DRAINED,
     HOST_PORT,
     NEW,
@@ -148,3 +150,32 @@ async def test_pending_tasks_of_two_versions_follow_their_own_constraints():
     old = task("old", constraints=["node.id==a"], spec_version__index=1)
     new = task("new", constraints=["node.id==b"], spec_version__index=2, slot=2)
     assert await decide(node("a"), node("b"), old, new) == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("others", "expected"),
+    [
+        ([], ["b", ""]),
+        ([task("spare", "a", slot=3)], ["b", ""]),
+        ([task("spare", "b", slot=3)], ["", ""]),
+        ([task("added", slot=3)], ["", "", "b"]),
+    ],
+)
+async def test_one_task_of_a_service_does_not_wait_for_a_booting_node(others, expected):
+    tasks = [task(str(slot), slot=slot, former_node_id="a") for slot in (1, 2)]
+    assert await decide(node("a", status__replace_after={}, **DOWN), node("b"), *tasks, *others) == expected
+
+
+@pytest.mark.parametrize(
+    ("claimant", "ending"),
+    [
+        ([service("db", spec__global={}, spec__task=task("model", cpus=2).spec)], ")"),
+        ([service("db"), task("lost", "b", of="db", cpus=2)], "; capacity is kept for db, whose node is unreachable"),
+    ],
+)
+async def test_a_claim_keeps_capacity_from_spare_replicas_only_during_the_decision(claimant, ending):
+    scheduler = Scheduler(store_of(node("a"), node("b", **DOWN), *claimant), SystemClock(), Random(1))
+    view = await scheduler.read_tables()
+    [(_, why)] = scheduler.decide([task(str(slot), slot=slot, cpus=1) for slot in (1, 2, 3)], 0).unplaced
+    assert why.endswith(ending)
+    assert view.nodes.nodes["a"].cpu == 2 * CPU

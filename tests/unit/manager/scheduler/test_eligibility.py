@@ -3,9 +3,9 @@
 import pytest
 
 from flota.manager.scheduler.eligibility import eligible_nodes, why_excluded
-from flota.v1.objects_pb2 import Service
+from flota.v1.objects_pb2 import Cluster, Network, Service
 from flota.v1.types_pb2 import PortConfig, TaskState
-from tests.unit.manager.scheduler.objects import node, store_of, task
+from tests.unit.manager.scheduler.objects import node, service, store_of, task
 
 
 def store_with(moving, *others):
@@ -56,3 +56,15 @@ def test_a_service_may_run_beside_its_own_tasks_but_not_beside_those_that_it_avo
     store = store_with(own, task("b", "n2", of="batch"))
     eligible = eligible_nodes(store.services.get(own.service_id).spec, store.nodes, store)
     assert {found.id for found in eligible} == {"n1", "n3"}
+
+
+def test_the_nodes_of_a_service_are_known_before_it_is_stored():
+    store = store_of(node("n1"), node("n2"))
+    assert [found.id for found in eligible_nodes(service("web", "node.id==n2").spec, store.nodes, store)] == ["n2"]
+
+
+def test_only_the_oldest_node_may_lack_the_required_tunnels():
+    nodes = [node(f"n{number}", status__address=f"203.0.113.{number}") for number in (1, 2)]
+    store = store_of(Cluster(id="c", spec={"node_tunnels": "NODE_TUNNELS_REQUIRED"}), Network(id="back"), *nodes)
+    moving = task("t", spec__networks=[{"target": "back"}])
+    assert [found.id for found in store.nodes if why_excluded(moving, found, store)] == ["n2"]

@@ -41,6 +41,7 @@ AGENT = service("web", spec__global={}, spec__task__resources__reservations__nan
         ({"spec__replicated": {}}, None, False),
         ({"spec__stopped": True}, None, False),
         ({"spec__task": {}}, None, False),
+        ({"spec__task": {}, "spec__endpoint__ports": HOST_PORT["endpoint__ports"]}, None, True),
         ({"waits_for": "db"}, None, False),
         ({"gate__stage": "STAGE_RELEASE"}, None, False),
     ],
@@ -140,6 +141,9 @@ def outlooks(*objects):
         (UNWANTED, {}, False),
         (UNWANTED, {"room_after": "old"}, True),
         (FAILED, {}, False),
+        (FAILED, NEW, False),
+        ({"status__state": "TASK_STATE_ASSIGNED"}, {}, True),
+        ({}, {"on_trial": True, "cpus": 1, "gib": 1}, True),
         ({"node_id": "gone"}, {}, False),
         ({}, NEW | {"moves": True}, True),
         ({}, NEW | {"cpus": 5}, False),
@@ -190,3 +194,10 @@ def test_a_replacement_that_is_placed_before_it_is_stored_uses_up_the_reservatio
     with reservations.opened_for([new]):
         view.nodes.assume(new.id, info, view.demand_of(new))
     assert info.cpu == 3 * CPU
+
+
+def test_a_port_is_kept_on_a_node_that_has_shrunk():
+    old = task("old", "a", **HOST_PORT, **FAILED)
+    view = view_of(node("a"), task("db", "a", of="db", cpus=5, gib=5), old)
+    SlotReservations(view.nodes, view.tables).note(old)
+    assert view.nodes.nodes["a"].ports

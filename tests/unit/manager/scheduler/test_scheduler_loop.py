@@ -24,6 +24,7 @@ from tests.unit.manager.scheduler.objects import (
     DOWN,
     FAILED,
     FLAPPING,
+    GPU,
     NEW,
     PAUSED,
     PENDING,
@@ -328,3 +329,108 @@ def test_the_backups_of_a_service_that_a_deploy_has_yet_to_create_are_searched()
 
     web = service("web", spec__replicated__replicas=1, **fields)
     lead(story, node("a", **DOWN), BackupTarget(id="nas", name="nas"), web, task("new", **MOUNTS))
+
+
+START = int(VirtualClock.EPOCH)
+BOOTS = {"status__booted_at__seconds": START}
+EXPECTED = node("b", status__replace_after={}, **DOWN)
+UNKNOWN = node("b", status__state="NODE_STATE_UNKNOWN")
+
+
+@pytest.mark.parametrize(
+    ("state", "other", "needs", "seconds"),
+    [
+        ({}, UNKNOWN, {"slot": 2}, 2),
+        ({}, UNKNOWN, {}, 0),
+        ({}, UNKNOWN, {"slot": 2, "former_node_id": "b"}, 0),
+        ({}, EXPECTED, {"slot": 2}, 0),
+        ({}, EXPECTED, {"desired_state": "TASK_STATE_COMPLETE"}, 0),
+        (BOOTS, EXPECTED, {"former_node_id": "b"}, 10),
+        (FLAPPING | {"status__returned_at__seconds": START - 295}, EXPECTED, {"standby": True}, 5),
+    ],
+)
+def test_a_wait_for_other_nodes_ends_without_an_event(state, other, needs, seconds):
+    async def story(leader):
+        status = (await leader.settled("new")).status
+        assert status.timestamp.seconds == status.applied_at.seconds == START + seconds
+
+    lead(story, node("a", **state), other, task("spare", "a", slot=3), task("new", **needs))
+
+
+def test_a_replacement_gets_the_device_of_its_predecessor_before_an_older_task():
+    gpu = [{"kind": "gpu", "name": "first"}]
+
+    async def story(leader):
+        await leader.create(task("new", replaces="old", former_node_id="a", **GPU))
+        assert (await leader.settled("new")).room_after == "old"
+        await leader.change("tasks", "old", STOPPED)
+        new = await leader.settled("new")
+        assert (new.room_after, [device.name for device in new.assigned_generic]) == ("", ["first"])
+        assert new.status.message == "scheduler assigned task to node"
+        await leader.change("tasks", "new", FAILED)
+        assert not (await leader.settled("rival")).node_id
+        await leader.change("tasks", "new", UNWANTED)
+        assert (await leader.settled("rival")).node_id == "a"
+
+    old = task("old", "a", assigned_generic=gpu, **GPU)
+    lead(story, node("a", description__resources__generic=gpu), old, task("rival", of="api", **GPU))
+
+
+def test_a_global_service_claims_capacity_from_its_creation_to_its_removal():
+    async def story(leader):
+        await leader.create(service("agent", spec__global={}, spec__task=DB.spec), task("new", cpus=1))
+        assert not (await leader.settled("new")).node_id
+        await leader.change("services", "agent", None)
+        assert (await leader.settled("new")).node_id == "a"
+
+    lead(story, node("a"))
+
+
+def test_measurements_count_until_their_service_or_node_is_removed():
+    async def story(leader):
+        usage = leader.store.memory_usage
+        usage.report("a", 0, 0, [("db", 1 << 30)], 0)
+        await leader.create(task("new"))
+        assert (await leader.settled("new")).node_id == "b"
+        await leader.change("services", "db", None)
+        await leader.change("nodes", "a", None)
+        await leader.settled("new")
+        assert (usage.of_service("db"), usage.on_node("a")) == (None, {})
+
+    small = [task(name, "b", of=name) for name in "xy"]
+    lead(story, node("a"), node("b"), service("db"), task("db", "a", of="db"), *small)
+
+
+@pytest.mark.parametrize("old", [{}, UNWANTED])
+def test_an_inline_replacement_does_not_count_its_predecessor(old):
+    async def story(leader):
+        await leader.change("nodes", "a", {})
+        await leader.settled("old")
+        new, before = task("new", former_node_id="a", spec__placement__max_replicas=1 if old else 0), attempts()
+        leader.scheduler.assign_new([new], [task("old", "a", **old)])
+        await leader.create(new)
+        leader.scheduler.settle([new], [])
+        assert (new.node_id, attempts() - before) == ("a", 1)
+
+    lead(story, node("a"), node("b"), task("old", "a"))
+
+
+@pytest.mark.parametrize("fields", [None, UNWANTED])
+def test_a_withdrawn_task_is_not_tried_again(fields):
+    async def story(leader):
+        before = attempts()
+        await leader.change("tasks", "new", fields)
+        await leader.create(node("a"))
+        await leader.settled("new")
+        assert attempts() == before
+
+    lead(story, task("new"))
+
+
+def test_a_waiting_replacement_goes_elsewhere_if_another_task_takes_the_capacity_that_it_counted_on():
+    async def story(leader):
+        assert [(await leader.settled(id)).node_id for id in ("new", "rival")] == ["b", "a"]
+
+    new = task("new", cpus=4, replaces="old", former_node_id="a")
+    rival = task("rival", slot=2, cpus=1, constraints=["node.id==a"])
+    lead(story, node("a"), node("b"), task("old", "a", cpus=1), new, rival)

@@ -17,6 +17,7 @@ from flota.manager.store import Store
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 from tests.unit.manager.scheduler.cluster import GIB, SchedulerNodes, node
+from tests.unit.manager.scheduler.objects import FLAPPING, changed
 
 MIB = 1 << 20
 ZONE = ("node.labels.zone",)
@@ -307,3 +308,63 @@ def test_each_task_of_a_group_gets_the_fitting_node_with_the_best_score(rng):
             }
             assert scores[chosen.id] == min(scores.values())
             slow.set.assume(task_id, slow.set.nodes[chosen.id], demand)
+
+
+def test_supposed_tasks_score_like_real_ones():
+    def scorer_with(**counts):
+        cluster = SchedulerNodes(node("a", zone="x"), node("b", zone="y"))
+        for name, count in counts.items():
+            cluster.put(name, count, cpu=10**9)
+        return cluster.placement.scorer(Demand("web", cpu=10**9, preferences=ZONE), 0), *cluster.set.nodes.values()
+
+    supposing, a, b = scorer_with(a=1)
+    supposing.suppose_only({"b": 2})
+    assert supposing.score_in_place(b) == (0, (1,), 1, 0, (), 2 / 8, 1)
+    real, *infos = scorer_with(b=2)
+    assert [supposing.score(a), supposing.score(b)] == list(map(real.score, infos))
+
+
+def test_the_load_includes_other_programs_and_the_latest_size_of_each_service():
+    cluster, usage = SchedulerNodes(node("a", memory=8), node("b")), MemoryUsage()
+    cluster.put("a")
+    measure(cluster, web=2 * GIB)
+    usage.report("a", 8 * GIB, 3 * GIB, [("web", GIB)], 0)
+    usage.report("b", GIB, GIB, [], 0)
+    cluster.set.put_usage(usage)
+    cluster.set.put_node(node("a", memory=8))
+    info = cluster.set.nodes["a"]
+    assert info.unused_memory == 3 * GIB
+    assert [cluster.placement.scorer(Demand("web", memory=gib * GIB), 0).load(info, 1) for gib in (0, 2)] == [0.75, 1]
+
+
+def test_an_unreliable_connection_adds_to_the_failures_of_a_node():
+    cluster = SchedulerNodes(changed(node("a"), **FLAPPING), node("b"))
+    fail(cluster, "a", 2)
+    assert cluster.placement.scorer(Demand("web", VERSION), 100).score(cluster.set.nodes["a"]).penalty == 3
+
+
+@pytest.mark.parametrize("binpack", [False, True])
+def test_a_node_that_reports_no_resources_takes_tasks(binpack):
+    assert best(SchedulerNodes(node("a", 0, 0)), is_single=True, binpack=binpack) == "a"
+
+
+@pytest.mark.parametrize("name", "ab")
+def test_binpacking_prefers_reserved_cpus_to_many_tasks(name):
+    cluster = SchedulerNodes(node("a"), node("b"), node("c"))
+    cluster.put("c", 2, service="small")
+    cluster.put(name, service="db", cpu=10**9)
+    assert best(cluster, cpu=10**9, binpack=True) == name
+
+
+@pytest.mark.parametrize("anchors", [set(), {"a"}])
+def test_a_former_node_is_preferred_only_for_the_task_that_was_there(anchors):
+    cluster = SchedulerNodes(node("a"), node("b"))
+    cluster.put("a", 3, service="other")
+    cluster.put("b")
+    cluster.placement.place([Group(Demand("web"), ["1", "2"], {"1": "a", "2": "gone"}, anchors=anchors)], 0)
+    assert cluster.on() == {"a": 1, "b": 2}
+
+
+def test_a_task_stays_on_a_node_below_its_limit():
+    group = Group(Demand("web", memory_limit=2 * GIB), ["new"], {"new": "small"})
+    assert SchedulerNodes(node("small", memory=1), node("large")).placement.best(group, 0).id == "small"
