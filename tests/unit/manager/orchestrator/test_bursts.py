@@ -174,8 +174,8 @@ async def test_a_deposed_leader_closes_its_sessions_in_batches(
     assert 0 < rounds.most["end"] <= 64
 
 
-@pytest.mark.slow
-def test_a_large_service_is_filled_in_batches() -> None:
+def test_a_large_service_is_filled_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replicated, "BATCH_SIZE", 5)
     tables = Tables()
     tables.service(replicas=3 * replicated.BATCH_SIZE)
     for times in (1, 2, 3):

@@ -78,6 +78,12 @@ def test_a_canary_step_starts_and_ends():
         web=canary,counting,updating,gate.canary:{requests:4;errors:4} task=old task2=canary,confirmed | * is worse: *
         web=canary,counting,updating,spec.canary.min_requests:0 task=old task2=canary,confirmed | the canary gets *
         web=canary,updating,gate.counted_since.seconds:999 task=old task2=canary,confirmed | the canary gets *
+        web=canary,updating task=old,failed,unwanted task2=old                             | the canary: its tasks start
+        web=canary,updating task=old task2=canary,complete                                 | the canary: its tasks start
+        web=canary,updating,spec.update.monitor:{} task=old task2=canary,exited-early      | * exited with status 0
+        web=canary,updating,spec.update.monitor.seconds:60 task=old task2=canary,complete  | * exited with status 0
+        web=canary,updating task=old,failed,unwanted task2=old task3=canary,failed         | the canary: its tasks start
+        web=canary,updating,short-deadline task=old task2=canary,on_trial,confirmation_asked_at:{} | * that it runs
     """
     check(table, Situation.update_message)
 

@@ -97,6 +97,9 @@ def test_a_returned_task_runs_on_unless_its_replacement_is_the_better_one():
         task=presumed-lost,young n1=just-back task2=pending           | task2 READY
         task=presumed-lost n1=just-back task2=held,pending            |
         task=returned task2=returned                                  | task RUNNING (*)
+        task=returned,starting task2=starting                         | task RUNNING (*), task2 SHUTDOWN (*)
+        task=presumed-lost,starting,young n1=just-back task2=pending  | task2 READY
+        task=returned task2=job_iteration.index:0,complete web=job    | task RUNNING (*)
     """
     check(table, Situation.writes)
 

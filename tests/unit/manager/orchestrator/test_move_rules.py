@@ -199,3 +199,11 @@ def test_a_followed_service_returns_to_the_data_of_its_follower():
         web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true,canary db db-task=stopped | 0
     """
     check(table, lambda case: len(requests_to_return(case.tables)))
+
+
+def test_only_a_volume_of_its_slot_moves_a_replica_alone():
+    table = """
+        web=slot-volume,two n1=description.volumes.name:'data1' home=of-web,name:'data1' | data1
+        web=volume n1=has-data home=of-web                                               |
+    """
+    check(table, lambda case: movable.own_volume(case.task, case.tables))

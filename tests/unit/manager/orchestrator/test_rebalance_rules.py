@@ -104,3 +104,18 @@ def test_only_the_last_reboot_evens_out_the_load():
         n2=rebooted n1=reboot.phase:PHASE_QUEUED web=needs-n2 | LOAD
     """
     check(table, lambda case: requests_after_reboot(case.n2, case.tables)[0].goal.name)
+
+
+def test_a_batch_of_moves_follows_the_parallelism():
+    def batch(case):
+        for slot in range(2, 7):
+            case.tables.task(slot)
+        case.web.spec.replicated.replicas = 6
+        return moves(case).count("rebalance:")
+
+    table = """
+        n2 web=asked                           | 1
+        n2 web=asked,spec.update.parallelism:2 | 2
+        n2 web=asked,start-first               | 3
+    """
+    check(table, batch)

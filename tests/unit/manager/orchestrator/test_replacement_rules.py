@@ -360,3 +360,16 @@ def test_a_new_version_must_listen_only_if_every_replica_has_served():
         web=published task=old,http,status.error:'late'                          | True
     """
     check(table, lambda case: slots.new_slot_task(case.web, 1, case.world, case.task.desired_state, "").must_listen)
+
+
+def test_restarts_on_the_node_count_within_the_window():
+    def is_restarted(case):
+        case.task.spec.restart.max_attempts, case.task.spec.restart.window.seconds = 2, 50
+        return restart.should_restart(case.web, case.task, case.tasks)
+
+    table = """
+        task=failed,status.container:{local_restarts:1;first_ended_at:{seconds:900}} | True
+        task=failed,status.container:{local_restarts:2;first_ended_at:{seconds:900}} | False
+        task=failed,status.container:{local_restarts:2;first_ended_at:{seconds:899}} | True
+    """
+    check(table, is_restarted)

@@ -167,6 +167,7 @@ def test_a_rollout_is_stored_for_as_long_as_its_service():
         web=stopped task=none -> web=zero,spec_version.index:3 task=none | 0.1 +rollout, 100.1 rollout
         web=zero task=none db=zero -> web=zero task=none                 | 0.1 +rollout, 0.1 +rollout, 100.1 -rollout
         task=young                                                       | 0.1 +rollout, 5.1 rollout
+        task=preparing -> task=starting                                  | 0.1 +rollout, 100.1 rollout
     """
     check(table, writes_of(RolloutRecorder))
 

@@ -91,6 +91,15 @@ def test_an_ended_task_is_replaced_unless_another_takes_over():
         task2=slot2,n2 n2 web=volume home=of-web,node_id:'n2' | task REMOVE
         task2=slot2 task=old                                  | task REMOVE
         task2=slot2 task3=slot:3                              | task3 REMOVE, task2 REMOVE
+        web=no-restart task=failed,removed                    | create new
+        task=failed task2=young,looping                       | create new, task SHUTDOWN
+        task=failed task2=looping,running_since.seconds:990   | task SHUTDOWN
+        task=starting,n2 task2=slot2 n2 web=volume home=of-web,node_id:'n2' |
+        task=moves task2=slot2 web=serial,spec.update.delay.seconds:200 | task2 REMOVE
+        task2=slot2,n2 n2 web=volume home=of-web              | task2 REMOVE
+        task=unwanted n1=down web=spec.lost_after.duration.seconds:10 task2=held,n2 n2 | task2 RUNNING
+        n1=down web=spec.lost_after.duration.seconds:10       | create new, task SHUTDOWN aside
+        web=two,no-restart n1=drained task=starting task2=slot2,n2,starting n2 | task SHUTDOWN
     """
     check(table, Situation.task_writes)
 
@@ -112,6 +121,16 @@ def test_an_update_begins_a_slot_in_its_turn():
         web=updating,after-db db task=old                                |
         web=rolling-back,after-db db task=old                            | create new
         web=updating task=old cluster=feature_level:1                    | create new, task SHUTDOWN
+        web=updating,two task=old task2=slot2,earlier,replacing,running_since.seconds:700 | create new
+        web=updating,two task=old task2=slot2,young,earlier,replacing task3=slot2,stopped |
+        web=updating,two task=old task2=slot2,young,meta.created_at.seconds:800 |
+        web=updating,two task=old task2=slot2,old,failed                 | create old, task2 SHUTDOWN
+        web=updating,two task=old,unhealthy task2=slot2,old,failed       | create old, task2 SHUTDOWN
+        web=updating,two task=old,unhealthy task2=slot2,old,unhealthy    | create new
+        web=updating,two task=old,unhealthy                              | create new
+        web=updating,three,on-failure task=old task2=slot2,exited-early,unwanted task3=slot:3,young |
+        web=updating,three,spec.update.parallelism:2 task=old task2=slot2,proven task3=slot:3,young |
+        web=updating,two,continues,short-deadline task=old task2=slot2,starting | create new
     """
     check(table, Situation.task_writes)
 
@@ -143,6 +162,10 @@ def test_an_old_task_stops_when_the_new_one_may_take_over():
         web=failed task=old task2=starting                               |
         web=failed task=old,unschedulable task2                          |
         web=failed task=unschedulable                                    |
+        web=updating,start-first,two task=old task2=on_trial,confirmed task3=slot2,starting | task SHUTDOWN
+        web=updating,start-first,two,spec.update.parallelism:2 task=old task2=needs-room task3=slot2,starting |
+        web=updating,start-first,continues task=old task2=rejected,unwanted task3=starting | task SHUTDOWN
+        web=updating,start-first task=old,pending task2=starting         | task SHUTDOWN
     """
     check(table, Situation.task_writes)
 
@@ -161,6 +184,10 @@ def test_a_move_goes_on_in_the_order_of_its_service():
         n2 n1=drained task=moves,young task2=slot2,moves,young web=two    | create new
         n2 task2=move,n2,preparing web=failed                             |
         n1=drained n2=drained task2=move,n2,not_before.seconds:1001 web=start-first | create new, task2 SHUTDOWN
+        n2 task=moves,young task2=move,n2 task3=slot2 web=two                       | task SHUTDOWN
+        n2 n1=restarting task=evicted task2=slot2,n2,moves,young web=two,start-first,serial | create new
+        n2 task=failed task2=move,n2,on_trial                                       | task SHUTDOWN
+        n2 n1=left task2=move,n2,preparing                                          | task SHUTDOWN
     """
     check(table, Situation.task_writes)
 

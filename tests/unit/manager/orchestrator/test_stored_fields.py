@@ -202,6 +202,7 @@ def test_a_service_records_each_step_of_its_update():
         task=old task2=release,failed web=release,updating | cause=FAILED failed_task_id=task2 failure=the release *
         task=old task2=canary web=canary,counting,updating,gate.canary:{requests:9;errors:9} | * failed_task_id=task2 *
         task=old task2=canary,starting web=canary,counting,updating,short-deadline | * failed_task_id=task2 *
+        task=old task2=release,complete,unwanted,with-service web=release,updating | * succeeded -stage
     """
     check(table, service_changes)
 

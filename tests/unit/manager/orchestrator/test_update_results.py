@@ -72,6 +72,14 @@ def test_an_update_ends_with_the_reason():
         web=updating,no-restart,never-lost,short-deadline task=presumed-lost n1=down | * does not answer
         web=paused task=failed                                           |
         web=paused task=proven                                           |
+        web=updating,no-restart task=stopped                             | * its restart policy allows no other
+        web=updating,no-restart task=unwanted                            | * its restart policy allows no other
+        web=updating task=old task2=exited-early                         | *, with --update-monitor 0
+        web=updating task=proven,stopped task2=exited-early,unwanted task3 | update completed
+        web=updating,spec.update.monitor.seconds:9 task=proven,stopped task2=exited-early,failed,unwanted task3
+            | update completed
+        web=updating,continues task=old task2=failed,unwanted            | * failed: no reason given
+        web=updating,two,no-restart task=presumed-lost n1=down n2 task2=slot2,n2,proven | * 1 of 2 new tasks were lost *
     """
     check(table, Situation.update_result)
 
