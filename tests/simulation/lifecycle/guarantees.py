@@ -12,7 +12,7 @@ from math import inf
 from tests.simulation.lifecycle.histories import NODES
 from tests.simulation.lifecycle.programs import behaviour_of
 from tests.simulation.lifecycle.record import Claim, Command, Record, Run
-from tests.simulation.lifecycle.swarm_rules import RESTART_DELAY, TICK, Program, SwarmModel
+from tests.simulation.lifecycle.swarm_rules import MONITOR_TIME, RESTART_DELAY, TICK, Program, SwarmModel
 
 Violations = Iterator[tuple[float, str]]
 
@@ -27,6 +27,8 @@ _RECOVERY_TIME = 8.0
 # A replica that answers within these seconds is coming back soon.
 _SOON = 25.0
 _DNS_TTL = 2.0
+# Seconds by which a task's time of creation may be rounded down.
+_ROUNDING = 0.001
 # Seconds after which a program may exit by design.
 _LONG_RUN = 10.0
 _OUTAGES = ("disconnect", "power-off")
@@ -134,6 +136,9 @@ def connections_wait(record: Record) -> Violations:
         successor = next((other for other in record.runs if other.slot == run.slot and other.started > time), None)
         if successor is None or successor.started > time + _SOON or not successor.behaviour.is_good:
             continue
+        if not behaviour_of(record.claim_at(time).image).is_good and successor.created > time:
+            # The task was stopped for a failing version, as `continue` asks, and a later change brought a good one.
+            continue
         # After the failure of a task that got traffic, the lack of tasks is no longer planned.
         failures = (other.failed for other in record.runs if other.failed > time and record.routings_to(other))
         end = min(successor.answers_from, successor.answers_until, *failures)
@@ -163,6 +168,8 @@ def stop_first_never_runs_twice(record: Record) -> Violations:
 def failed_tasks_fail_the_update(record: Record) -> Violations:
     for claim in _transitions(record, "completed"):
         began, usual = _last_change(record, claim.start, *_SPEC_CHANGES[:6]), _usual_crashes(record, claim.start)
+        # As in Swarm, any change of the service, also a `scale`, begins a paused update anew.
+        began = max([began, *(pause.start for pause in _transitions(record, "paused") if pause.start < claim.start)])
         new = (run for run in record.runs if run.image == claim.image and run.created >= began)
         failed = {run.slot: run for run in new if run.failed < claim.start - _LATENCY and run not in usual}
         known = [run for run in failed.values() if not _is_disturbed(record, run.failed)]
@@ -275,7 +282,10 @@ def never_worse_than_swarm(record: Record) -> Violations:
         allowed += sum(RESTART_DELAY + run.behaviour.listens_after for run in exits)
         ticks = (start + tick * TICK for tick in range(int((end - start) / TICK)))
         outage = sum(TICK for time in ticks if not _is_answered(record, time))
-        if outage > allowed + _OUTAGE_TOLERANCE + _DNS_TTL * ("dnsrr" in record.flags):
+        # A replacement is on trial beside an old task that counts as ready, even if that task does not answer.
+        is_on_trial = "start_first" in record.flags and not _is_answered(record, start)
+        tolerance = MONITOR_TIME + TICK if is_on_trial else _OUTAGE_TOLERANCE
+        if outage > allowed + tolerance + _DNS_TTL * ("dnsrr" in record.flags):
             yield end, f"`{command}` leaves clients without an answer for {outage} s, and Swarm for {allowed} s"
 
 
@@ -406,7 +416,7 @@ def _admitted_failures(record: Record, claim: Claim) -> int:
 
 def _last_change(record: Record, time: float, *verbs: str) -> float:
     """Return the moment just before the last of these commands, because a task's time of creation is rounded."""
-    return max(command.start for command in record.during(0, time, "create", *verbs)) - 0.001
+    return max(command.start for command in record.during(0, time, "create", *verbs)) - _ROUNDING
 
 
 def _usual_crashes(record: Record, time: float) -> list[Run]:
@@ -446,7 +456,11 @@ def _can_know_readiness(record: Record, run: Run) -> bool:
     seems_passive = any(other.signalled < min(time, other.answers_from) for other in last_routed.values())
     if seems_passive and run.answers_from == inf:
         return False
-    return bool(replicas) and have_listened and not record.during(time - _LATENCY, time, "start")
+    lost = (other for other in last_routed.values() if other.signalled == other.failed == inf)
+    if any(other.ended < min(time, other.answers_from) and not other.behaviour.other_port for other in lost):
+        # It ended with its machine, without any port.
+        return False
+    return bool(replicas) and have_listened and not record.during(time - _LATENCY, time + _ROUNDING, "start")
 
 
 def _withdrawn_at(record: Record, run: Run) -> float:

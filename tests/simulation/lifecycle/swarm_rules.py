@@ -11,8 +11,8 @@ from math import inf
 from tests.simulation.lifecycle.programs import Behaviour
 
 # In seconds.
-TICK, RESTART_DELAY = 0.5, 5.0
-_MONITOR_TIME, _GRACE_PERIOD, _HEALTH_INTERVAL = 5.0, 10.0, 3.0
+TICK, RESTART_DELAY, MONITOR_TIME = 0.5, 5.0, 5.0
+_GRACE_PERIOD, _HEALTH_INTERVAL = 10.0, 3.0
 
 
 @dataclass(eq=False)
@@ -45,7 +45,7 @@ class SwarmModel:
 
     def outage(self, version: Behaviour | None, duration: float) -> float | None:
         """Update to `version`, if any. Return the seconds without an answer, or None if the change does not work."""
-        if version is not None and version.exits_after < _MONITOR_TIME:
+        if version is not None and version.exits_after < MONITOR_TIME:
             return None
         outdated = list(self._programs) if version is not None else []
         replacing: list[tuple[Program, Program]] = []
