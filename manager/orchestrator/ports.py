@@ -23,7 +23,7 @@ from flota.v1.listening_ports import (
     tcp_ports,
 )
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_presumed_lost, is_terminal
 
 # A task that failed or was stopped within so many seconds may have been about to open more ports.
 _STARTED_AFTER = 60.0
@@ -108,6 +108,9 @@ def _has_run_long(task: Task) -> bool:
         # A passive replica has passed an update's monitor time without any port.
         has_passed = monitor(task, MONITOR_SECONDS, now=0.0).result is Result.PASSED
         return run >= _LOST_STARTED_AFTER or (has_passed and not reported_ports(task.status.container))
+    if classify(task) is Phase.STOPPING and not is_presumed_lost(task):
+        # A rollback may follow before the last task of its version has ended.
+        return seconds_of(task.meta.updated_at) - seconds_of(task.running_since) >= _STARTED_AFTER
     least = MONITOR_SECONDS if classify(task) is Phase.COMPLETED else _STARTED_AFTER
     return is_terminal(task) and run >= least
 

@@ -56,6 +56,7 @@ HISTORIES = [
     "create debug-port --unusual --publish; update recycles",
     "create debug-port --unusual --replicas=2; update recycles",
     "create very-slow --replicas=2 --publish --start-first --on-failure=continue; sleep 7; update crashes-late",
+    "create port-on-demand --unusual --start-first; sleep 7; update migrates; rollback",
 ]
 
 
