@@ -47,6 +47,7 @@ class WriterLeases(WriterLeasesServicer):
         self._membership: ConfState | None = None
         self._grants: rules.Grants | None = None
         self._withdrawn: set[str] = set()
+        self._withdrawn_in_term: int | None = None
 
     async def RenewLeases(self, request: RenewLeasesRequest, context: Any) -> RenewLeasesResponse:
         """Raises Unavailable."""
@@ -83,6 +84,9 @@ class WriterLeases(WriterLeasesServicer):
             while True:
                 if self._grants is None or not self._is_unchanged():
                     self._term = self._led_term()
+                    if self._term not in (None, self._withdrawn_in_term):
+                        # The writes of earlier terms are decided, and another leader may have granted the leases since.
+                        self._withdrawn, self._withdrawn_in_term = set(), self._term
                     self._membership = self._extensions.membership()
                     self._grants = rules.Grants(self._withdrawn)
                 await self._end_expired(self._grants)

@@ -92,7 +92,7 @@ class Grants:
     def overdue(self, leased: Iterable[Task], tables: ReadTables, now: float) -> list[Task]:
         """Return the tasks whose leases have expired, unless a majority has extended them."""
         tasks = {task.id: task for task in leased}
-        self._withdrawn &= tasks.keys()
+        self._withdrawn.intersection_update(tasks)
         self._granted_at = {id: self._granted_at.get(id, now) for id in tasks}
         for task in tasks.values():
             if not _is_timed(task, tables):
