@@ -1,17 +1,19 @@
 """A worker extends a lease only for granted tasks, and counts it from the time of its request."""
 
 import asyncio
+import math
 from dataclasses import replace
 
 import pytest
 
 from flota.base.background import cancel
+from flota.rpc.errors import Unavailable
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.types_pb2 import TaskStatus
-from flota.v1.volume_copies_pb2 import ExtendLeasesResponse
-from flota.worker.runtime.container import Phase
+from flota.v1.volume_copies_pb2 import ExtendLeasesResponse, RenewLeasesResponse
+from flota.worker.runtime.container import ContainerError, Phase
 from flota.worker.tasks.controller import Controller
-from flota.worker.volumes.leases import Leases
+from flota.worker.volumes.leases import LeaseLink, Leases
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.worker.node import RUNNING, Node, found, task
 
@@ -27,7 +29,7 @@ class RecordingWatchdogs:
         self.deadlines[container_id] = until
 
     def leased_until(self, container_id: str) -> float:
-        return self.deadlines[container_id]
+        return self.deadlines.get(container_id, math.inf)
 
 
 @on_virtual_time
@@ -77,3 +79,145 @@ async def test_a_restarted_worker_renews_the_lease_of_a_task_that_it_adopts():
     await asyncio.sleep(60)
     await cancel(*running)
     assert not leases.has_run_out(writer.id)
+
+
+class Managers(RecordingWatchdogs):
+    """Runs a node's leases against three managers, and records their calls as (time, address)."""
+
+    def __init__(self, patch):
+        super().__init__()
+        self.addresses, self.refused = ["1", "2", "3"], set()
+        self.renewal_time, self.extension_times = 0, dict.fromkeys(self.addresses, 1000)
+        self.renewals, self.extensions, self.channels = [], [], set()
+        patch.setattr("flota.worker.volumes.leases.node_channel", lambda _, address: Channel(self, address))
+        for stub in ("WriterLeasesStub", "LeaseExtensionsStub"):
+            patch.setattr(f"flota.worker.volumes.leases.{stub}", lambda channel: channel)
+        self.leases = Leases(lambda: self)
+        self.running = asyncio.create_task(LeaseLink(None, lambda: self.addresses).run(self.leases))
+
+    async def wait(self, seconds):
+        await asyncio.sleep(seconds)
+        assert not self.running.done()
+
+
+class Channel:
+    def __init__(self, managers, address):
+        self.managers, self.address = managers, address
+        managers.channels.add(self)
+
+    async def __aenter__(self):
+        return self
+
+    async def close(self, *_):
+        self.managers.channels.remove(self)
+
+    __aexit__ = close
+
+    async def RenewLeases(self, request, **options):
+        managers = self.managers
+        managers.renewals.append((managers.now(), self.address))
+        await asyncio.sleep(min(managers.renewal_time, options["timeout"]))
+        if managers.renewal_time > options["timeout"]:
+            raise Unavailable("no answer")
+        return RenewLeasesResponse(task_ids=set(request.task_ids) - managers.refused)
+
+    async def ExtendLeases(self, request, **options):
+        self.managers.extensions.append((self.managers.now(), self.address))
+        await asyncio.sleep(self.managers.extension_times[self.address])
+        held = set(request.task_ids) - self.managers.refused
+        return ExtendLeasesResponse(task_ids=held, raft_id=int(self.address), voters=[1, 2, 3])
+
+
+@pytest.mark.parametrize(("lease", "refused", "period"), [(20, set(), 2), (100, set(), 5), (20, {"task"}, 0.25)])
+@on_virtual_time
+async def test_a_lease_is_requested_periodically_on_one_connection_until_released(monkeypatch, lease, refused, period):
+    managers = Managers(monkeypatch)
+    managers.refused = refused
+    await managers.wait(1)
+    managers.leases.hold("task", lease)
+    await managers.wait(2.5 * period)
+    managers.leases.release("task")
+    await managers.wait(200)
+    await cancel(managers.running)
+    assert managers.renewals == [(1 + number * period, "2") for number in range(3)]
+    assert (managers.extensions, managers.channels) == ([], set())
+
+
+@pytest.mark.parametrize(("lease", "limit"), [(20, 4), (100, 5)])
+@on_virtual_time
+async def test_managers_that_do_not_answer_are_tried_in_turn(monkeypatch, lease, limit):
+    managers = Managers(monkeypatch)
+    managers.addresses, managers.renewal_time = [], 1000
+    managers.leases.hold("task", lease)
+    await managers.wait(0.9)
+    managers.addresses = ["1", "2"]
+    await managers.wait(2 * limit + 0.5)
+    await cancel(managers.running)
+    assert managers.renewals == [(1, "2"), (1.25 + limit, "1")]
+    assert (managers.running.cancelled(), managers.channels) == (True, set())
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+@on_virtual_time
+async def test_a_grant_is_ignored_once_it_has_expired_or_its_task_has_ended(monkeypatch, is_released):
+    managers = Managers(monkeypatch)
+    managers.renewal_time = 2
+    acquiring = asyncio.create_task(managers.leases.acquire("task", 20))
+    await managers.wait(1)
+    if is_released:
+        managers.leases.release("task")
+    else:
+        asyncio.get_running_loop().jump(19)
+    await managers.wait(1.5)
+    assert (acquiring.done(), managers.deadlines) == (False, {})
+
+
+@on_virtual_time
+async def test_a_task_does_not_start_without_its_watchdog(monkeypatch):
+    async def fail(container_id, until):
+        raise ContainerError("no watchdog")
+
+    managers = Managers(monkeypatch)
+    managers.lease = fail
+    with pytest.raises(ContainerError, match="no watchdog"):
+        await asyncio.wait_for(managers.leases.acquire("task", 20), 1)
+
+
+async def without_leader(patch, lease):
+    """Grant a lease at time 0, and renew it no more."""
+    managers = Managers(patch)
+    await asyncio.wait_for(managers.leases.acquire("task", lease), 1)
+    managers.renewal_time = 1000
+    return managers
+
+
+@pytest.mark.parametrize(("lease", "times"), [(20, [6, 13]), (100, [25, 40, 55, 70, 85])])
+@on_virtual_time
+async def test_extensions_are_requested_from_a_fifth_of_the_lease_until_its_end(monkeypatch, lease, times):
+    managers = await without_leader(monkeypatch, lease)
+    await managers.wait(lease)
+    assert managers.leases.has_run_out("task")
+    await managers.wait(20)
+    assert managers.extensions == [(time, address) for time in times for address in "123"]
+
+
+@pytest.mark.parametrize(("is_released", "deadline"), [(False, 26), (True, 20)])
+@on_virtual_time
+async def test_an_extension_counts_from_its_request_and_waits_for_no_minority(monkeypatch, is_released, deadline):
+    managers = await without_leader(monkeypatch, 20)
+    managers.extension_times |= {"1": 1, "2": 2}
+    await managers.wait(7)
+    if is_released:
+        managers.leases.release("task")
+    await managers.wait(1.5)
+    assert (managers.deadlines, len(managers.channels)) == ({"task": deadline}, 1)
+
+
+@on_virtual_time
+async def test_each_lease_needs_its_own_majority(monkeypatch):
+    managers = await without_leader(monkeypatch, 20)
+    managers.leases.hold("refused", 20)
+    managers.deadlines["refused"], managers.refused = 20, {"refused"}
+    managers.extension_times = dict.fromkeys("123", 0)
+    await managers.wait(7)
+    assert managers.deadlines == {"task": 26, "refused": 20}
