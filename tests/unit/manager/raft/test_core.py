@@ -1,12 +1,14 @@
 """The core's timers, and its answers to late, repeated and misplaced input, which random histories rarely produce."""
 
+from random import Random
+
 import pytest
 
-from flota.manager.raft.core import TRANSFER, NotLeader, ProposalRefused, Raft, Role
+from flota.manager.raft.core import TRANSFER, Config, NotLeader, ProposalRefused, Raft, Role, TooMuchInFlight
 from flota.manager.raft.log import RaftLog
 from flota.manager.raft.membership import MembershipError
 from flota.manager.raft.progress import ProgressState
-from flota.v1.raft_pb2 import Entry, RaftMessage, SnapshotMeta
+from flota.v1.raft_pb2 import Entry, HardState, RaftMessage, SnapshotMeta
 from tests.unit.manager.raft.cores import change, configuration, follower, leader, receive, replicate, sent, tick
 
 
@@ -357,3 +359,284 @@ def test_a_new_leader_proposes_no_membership_change_before_an_inherited_one_is_a
         raft.propose_conf_change(change(remove=2))
     replicate(raft)
     raft.propose_conf_change(change(remove=2))
+
+
+@pytest.mark.parametrize(("stored", "committed"), [(0, 2), (3, 3), (9, 4)])
+def test_a_stored_commit_index_is_limited_to_the_log(stored, committed):
+    log = RaftLog(SnapshotMeta(index=2, term=1), [Entry(index=3, term=1), Entry(index=4, term=1)])
+    assert Raft(1, configuration(), log, HardState(term=1, commit=stored)).log.committed == committed
+
+
+def test_election_timeouts_are_spread_below_twice_the_shortest():
+    members = (Raft(1, configuration(), RaftLog(), None, Random(seed), Config(election_ticks=3)) for seed in range(20))
+    assert set(map(ticks_until_pre_vote, members)) == {3, 4, 5}
+
+
+def test_failed_elections_double_the_timeout_up_to_a_limit_until_there_is_a_leader():
+    raft, timeouts = follower(), []
+    for term in range(1, 7):
+        receive(raft, 2, "VOTE", term=term)
+        timeouts.append(ticks_until_pre_vote(raft))
+    assert (timeouts, ticks_until_pre_vote(raft)) == ([10, 20, 40, 80, 160, 160], 10)
+    raft.write_ticks, raft.lag_ticks = 20, 3
+    receive(raft, 2, "VOTE", term=7)
+    receive(raft, 2, "HEARTBEAT", term=7)
+    assert (raft.failed_elections, ticks_until_pre_vote(raft), raft.leader) == (0, 13, 0)
+
+
+def test_a_vote_restarts_the_election_timer_but_a_pre_vote_does_not():
+    for kind, term, ticks in (("VOTE", 1, 10), ("PRE_VOTE", 2, 4)):
+        raft = follower()
+        receive(raft, 2, "APPEND_RESPONSE", term=1)
+        tick(raft, 6)
+        receive(raft, 2, kind, term=term)
+        assert [message.silence for message in sent(raft)] == [6 if kind == "VOTE" else 0]
+        assert ticks_until_pre_vote(raft) == ticks
+
+
+def test_the_election_timer_starts_when_the_vote_is_on_disk():
+    raft = follower()
+    receive(raft, 2, "VOTE", term=1)
+    tick(raft, 7)
+    assert ticks_until_pre_vote(raft) == 10
+
+
+def test_a_pre_candidate_that_withdraws_after_a_failed_election_waits_longer():
+    raft = follower()
+    for term in (1, 2):
+        receive(raft, 2, "APPEND_RESPONSE", term=term)
+    raft.campaign()
+    receive(raft, 3, "PRE_VOTE", term=3)
+    assert ticks_until_pre_vote(raft) == 20
+
+
+def test_an_extended_election_ends_also_for_a_member_that_cannot_campaign():
+    raft = follower(configuration([2, 3], [1]))
+    raft.write_ticks = 5
+    receive(raft, 2, "VOTE", term=1)
+    sent(raft)
+    tick(raft, 15)
+    receive(raft, 3, "PRE_VOTE", term=2)
+    assert (kinds(raft), raft.quiet_ticks) == ([("PRE_VOTE_RESPONSE", 3)], 1)
+
+
+@pytest.mark.parametrize(("kind", "context"), [("VOTE", TRANSFER), ("PRE_VOTE", b"")])
+def test_a_member_supports_one_candidate_in_a_term(kind, context):
+    raft = follower()
+    receive(raft, 2, "VOTE", term=1)
+    receive(raft, 3, kind, term=1, context=context)
+    assert ([message.reject for message in sent(raft)], raft.voted_for) == ([False, True], 2)
+
+
+def test_each_round_of_pre_votes_is_counted_afresh():
+    raft = follower(configuration(range(1, 6)))
+    for voter in (2, 3):
+        raft.campaign()
+        receive(raft, voter, "PRE_VOTE_RESPONSE", term=1)
+    assert raft.role is Role.PRE_CANDIDATE
+
+
+def test_a_message_of_the_leader_renews_the_promise_not_to_vote_also_for_later_terms():
+    raft = follower(promises_leases=True)
+    tick(raft, 9)
+    receive(raft, 2, "HEARTBEAT", term=1)
+    receive(raft, 3, "APPEND_RESPONSE", term=2)
+    for ticks, voted_for in ((9, 0), (1, 3)):
+        tick(raft, ticks)
+        receive(raft, 3, "VOTE", term=3)
+        assert raft.voted_for == voted_for
+
+
+def test_a_leader_checks_its_quorum_later_after_a_failed_election_and_with_lag():
+    raft = follower(heartbeat_ticks=50)
+    receive(raft, 2, "TIMEOUT_NOW", term=1)
+    sent(raft)
+    receive(raft, 2, "VOTE_RESPONSE", term=2)
+    raft.lag_ticks = 2
+    assert (raft.failed_elections, raft.quiet_ticks) == (0, 22)
+    tick(raft, 33)
+    assert raft.role is Role.LEADER
+    raft.tick()
+    assert raft.role is Role.FOLLOWER
+
+
+@pytest.mark.parametrize("kind", ["APPEND_RESPONSE", "HEARTBEAT_RESPONSE"])
+def test_any_response_keeps_a_leader_which_sends_one_heartbeat_per_interval(kind):
+    raft = leader(heartbeat_ticks=5)
+    for _ in range(3):
+        receive(raft, 2, kind, term=1)
+        tick(raft, 10)
+    assert kinds(raft) == [("HEARTBEAT", 2), ("HEARTBEAT", 3)] * 6
+
+
+def test_a_second_transfer_gets_its_own_timeout():
+    raft = leader()
+    raft.transfer_leadership(2)
+    receive(raft, 2, "HEARTBEAT_RESPONSE", term=1)
+    assert kinds(raft) == [("TIMEOUT_NOW", 2)] * 2
+    tick(raft, 5)
+    raft.transfer_leadership(3)
+    tick(raft, 9)
+    assert raft.transferee == 3
+    raft.tick()
+    assert not raft.transferee
+
+
+def test_a_lease_ends_with_a_membership_change_and_with_its_term():
+    raft = leader(lease_ticks=8)
+    receive(raft, 2, "HEARTBEAT_RESPONSE", term=1, context=raft.begin_round().to_bytes(8))
+    raft.propose_conf_change(change(add_voter=4))
+    assert raft.has_lease
+    replicate(raft)
+    assert not raft.has_lease
+    receive(raft, 2, "HEARTBEAT", term=2)
+    assert raft.respondents(1) == {1}
+
+
+def test_the_membership_is_changing_until_a_joint_configuration_is_left():
+    raft, joint = leader(), change(add_voter=4, remove=3)
+    joint.explicit_leave = True
+    for step in (joint, change()):
+        raft.propose_conf_change(step)
+        assert raft.is_changing_membership
+        replicate(raft)
+        assert raft.is_changing_membership == (step is joint)
+
+
+def test_a_removal_commits_the_entries_that_waited_for_the_removed_member():
+    raft = leader(configuration([1, 2], [3]))
+    raft.propose_conf_change(change(remove=2))
+    raft.propose([Entry()])
+    sent(raft)
+    receive(raft, 2, "APPEND_RESPONSE", term=1, index=2)
+    assert [message.commit for message in sent(raft) if message.to == 3] == [2, 3]
+
+
+def test_exactly_the_uncommitted_bytes_of_this_term_count_towards_the_limit():
+    raft = follower(max_uncommitted_bytes=10)
+    receive(raft, 2, "APPEND", term=1, entries=[Entry(index=1, term=1, data=bytes(5))])
+    receive(raft, 2, "TIMEOUT_NOW", term=1)
+    sent(raft)
+    receive(raft, 2, "VOTE_RESPONSE", term=2)
+    replicate(raft)
+    raft.propose([Entry(data=bytes(5))])
+    for index in (3, 4, 5):
+        raft.propose([Entry(data=bytes(5))])
+        with pytest.raises(TooMuchInFlight):
+            raft.propose([Entry(data=bytes(1))])
+        receive(raft, 2, "APPEND_RESPONSE", term=2, index=index)
+        sent(raft)
+    replicate(raft)
+    raft.propose([Entry(data=bytes(11))])
+
+
+def test_a_heartbeat_names_the_term_of_a_compacted_entry_or_commits_nothing():
+    raft = leader()
+    raft.propose([Entry(), Entry()])
+    receive(raft, 2, "APPEND_RESPONSE", term=1, index=3)
+    sent(raft)
+    raft.log.took_snapshot(SnapshotMeta(index=3, term=1))
+    raft.log.compact(3)
+    for acknowledged, expected in ((0, (1, 1)), (2, (0, 0))):
+        receive(raft, 3, "APPEND_RESPONSE", term=1, index=acknowledged)
+        raft.tick()
+        heartbeat = sent(raft)[-1]
+        assert (heartbeat.commit, heartbeat.log_term) == expected
+
+
+def test_late_messages_and_reports_move_no_index_back():
+    raft = follower()
+    receive(raft, 2, "APPEND", term=1, entries=[Entry(index=index, term=1) for index in (1, 2)], commit=2)
+    sent(raft)
+    for kind in ("APPEND", "HEARTBEAT"):
+        receive(raft, 2, kind, term=1, index=2, log_term=1, commit=1)
+    raft.applied(1)
+    assert (raft.log.committed, raft.log.applied) == (2, 2)
+
+
+def test_a_failed_snapshot_is_not_followed_by_an_append_before_the_next_response():
+    raft = leader()
+    raft.progress[2].become_snapshot(1)
+    raft.report_snapshot(2, ok=False)
+    raft.propose([Entry()])
+    assert kinds(raft) == [("APPEND", 3)]
+
+
+def test_a_slow_candidate_keeps_campaigning_when_it_grants_a_pre_vote():
+    raft = follower()
+    raft.lag_ticks = 5
+    receive(raft, 2, "TIMEOUT_NOW")
+    receive(raft, 3, "PRE_VOTE", term=2)
+    assert raft.role is Role.CANDIDATE
+
+
+def test_a_new_leader_counts_the_entries_on_its_own_disk():
+    raft = follower()
+    receive(raft, 2, "APPEND", term=1, entries=[Entry(index=1, term=1)])
+    receive(raft, 2, "TIMEOUT_NOW", term=1)
+    sent(raft)
+    receive(raft, 2, "VOTE_RESPONSE", term=2)
+    assert (raft.progress[1].match, raft.log.last_index) == (1, 2)
+
+
+def test_a_joint_configuration_is_left_only_once():
+    raft = leader()
+    raft.propose_conf_change(change(add_voter=4, remove=3))
+    replicate(raft)
+    tick(raft, 3)
+    assert raft.log.last_index == 3
+
+
+def test_a_deposed_leader_forgets_its_followers_and_counts_from_its_step_down():
+    raft = leader()
+    raft.report_unreachable(2)
+    tick(raft, 5)
+    receive(raft, 2, "APPEND_RESPONSE", term=2)
+    assert not raft.probes(2)
+    tick(raft, 3)
+    sent(raft)
+    for index in (0, 1):
+        receive(raft, 3, "VOTE", term=3, index=index, log_term=1)
+    assert [(message.reject, message.silence) for message in sent(raft)] == [(True, 0), (False, 3)]
+
+
+def test_the_leaderless_time_is_no_longer_than_the_candidates_own():
+    raft = follower()
+    tick(raft, 4)
+    receive(raft, 2, "TIMEOUT_NOW")
+    receive(raft, 2, "VOTE_RESPONSE", term=1, silence=50)
+    assert raft.leaderless_ticks == 4
+
+
+@pytest.mark.parametrize("kind", ["APPEND", "HEARTBEAT", "SNAPSHOT"])
+def test_any_message_of_its_terms_leader_makes_a_candidate_follow(kind):
+    raft = follower()
+    receive(raft, 2, "TIMEOUT_NOW")
+    receive(raft, 3, kind, term=1)
+    assert (raft.role, raft.leader, raft.voted_for) == (Role.FOLLOWER, 3, 1)
+
+
+@pytest.mark.parametrize(("context", "voted_for"), [(b"", 0), (TRANSFER, 3)])
+def test_in_a_term_with_a_leader_only_a_transferee_gets_a_vote(context, voted_for):
+    raft = follower()
+    receive(raft, 2, "HEARTBEAT", term=1)
+    receive(raft, 3, "VOTE", term=1, context=context)
+    assert raft.voted_for == voted_for
+
+
+def test_a_rejection_without_a_term_is_followed_to_its_hint():
+    raft = Raft(1, configuration(), RaftLog(entries=[Entry(index=index, term=1) for index in (1, 2, 3)]))
+    receive(raft, 2, "TIMEOUT_NOW", term=1)
+    sent(raft)
+    receive(raft, 2, "VOTE_RESPONSE", term=2)
+    receive(raft, 2, "APPEND_RESPONSE", term=2, index=3, reject=True, reject_hint=2)
+    assert sent(raft)[-1].index == 2
+
+
+def test_only_the_number_of_a_later_round_confirms_a_read():
+    raft = leader()
+    earlier = raft.begin_round()
+    raft.read_index(b"read")
+    for context, reads in ((b"other", 0), (earlier.to_bytes(8), 0), ((earlier + 1).to_bytes(8), 1), (b"", 0)):
+        receive(raft, 2, "HEARTBEAT_RESPONSE", term=1, context=context)
+        assert len(raft.take_reads()) == reads

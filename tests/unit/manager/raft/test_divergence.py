@@ -75,3 +75,13 @@ def test_a_log_is_set_aside_despite_an_interruption_and_follows_autolock(tmp_pat
     storage, loaded = Storage.open(tmp_path / "set-aside-1", [key])
     with closing(storage):
         assert (storage.member().raft_id, loaded.entries) == (1, entries)
+
+
+def test_compaction_hides_no_conflict_and_an_uncommitted_term_is_none():
+    for first, second, expected in (
+        (history(4, 20, FOURTH), history(3, 20, SECOND, THIRD), True),
+        (history(9, 20, SECOND, FOURTH), history(3, 9, SECOND, THIRD), False),
+        (history(9, 9, SECOND), history(3, 9, SECOND, THIRD), False),
+        (history(3, 10, SECOND), history(3, 9, SECOND, THIRD), True),
+    ):
+        assert conflict(first, second) == conflict(second, first) == expected

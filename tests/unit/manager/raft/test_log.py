@@ -35,3 +35,27 @@ def test_a_slice_keeps_to_its_size_but_has_at_least_one_entry(log, max_bytes, co
 @pytest.mark.parametrize(("max_bytes", "index"), [(0, 6), (136, 4), (1000, 2)])
 def test_compaction_keeps_the_newest_entries_that_fit(log, max_bytes, index):
     assert log.index_before_last(max_bytes, 6) == index
+
+
+def test_the_newest_term_starts_follow_appends_truncations_and_snapshots(log):
+    def starts():
+        return [(start.index, start.term) for start in log.term_starts]
+
+    log.append([Entry(index=7, term=3), Entry(index=8, term=4), Entry(index=9, term=5)])
+    log.append([Entry(index=9, term=6)])
+    assert (starts(), log.stable) == ([(6, 3), (8, 4), (9, 6)], 6)
+    log.restore(SnapshotMeta(index=20, term=7, term_starts=[{"index": 15, "term": 7}]))
+    assert starts() == [(15, 7)]
+    log.append([Entry(index=index, term=index) for index in range(21, 121)])
+    assert (starts()[0], len(starts())) == ((21, 21), 100)
+
+
+@pytest.mark.parametrize("index", [4, 8])
+def test_an_append_neither_replaces_a_committed_entry_nor_leaves_a_gap(log, index):
+    with pytest.raises(AssertionError):
+        log.append([Entry(index=index, term=9)])
+
+
+@pytest.mark.parametrize(("index", "term", "found"), [(9, 9, 6), (4, 9, 4), (6, 2, 5), (6, 0, 2)])
+def test_the_search_for_a_common_entry_stays_within_the_log(log, index, term, found):
+    assert log.find_conflict_by_term(index, term) == found

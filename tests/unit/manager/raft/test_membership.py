@@ -50,3 +50,20 @@ def test_a_promotion_keeps_the_members_details_unless_it_has_its_own(details):
     promotion.changes[0].member.MergeFrom(Member(**details))
     expected = Member(raft_id=4, **details) if details else find(before, 4)
     assert apply_change(before, promotion).members == [*before.members[:3], expected]
+
+
+def test_leaving_a_joint_configuration_leaves_no_trace_of_it():
+    left = apply_change(apply_change(configuration(), change(remove=2, add_learner=3)), change())
+    expected = configuration([1], [3])
+    expected.removed.append(2)
+    assert left == expected
+
+
+def test_the_last_step_for_a_member_counts():
+    assert not apply_change(configuration(), change(add_learner=3, add_voter=3)).learners_next
+
+
+def test_only_the_newest_removals_are_remembered():
+    conf = configuration()
+    conf.removed.extend(range(10, 1010))
+    assert apply_change(conf, change(remove=3)).removed == [*range(11, 1010), 3]

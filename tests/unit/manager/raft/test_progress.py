@@ -35,3 +35,28 @@ def test_lost_entries_do_not_interrupt_a_snapshot():
     progress = Progress(next=9, match=6, state=ProgressState.SNAPSHOT)
     progress.lost_entries()
     assert progress.blocked()
+
+
+@pytest.mark.parametrize(("hint", "next_index"), [(20, 8), (5, 6), (1, 4)])
+def test_a_rejected_probe_moves_back_but_not_before_acknowledged_entries(hint, next_index):
+    progress = Progress(next=9, match=3)
+    progress.refused(8, hint)
+    assert progress.next == next_index
+
+
+def test_an_acknowledgement_ends_the_pause_and_never_moves_back():
+    progress = Progress(next=2, paused=True)
+    for index in (5, 3):
+        progress.acknowledged(index)
+        assert progress == Progress(next=6, match=5)
+
+
+def test_each_state_begins_after_the_acknowledged_entries_with_an_empty_window():
+    progress = Progress(next=9, match=5, paused=True)
+    progress.become_replicate()
+    assert progress == Progress(next=6, match=5, state=ProgressState.REPLICATE)
+    progress.sent(8, 10)
+    assert (progress.refused(7, 5), progress.next) == (True, 6)
+    progress.become_snapshot(3)
+    progress.become_probe()
+    assert progress == Progress(next=6, match=5)

@@ -151,3 +151,62 @@ def test_a_leader_knows_how_far_each_member_is_behind(writing_leader, monkeypatc
     assert [member.behind for member in watch.members] == [1, 0, 0, 0]
     replicate(writing_leader)
     assert [member.behind for member in watch.members] == [0, 0, 0, 0]
+
+
+def test_timeouts_allow_for_the_quickest_quorum_and_for_the_leader(monkeypatch):
+    raft = follower()
+    group = Group(raft, monkeypatch)
+    group.reports = {2: MemberTimings(write_ms=1000, lag_ms=500), 3: MemberTimings(write_ms=9000, lag_ms=2000)}
+    group.watch.measure()
+    assert (group.watch.timeout, group.watch.silence) == (CONFIG.patience + 2, 2)
+    assert group.watch.slow_disks() == "m2 (1.0 s for a write), m3 (9.0 s for a write)"
+    receive(raft, 3, "HEARTBEAT", term=1)
+    group.watch.measure()
+    assert group.watch.silence == 5
+    group.reports = {}
+    group.watch.measure()
+    assert (group.watch.timeout, group.watch.silence) == (CONFIG.patience, 1)
+
+
+@pytest.mark.parametrize(
+    ("idle_time", "has_contact", "reachable", "may_be_paused"),
+    [(0.5, True, True, False), (1, True, True, True), (2, False, True, True), (15, False, False, False)],
+)
+def test_a_member_is_given_up_in_steps(group, idle_time, has_contact, reachable, may_be_paused):
+    group.now += idle_time
+    member = group.watch.members[1]
+    assert (member.reachable, member.may_be_paused) == (reachable, may_be_paused)
+    assert group.watch.has_contact_with(member.address) == has_contact
+    assert ("may only be paused" in str(group.watch.error())) == may_be_paused
+
+
+def test_a_quorum_lasts_from_its_last_contact_or_until_the_end_of_the_startup_grace(group):
+    for now, heard, is_lost in ((2.9, {}, False), (3, {}, True), (3, {2: 3}, False), (4, {2: 3}, True)):
+        group.now, group.heard = now, heard
+        assert group.watch.cannot_commit == is_lost
+
+
+def test_a_caller_checks_again_at_its_deadline_and_fails_then(group):
+    began = group.now - CONFIG.patience
+    assert [group.watch.next_check_in(began + left) for left in (0.5, 0.0001)] == [0.5, 0.001]
+    with pytest.raises(NoQuorum):
+        group.watch.next_check_in(began)
+
+
+@pytest.mark.parametrize(
+    ("own_time", "write_ms", "yields"), [(2, 450, True), (2, 500, False), (10, None, False), (10.1, None, True)]
+)
+def test_a_leader_yields_only_to_much_quicker_disks_unless_its_own_hangs(group, own_time, write_ms, yields):
+    group.disk.current_write_time, group.timings.report.write_ms = own_time, 9000
+    group.reports = dict.fromkeys((2, 3), write_ms and MemberTimings(write_ms=write_ms))
+    assert bool(group.watch.quicker_member()) == yields
+
+
+def test_a_quicker_member_needs_only_the_entry_that_the_leader_is_writing(writing_leader, monkeypatch):
+    group = Group(writing_leader, monkeypatch)
+    group.disk.current_write_time = 8
+    writing_leader.propose([Entry()])
+    receive(writing_leader, 2, "APPEND_RESPONSE", term=1, index=3)
+    assert (group.watch.quicker_member().node_id, group.watch.members[1].behind) == ("m2", 0)
+    receive(writing_leader, 2, "HEARTBEAT", term=2)
+    assert group.watch.quicker_member() is None

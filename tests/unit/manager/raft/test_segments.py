@@ -3,13 +3,14 @@
 import ctypes
 import errno
 from contextlib import closing, suppress
+from io import BytesIO
 from pathlib import Path
 
 import pytest
 
 from flota.manager.raft import bootstrap, disk_reserve
 from flota.manager.raft.interface import StorageCorrupt
-from flota.manager.raft.segment import decode_record, encode_record
+from flota.manager.raft.segment import decode_record, encode_record, read_record
 from flota.manager.raft.storage import Loaded, Storage
 from flota.v1.raft_pb2 import Entry, HardState, Member, SnapshotMeta
 from tests.unit.manager.raft.cores import change, configuration
@@ -170,3 +171,32 @@ def test_the_current_key_is_kept_although_no_file_uses_it(tmp_path):
         storage.forget_old_keys()
         append(storage, 1)
     assert indexes(tmp_path) == [1]
+
+
+@pytest.mark.parametrize("payload", [b"", b"odd", b"aligned!"])
+def test_a_record_is_read_only_if_it_is_complete(payload):
+    record = encode_record(7, payload)
+    assert read_record(BytesIO(record), len(record)) == (7, payload, len(record))
+    for length in range(24 + len(payload)):
+        assert decode_record(memoryview(record + record[:length]), len(record)) is None
+        assert read_record(BytesIO(record), length) is read_record(BytesIO(record[:length]), length) is None
+
+
+def test_a_record_is_sealed_to_its_position_in_the_log(tmp_path):
+    with opened(tmp_path) as storage:
+        append(storage, 1)
+    data = segments(tmp_path)[0].read_bytes()
+    _, payload, _ = decode_record(memoryview(data), data.rindex(b"FLRG"))
+    assert b"value" in storage.keys.unseal(storage.keys.current, bytes(payload), b"log\0\0\0\0\0\0\0\1")
+
+
+def test_a_new_group_and_a_forced_one_load_as_they_were_started(tmp_path):
+    member, started = Member(raft_id=1), Loaded()
+    with opened(tmp_path) as storage:
+        bootstrap.bootstrap(storage, member, Register(), started, 5)
+    assert load(tmp_path) == started
+    started.hard_state.term, started.entries = 7, [Entry(index=6, term=2)]
+    with opened(tmp_path) as storage:
+        bootstrap.force_new_cluster(storage, member, Register(), started)
+    assert load(tmp_path) == started
+    assert started.hard_state == HardState(term=8, commit=6)

@@ -198,3 +198,57 @@ def test_a_segment_that_could_not_be_removed_leaves_no_gap(tmp_path: Path, monke
     assert len(list((tmp_path / "log").iterdir())) == 2
     storage.close()
     assert [entry.index for entry in opened(tmp_path).entries] == [4, 5]
+
+
+@pytest.mark.parametrize(
+    ("snapshot", "records", "expected"),
+    [
+        (0, [(1, 5, 1), (5, 5, 2)], [(1, 4, 1), (5, 5, 2)]),
+        (2, [(3, 6, 3), (5, 5, 4)], [(3, 4, 3), (5, 5, 4)]),
+        (2, [(4, 6, 3), (3, 3, 4)], [(3, 3, 4)]),
+        (2, [(3, 6, 4), (3, 3, 5)], [(3, 3, 5)]),
+        (3, [(2, 3, 3), (4, 4, 3)], [(2, 4, 3)]),
+        (3, [(3, 4, 2)], []),
+        (3, [(1, 2, 3)], []),
+        (3, [(1, 2, 1), (4, 4, 3)], [(4, 4, 3)]),
+        (3, [(3, 4, 2), (4, 4, 3)], [(4, 4, 3)]),
+        (3, [(1, 3, 2), (4, 4, 2)], []),
+        (4, [(1, 2, 1), (4, 5, 3)], [(4, 5, 3)]),
+        (4, [(1, 2, 1), (3, 5, 3)], [(1, 2, 1), (3, 5, 3)]),
+    ],
+)
+def test_later_records_and_the_snapshot_replace_the_entries_that_they_contradict(tmp_path, snapshot, records, expected):
+    """Each record is the first index, the last index and the term of its entries. The snapshot has term 3."""
+    storage, _ = Storage.open(tmp_path)
+    for record in records:
+        storage.persist(None, entries(*record))
+    if snapshot:
+        storage.save_snapshot(meta(snapshot), [])
+    storage.close()
+    assert opened(tmp_path).entries == [entry for record in expected for entry in entries(*record)]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_segment_is_kept_while_any_of_its_records_reaches_beyond_the_snapshot(tmp_path, restarts):
+    storage, _ = Storage.open(tmp_path)
+    storage.persist(HardState(term=3, voted_for=2, commit=9), entries(1, 5, 2))
+    storage.persist(None, entries(2, 3, 3))
+    storage.save_snapshot(meta(2), [])
+    if restarts:
+        storage.close()
+        storage, _ = Storage.open(tmp_path)
+        storage.release(9)
+    storage.renew_keys(None)
+    storage.release(4)
+    storage.close()
+    assert opened(tmp_path).hard_state == HardState(term=3, voted_for=2, commit=3)
+
+
+def test_only_the_first_record_after_a_snapshot_voids_the_log(tmp_path):
+    cut_short(tmp_path, 50)
+    storage, _ = Storage.open(tmp_path)
+    for index in (101, 102):
+        storage.persist(None, entries(index, index, 3))
+    storage.close()
+    loaded = opened(tmp_path)
+    assert (loaded.entries, loaded.ambiguous) == (entries(101, 102, 3), False)

@@ -64,3 +64,17 @@ async def test_a_read_is_served_once_its_index_is_applied():
     cancelled.cancel()
     reads.serve([], applied=5)
     assert read.done()
+
+
+async def test_an_answer_of_a_former_leader_serves_no_read():
+    reads = ReadBarrier(count(1))
+    read, context = reads.ask(), reads.begin_round(led=True)
+    reads.forget_rounds()
+    reads.serve([ReadState(5, context)], applied=5)
+    assert not read.done()
+
+
+async def test_a_proposal_fails_at_its_deadline(proposals):
+    _, future = propose(proposals)
+    proposals.fail(NotLeader(), since=proposals.oldest)
+    assert future.exception()
