@@ -46,7 +46,7 @@ async def of_changes(tx: Transaction, op: Operation, changes: Sequence[Change], 
         name = spec.annotations.name
         # A failure of this check holds a deploy from git, as its findings do.
         with checking(f"whether replicas of {name} get empty volumes", empty_copies.append):
-            copies = forecast.empty_copies(spec, before.get(name), specs, tx, op.measure_volumes)
+            copies = forecast.empty_copies(spec, before, specs, tx, op.measure_volumes)
             empty_copies += [finding.but(service=name) async for finding in copies]
         await asyncio.sleep(0)
     with checking("the bind sources", findings.append):

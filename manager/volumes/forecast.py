@@ -8,6 +8,7 @@ from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.store import ReadTables
 from flota.manager.volumes import lineages
 from flota.rpc.errors import FlotaError
+from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
@@ -85,19 +86,30 @@ def _unbound(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> set[str
     return {one.source for one in per_node_volumes(spec, changes, tables) if not one.volume_node_affinity}
 
 
+def _gained_nodes(spec: ServiceSpec, former: ServiceSpec, nodes: list[Node], tables: ReadTables) -> list[Node]:
+    """Return the nodes that the change opens to the service, as by the removal of a constraint or an affinity."""
+    gained = {node.id for node in eligible_nodes(spec, nodes, tables)}
+    gained -= {node.id for node in eligible_nodes(former, nodes, tables)}
+    return [node for node in nodes if node.id in gained or not placement_selects(former, node)]
+
+
 async def empty_copies(
-    spec: ServiceSpec, before: ServiceSpec | None, changes: Changes, tables: ReadTables, measure: Measure | None
+    spec: ServiceSpec, before: Changes, changes: Changes, tables: ReadTables, measure: Measure | None
 ) -> AsyncIterator[Finding]:
-    """Yield a warning for each non-empty volume that would be empty for some replicas once `spec` replaces `before`."""
+    """Yield a warning for each non-empty volume that would be empty for some replicas of `spec`.
+
+    `tables` already contain the changes. `before` has the former specs, also of a writer that the replicas followed.
+    """
+    former = before.get(spec.annotations.name)
     for name in sorted(_unbound(spec, changes, tables)) if max_replicas(spec) else ():
-        nodes = list(eligible_nodes(spec, tables.nodes, tables))
+        # A node counts even if another task keeps replicas off it now, because nothing warns when that task leaves.
+        nodes = [node for node in tables.nodes if placement_selects(spec, node)]
         if (
-            before is not None
-            and max_replicas(spec) <= max_replicas(before)
-            and name in _unbound(before, {before.annotations.name: before}, tables)
+            former is not None
+            and max_replicas(spec) <= max_replicas(former)
+            and name in _unbound(former, before, tables)
         ):
-            earlier = {node.id for node in eligible_nodes(before, nodes, tables)}
-            nodes = [node for node in nodes if node.id not in earlier]
+            nodes = _gained_nodes(spec, former, nodes, tables)
         holders = nodes_with_files(name, tables)
         if nodes and not holders and measure is not None:
             holders = await _just_filled(name, tables, measure)

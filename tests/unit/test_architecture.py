@@ -309,7 +309,7 @@ PLACEMENT_QUESTIONS = {
     "which nodes may keep a service's images": "images/replicator images/rights images/service_copies update/prefetch "
     "stacks/build_architectures",
     "which nodes may keep a service's data": "copies/plan volumes/homes volumes/common_homes volumes/bind_homes "
-    "volumes/bind_placement volumes/external_volumes control/one_offs",
+    "volumes/bind_placement volumes/external_volumes volumes/forecast control/one_offs",
     "what managers of earlier releases do not report": "provisioning/uninstall_impact",
 }
 
