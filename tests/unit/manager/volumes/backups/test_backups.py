@@ -8,7 +8,7 @@ import pytest
 from flota.base.background import cancel
 from flota.base.restic.repository import CHECK_FAILED
 from flota.manager.operations.backup_targets import find_target
-from flota.manager.volumes.backups import statuses
+from flota.manager.volumes.backups import loop, statuses
 from flota.manager.volumes.backups.finder import Finder
 from flota.manager.volumes.backups.series import planned
 from flota.manager.volumes.homes import bindings
@@ -33,7 +33,11 @@ from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import NodeState, TaskState, Volume
 from tests.unit.manager.volumes.backups.swarm import HOUR, BackupSwarm, Restores, in_virtual_time
 
-pytestmark = pytest.mark.slow
+
+@pytest.fixture(autouse=True)
+def _rare_polls(monkeypatch):
+    """These tests span hours. A backup starts on time at any poll interval."""
+    monkeypatch.setattr(loop, "_POLL_INTERVAL", 240.0)
 
 
 @in_virtual_time

@@ -1,0 +1,432 @@
+"""What the leader asks of which node for backups, restores, restore tests and searches."""
+
+import asyncio
+from functools import partial
+from random import Random
+
+import pytest
+
+from flota.manager.operations import Operations
+from flota.manager.volumes.backups.calls import BackupCalls
+from flota.manager.volumes.backups.finder import restore_request
+from flota.manager.volumes.backups.in_place import InPlaceRestores
+from flota.manager.volumes.backups.jobs import BackupJobs, Cause
+from flota.manager.volumes.backups.loop import BackupLoop
+from flota.manager.volumes.backups.search import BackupSearches
+from flota.manager.volumes.backups.series import Series, planned
+from flota.rpc.auth.callers import Caller, set_caller
+from flota.rpc.errors import Unavailable
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.backups_pb2 import (
+    BackUpRequest,
+    BackupSnapshot,
+    BackupStatus,
+    BackupTarget,
+    ListBackupsResponse,
+    RemoveBackupsRequest,
+    RestoreSnapshotRequest,
+    RestoreVolumeRequest,
+    RunTestMessage,
+    RunTestRequest,
+    VerifyRequest,
+)
+from flota.v1.objects_pb2 import BackupSearch, Config, Secret
+from flota.v1.specs_pb2 import BackupPlan
+from tests.simulation.scenes import on_virtual_time
+from tests.unit.manager.volumes.objects import (
+    ASSIGNED,
+    CLOCK,
+    DB,
+    DOWN,
+    DRAINED,
+    NFS,
+    NO_DB,
+    NO_HOME,
+    NO_NODE_A,
+    NOW,
+    RUNNING,
+    SHUTDOWN,
+    Without,
+    cases,
+    changed,
+    cluster,
+    copy_on,
+    ended,
+    home,
+    move,
+    node,
+    put,
+    refusal,
+    refusal_of,
+    running,
+    says,
+    service,
+    store_with,
+    task,
+    volume,
+)
+
+NAS = BackupTarget(id="nas", name="nas", url="/nas", password_secret="key")
+SERVER, USB = changed(NAS, url="s3:nas"), changed(NAS, id="usb", name="usb")
+backed_up = partial(service, "db", spec__backups=[{"to": "nas"}])
+BOTH = service(
+    "db", "data", "logs", spec__backups=[{"to": "nas", "path": f"/{n}", "verify_command": f"check{n}"} for n in "01"]
+)
+BACKUP = BackupSnapshot(id="first", origin="1970-01-01T00:01:40Z", time={"seconds": 150})
+SET = {
+    "data": [changed(BACKUP, set_id="1", other_volumes=["logs"])],
+    "logs": [BACKUP, changed(BACKUP, id="second", set_id="1")],
+}
+STATUS = BackupStatus(id=Series(BackupPlan(to="nas"), "data").id, target="nas", volume="data", last=BACKUP, node_id="b")
+DATA, LOST, NEW = {"volume": "data"}, node("a"), (NO_HOME, node("a"))
+AGENT = service("agent", "data,ro", replicas=None)
+
+
+class Leader:
+    """The leader on node c. It also answers for the nodes, of which `blind` see no backups and `failing` fail."""
+
+    def __init__(self, *objects, backups=None, blind="", failing=""):
+        set_caller(Caller(Kind.CALLER_LOCAL))
+        self.store = store_with(NAS, Secret(id="key", spec={"annotations": {"name": "key"}}), backed_up(), *objects)
+        self.jobs = BackupJobs(self.store, CLOCK, self, "c", None)
+        self.calls = BackupCalls(self.jobs, Operations(self.store, CLOCK, Random(0)))
+        self.backups, self.blind, self.failing = backups or {"data": [BACKUP]}, blind, failing
+        self.requests, self.reports, self.test_error = [], [], ""
+
+    async def ask(self, node_id, method, request, kind):
+        if node_id in self.failing:
+            raise Unavailable(f"{node_id} fails")
+        if kind is ListBackupsResponse:
+            return kind(snapshots=None if node_id in self.blind else self.backups.get(request.volume))
+        self.requests.append((node_id, request))
+        if isinstance(request, RestoreSnapshotRequest):
+            self.reports.append(asyncio.create_task(self._report(node_id, request.name)))
+        await asyncio.sleep(1)
+        return kind()
+
+    async def _report(self, node_id, name):
+        await asyncio.sleep(2)
+        await put(
+            self.store, node(node_id, *self.store.nodes.get(node_id).description.volumes, volume(name, created_at=200))
+        )
+
+    async def call(self, node_id, method, requests):
+        await self.ask(node_id, method, RunTestRequest.FromString(await anext(requests)), RunTestMessage)
+        yield RunTestMessage(outcome={"error": self.test_error}).SerializeToString()
+
+    async def restore(self, node_id="", **request):
+        return await self.calls.RestoreVolume(
+            RestoreVolumeRequest(**{"name": "data", "location": DATA | {"node_id": node_id}} | request), None
+        )
+
+    @property
+    def asked_nodes(self):
+        return "".join(node_id for node_id, _ in self.requests)
+
+
+@cases(
+    holder=("a", {}),
+    named=("b", {"node_id": "b"}),
+    last_backup=("b", {}, STATUS),
+    other_series=("a", {}, changed(STATUS, volume="logs"), changed(STATUS, id="2", target="usb"), USB),
+    down=("c", {}, node("a", "data", state=DOWN)),
+    drained_with_directory=("a", {}, node("a", "data", **DRAINED)),
+    drained_with_server=("c", {}, node("a", "data", **DRAINED), SERVER),
+    unknown_node=("node z not found", {"node_id": "z"}),
+    no_target=("the swarm has no backup target", {}, Without(NAS)),
+    two_targets=("no backup target is named", {}, DB, USB),
+    template=("invalid volume name", {"volume": "{{.Task.Slot}}"}),
+)
+@on_virtual_time
+async def test_a_repository_is_opened_by_a_node_that_can_see_it(expected, given):
+    leader = Leader(*given[1:])
+    error = await refusal_of(
+        leader.calls.RemoveBackups(RemoveBackupsRequest(location=DATA | given[0], ids=["fi"]), None)
+    )
+    assert (error or leader.asked_nodes).startswith(expected)
+    assert [request.ids for _, request in leader.requests] == ([] if error else [["first"]])
+
+
+PAUSE = {"pause": {"seconds": 9}}
+
+
+@cases(
+    planned=(PAUSE | {"after": "x"}, PAUSE | {"after": "x"}, {}),
+    live=({"live": True}, PAUSE, {"live": True}),
+    paused=(PAUSE, {"live": True}, PAUSE),
+    command=({"before": "y", "after": "x"}, {"after": "x"}, {"before": "y"}),
+)
+@on_virtual_time
+async def test_the_options_of_a_manual_backup_override_the_plan(expected, given):
+    leader = Leader(service(spec__backups=[{"to": "nas"} | given[0]]), task())
+    backup = asyncio.create_task(leader.calls.BackUp(BackUpRequest(location=DATA, options=given[1]), None))
+    await put(leader.store, STATUS)
+    await asyncio.sleep(0.5)
+    assert (await leader.calls.ListBackupStatuses(None, None)).statuses[0].running
+    assert (await backup).target == "nas"
+    [(_, request)] = leader.requests
+    assert (request.plan, request.task_id, request.scheduled_by) == (BackupPlan(to="nas", **expected), "db@a", "")
+
+
+@cases(
+    no_task=("no task runs", {"after": "x"}),
+    contradiction=("live", PAUSE | {"live": True}),
+    swapped=("holds another volume", {}, node("a", volume(created_at=5))),
+    part_of_set=("cannot back up logs", {}, BOTH, node("a", "data", "logs")),
+)
+@on_virtual_time
+async def test_a_backup_that_would_be_wrong_fails(expected, given):
+    assert expected in await refusal_of(
+        Leader(*given[1:]).calls.BackUp(BackUpRequest(location=DATA, options=given[0]), None)
+    )
+
+
+@cases(
+    before=(6, Cause.CHANGE, {"before": "x"}),
+    after=(6, Cause.CHANGE, {"after": "x"}),
+    no_command=(1, Cause.CHANGE, {}),
+    scheduled=(1, Cause.SCHEDULE, {"before": "x"}),
+    restore=(6, Cause.SCHEDULE, {}, home(restore__active=True)),
+)
+@on_virtual_time
+async def test_a_backup_waits_for_a_restore_and_then_for_the_task_of_its_commands(expected, given):
+    leader = Leader(service(spec__backups=[{"to": "nas"} | given[1]]), *given[2:])
+    backup = asyncio.create_task(leader.jobs.back_up(*planned(leader.store).values(), given[0]))
+    if not (await asyncio.wait([backup], timeout=5))[0]:
+        await put(leader.store, task(), home())
+    await backup
+    assert round(CLOCK.now() - NOW) == expected
+    assert leader.requests[0][1].scheduled_by == ("db" if given[0] is Cause.SCHEDULE else "")
+
+
+@cases(
+    backup=(True, STATUS),
+    error=(True, changed(STATUS, last=None, error="down")),
+    failed_test=(True, changed(STATUS, last=None, restore_test__error="bad")),
+    swarm=(True, changed(STATUS, volume="")),
+    nothing=(False, changed(STATUS, last=None)),
+    no_target=(False, STATUS, Without(NAS)),
+    no_volume=(False, changed(STATUS, only_node_id="b")),
+)
+@on_virtual_time
+async def test_a_status_outlasts_its_plan_while_it_describes_an_existing_volume(expected, given):
+    leader = Leader(DB, *given)
+    async with running(BackupLoop(leader.jobs)):
+        assert (len(leader.store.backup_statuses), leader.requests) == (expected, [])
+
+
+ON_B = backed_up(where="node.id==b")
+
+
+@cases(
+    lost=([("data", "c", 2)], {}, {}, LOST),
+    same_node=([("data", "a", 2)], {"node_id": "a"}, {}, LOST, ON_B),
+    node_of_service=([("data", "b", 2)], {}, {}, NO_NODE_A, ON_B),
+    node_without_backups=([("data", "c", 2)], {}, {"blind": "b"}, LOST, ON_B),
+    forgotten_copy=([("data", "c", 1)], {}, {}, *NEW, node("b", "data.copy")),
+    new_name=([("new", "a", 1)], {"name": "new"}, {}, NO_HOME),
+    whole_set=([("data", "c", 2), ("logs", "c", 1)], {"whole_set": True}, {"backups": SET}, LOST),
+    part_of_set=([("data", "c", 2)], {}, {"backups": SET}, LOST),
+    later_namesake=([("data", "c", 2)], {}, {"backups": {"data": [BACKUP, {"id": "empty"}]}}, LOST),
+    namesake_of_removed=([("data", "c", 2)], {}, {"backups": {"data": [BACKUP, {"id": "empty"}]}}, NO_NODE_A),
+)
+@on_virtual_time
+async def test_a_restored_volume_gets_a_home_with_its_new_lineage(expected, given):
+    leader = Leader(*given[2:], **given[1])
+    answer = await leader.restore(**given[0])
+    assert [backup.id for backup in (answer.snapshot, *answer.others.values())] == ["first", "second"][: len(expected)]
+    assert sorted((stored.name, stored.node_id, stored.epoch) for stored in leader.store.volume_homes) == expected
+    assert {stored.lineage.created_at.seconds for stored in leader.store.volume_homes} == {200}
+
+
+WHOLE, IN_PLACE = {"whole_set": True}, {"whole_set": True, "in_place": True}
+
+
+@cases(
+    no_name=("volume name", {"name": ""}),
+    renamed_set=("under their own names", WHOLE | {"name": "new"}),
+    renamed_in_place=("under their own names", {"in_place": True, "name": "new"}),
+    home_away=("data exists on a", {}, node("a", state=DOWN)),
+    member_exists=("logs exists on a", WHOLE, node("a", "logs")),
+    part_in_place=("add --set", {"in_place": True}),
+    nowhere=("is on no node", IN_PLACE, LOST, node("b", "data")),
+    other_node=("is not on that node", IN_PLACE | {"node_id": "b"}),
+    ambiguous=("is on a, b", IN_PLACE, home(writers=[]), node("b", "data")),
+    old_node=("needs flota 0.3.0", IN_PLACE, node("a", "data", release="0.2.0")),
+    member_elsewhere=("of the set is on b", IN_PLACE, home("b", "logs")),
+    member_missing=("of the set is missing", IN_PLACE, home("b", "logs", writers=[])),
+    share=("has driver options", IN_PLACE, node("a", volume(options=NFS))),
+    moving=("being moved or restored", IN_PLACE, home(move=move())),
+    other_restore=("being moved or restored", IN_PLACE, home(restore__active=True)),
+    several_writers=("flota service stop db", IN_PLACE, service(replicas=2), task()),
+)
+@on_virtual_time
+async def test_a_refused_restore_downloads_nothing(expected, given):
+    leader = Leader(*given[1:], backups=SET)
+    assert expected in await asyncio.wait_for(refusal_of(leader.restore(**given[0])), 60)
+    assert not leader.requests
+
+
+@on_virtual_time
+async def test_a_restore_takes_no_home_if_another_node_has_got_the_volume():
+    leader = Leader(node("b", "data"))
+    await leader.calls.adopt("data", node("b"), with_home=False)
+    assert "another node has got one" in await refusal_of(leader.calls.adopt("data", node("b"), with_home=True))
+    assert "has not reported it" in await refusal_of(leader.calls.adopt("data", node("c"), with_home=False))
+
+
+@pytest.mark.parametrize("event", [ended(of=BOTH), NO_NODE_A], ids=["task stops", "node removed"])
+@on_virtual_time
+async def test_a_restore_in_place_swaps_the_set_once_after_the_writer_has_stopped(event):
+    others = [
+        changed(STATUS, id=str(number), **fields)
+        for number, fields in enumerate(({"volume": "x"}, {"only_node_id": "b"}, {"last": None}))
+    ]
+    tasks = task(of=BOTH), task(of=AGENT), ended(of=service("old")), task(of=(web := service("web", "pages")))
+    stored = home("b", "logs", writers=[]), home(name="pages", writers=["web"]), node("a", "data", "logs")
+    leader = Leader(BOTH, AGENT, web, STATUS, *others, *tasks, *stored, backups=SET)
+    store, is_swapped = leader.store, event is not NO_NODE_A
+    async with running(InPlaceRestores(leader.jobs, Random(0))):
+        restore = asyncio.create_task(leader.restore(**IN_PLACE))
+        await asyncio.sleep(4)
+        assert [request.name for _, request in leader.requests] == ["data.restored-first", "logs.restored-second"]
+        assert [store.tasks.get(f"{name}@a").desired_state for name in ("db", "agent", "web")] == [
+            SHUTDOWN,
+            RUNNING,
+            RUNNING,
+        ]
+        await put(store, event)
+        assert says(await asyncio.wait_for(refusal_of(restore), 5), "" if is_swapped else "node was lost")
+    assert not is_swapped or (restore.result().snapshot.id, list(restore.result().others)) == ("first", ["logs"])
+    assert len(leader.requests) == store.volume_homes.get("logs").epoch == 2 + is_swapped
+    assert (store.tasks.get("agent@a").desired_state == SHUTDOWN) == is_swapped
+    assert [status.id for status in store.backup_statuses if status.unsaved_restore] == [STATUS.id] * is_swapped
+
+
+@cases(
+    saved=((NFS, {}), "data", "data"),
+    new_name=(({}, {}), "new", "new"),
+    of_mount=(({"device": "/srv"}, {"a": "b"}), "data", "data,volume-opt=device=/srv,volume-label=a=b"),
+    templates=((NFS, {}), "data", "data,volume-opt=device=/{{.Node.ID}},volume-label=a={{.Node.ID}}"),
+)
+@on_virtual_time
+async def test_a_restore_prefers_the_mounts_options_and_a_drill_writes_to_no_share(expected, given):
+    store = Leader(service("db", given[1], "logs,volume-label=c=d")).store
+    arguments = store, NAS, "data", changed(BACKUP, options=NFS), given[0]
+    wanted = restore_request(*arguments).snapshot
+    assert (dict(wanted.options), dict(wanted.labels)) == expected
+    await put(store, cluster(recovery__drill=True))
+    assert bool(refusal(restore_request, *arguments)) == (expected[0] == NFS)
+
+
+@cases(
+    node_of_directory=("b", "", "", STATUS),
+    away_from_service=("c", "", "", SERVER, task("b", ASSIGNED)),
+    named=("c", "c", ""),
+    next_node=("c", "", "a", node("b", release="0.2.0")),
+    unknown=("node z not found", "z", ""),
+    excluded=("the restore test could not run: c: it does not fulfil ", "c", "", ON_B, STATUS),
+    never_backed_up=("the restore test could not run: b: b fails", "", "b", ON_B),
+    no_node=("the restore test of volume data from nas failed: no node could run it", "", "abc", STATUS),
+    no_service=("no service mounts", "", "", NO_DB),
+    old_managers=("a restore test needs", "", "", cluster(4)),
+)
+@on_virtual_time
+async def test_a_restore_test_runs_on_a_node_that_may_run_the_service(expected, given):
+    leader = Leader(*given[2:], failing=given[1])
+    error = await refusal_of(leader.calls.VerifyBackup(VerifyRequest(location=DATA | {"node_id": given[0]}), None))
+    assert (error or leader.asked_nodes).startswith(expected)
+    assert not leader.jobs.under_test
+
+
+@pytest.mark.parametrize(
+    ("command", "monitor", "expected"), [("", None, (["check0", "check1"], 5)), ("own", 99, (["own"], 60))]
+)
+@on_virtual_time
+async def test_a_restore_test_gets_the_services_files_and_counts_for_the_whole_set(command, monitor, expected):
+    files = {"secrets": [{"secret_id": "key"}], "configs": [{"config_id": "conf"}]}
+    tested = changed(
+        BOTH, spec__update__monitor=monitor, **{f"spec__task__container__{kind}": files[kind] for kind in files}
+    )
+    tested.spec.backups.add(to="usb", path="/1")
+    leader = Leader(tested, USB, Config(id="conf"), node("a", "data", "logs"), backups=SET)
+    await leader.calls.VerifyBackup(VerifyRequest(location=DATA, command=command), None)
+    [(_, request)] = leader.requests
+    assert (request.commands, request.monitor.seconds) == expected
+    assert [file.id for file in (*request.secrets, *request.configs)] == ["key", "conf"]
+    results = sorted(
+        (status.volume, result.backup_id) for status in leader.store.backup_statuses for result in status.test_results
+    )
+    assert results == [("data", "first"), ("logs", "second")]
+
+
+@on_virtual_time
+async def test_a_copy_is_tested_on_its_node_with_the_task_of_its_slot():
+    def verify(name="v3", node_id=""):
+        return refusal_of(leader.calls.VerifyCopy(VerifyRequest(location={"volume": name, "node_id": node_id}), None))
+
+    members = service("db", "v{{.Task.Slot}},copies=3", replicas=2)
+    leader = Leader(members, task(of=members, slot=3), home(name="v3", copies=[copy_on("b"), copy_on("c")]))
+    assert "has no copies" in await verify("data")
+    assert "no whole copy on that node" in await verify(node_id="a")
+    assert not await verify()
+    leader.test_error = "no rows"
+    assert "failed: on c: no rows" in await verify(node_id="c")
+    assert (leader.asked_nodes, leader.store.volume_homes.get("v3").copy_test.error) == ("bc", "on c: no rows")
+    request = leader.requests[0][1]
+    assert (request.copies, request.task.slot, request.task.spec.container.mounts[0].source) == (["v3"], 3, "v3")
+
+
+def removal(name="data", created=100, at=300, generation=1):
+    lineage = {"created_at": {"seconds": created}, "generation": generation}
+    return node("a", description__removed_volumes=[{"name": name, "lineage": lineage, "removed_at": {"seconds": at}}])
+
+
+FOUND, OF_LOGS = {"time": 150, "hostname": "a"}, changed(STATUS, volume="logs", repository_url="/nas")
+
+
+@cases(
+    of_set=(FOUND | {"is_of_set": True}, {"backups": SET}),
+    last_node=(FOUND | {"hostname": "c"}, {"failing": "a", "blind": "b"}),
+    server=({"time": 150}, {"failing": "a"}, SERVER),
+    not_on_server=({}, {"blind": "a"}, SERVER),
+    server_fails=({"error": "a fails"}, {"failing": "ab"}, SERVER),
+    no_backup=({}, {"blind": "abc"}, changed(OF_LOGS, repository_url="/old")),
+    only_other_backups=({}, {"backups": {"logs": [BACKUP]}}, OF_LOGS),
+    not_mounted=({"error": "on b: the earlier backups are missing from /nas"}, {"blind": "abc"}, OF_LOGS),
+    removed=({}, {}, removal()),
+    successor_removed=({}, {}, removal(created=200)),
+    readers_volume_removed=(FOUND, {}, removal(created=200, generation=0)),
+    predecessor_removed=(FOUND, {}, removal(created=50)),
+    removed_before_backup=(FOUND, {}, removal(at=150)),
+    other_volume_removed=(FOUND, {}, removal("logs")),
+)
+@on_virtual_time
+async def test_a_search_finds_a_backup_unless_a_user_has_given_its_data_up(expected, given):
+    leader = Leader(*NEW, task(""), task("", id="stopped", desired=SHUTDOWN), *given[1:], **given[0])
+    async with running(BackupSearches(leader.store, CLOCK, leader)):
+        assert [found for stored in leader.store.tasks for found in stored.backup_searches] == [
+            changed(BackupSearch(volume="data", target="nas"), **expected)
+        ]
+        index = leader.store.index
+        await asyncio.sleep(61)
+        assert leader.store.index == index
+
+
+@cases(
+    new_task=(1, task(""), Without(task(""))),
+    new_target=(1, NAS, Without(NAS)),
+    new_plan=(1, backed_up(), DB),
+    node_returns=(1, node("b"), node("b", state=DOWN)),
+    retry=(5, node("b")),
+)
+@on_virtual_time
+async def test_a_search_runs_as_soon_as_it_may_succeed(expected, given):
+    leader = Leader(*NEW, task(""), *given[1:], failing="abc")
+    async with running(BackupSearches(leader.store, CLOCK, leader)):
+        leader.failing = ""
+        await put(leader.store, given[0])
+        for second in range(1, 6):
+            await asyncio.sleep(0.9)
+            [search] = leader.store.tasks.get("db@").backup_searches
+            assert search.HasField("time") == (second >= expected)

@@ -1,0 +1,329 @@
+"""The leader's loops for copies, and `volume promote`, against nodes that answer from tables."""
+
+import asyncio
+from random import Random
+
+from flota.manager.volumes.copies.later_states import LaterStates
+from flota.manager.volumes.copies.loop import Copies
+from flota.manager.volumes.copies.nodes import CalledNodes
+from flota.manager.volumes.copies.service import VolumeCopies
+from flota.v1.volume_copies_pb2 import ListHomesRequest, PromoteVolumeRequest
+from flota.v1.volume_moves import MOVE_SERIALS
+from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest
+from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse, ReceiveVolumeMessage, ReceiveVolumeRequest
+from tests.simulation.scenes import on_virtual_time
+from tests.unit.manager.volumes.objects import (
+    ARRIVED,
+    CLOCK,
+    DB,
+    DOWN,
+    NO_DB,
+    NO_HOME,
+    NOW,
+    PAUSED,
+    READY,
+    SHUTDOWN,
+    SHUTTING_DOWN,
+    STOPPING,
+    Without,
+    cases,
+    changed,
+    cluster,
+    copy_on,
+    home,
+    move,
+    node,
+    put,
+    refusal_of,
+    running,
+    service,
+    store_with,
+    task,
+    volume,
+)
+
+MOUNT = "data,copies=2,every=4s"
+ON_B, A_DOWN = home(copies=[copy_on("b", age=0)]), node("a", "data", state=DOWN)
+TWO_VOLUMES = service("db", MOUNT, "logs,copies=2,every=4s", "plain")
+
+
+class Leader:
+    """The controller and its service. It also answers for the nodes; a sync cycle takes a second."""
+
+    def __init__(self, *objects, **measured):
+        self.store, self.measured = store_with(service("db", MOUNT), *objects), measured
+        self.nodes = CalledNodes(self, self.store)
+        self.copies = Copies(self.store, CLOCK, self.nodes, Random(0))
+        self.service = VolumeCopies(self.store, CLOCK, self.copies)
+        self.cycles, self.requests, self.receivers, self.renames = [], [], [], []
+        self.outcome = RoundOutcome()
+
+    async def ask(self, node_id, method, request, kind):
+        if kind is MeasureVolumesResponse:
+            return kind(**self.measured.get(node_id, {}))
+        self.renames.append((node_id, request.name, getattr(request, "new_epoch", "aside")))
+        return kind()
+
+    async def call(self, node_id, method, requests):
+        if method.endswith("ReceiveVolume"):
+            self.receivers.append(request := ReceiveVolumeRequest.FromString(await anext(requests)))
+            try:
+                yield ReceiveVolumeMessage(peer={"node_id": node_id}).SerializeToString()
+                await asyncio.Event().wait()
+            finally:
+                self.receivers.remove(request)
+        async for data in requests:
+            self.requests.append(request := RoundRequest.FromString(data))
+            targets = "".join(peer.node_id for target in request.targets for peer in target.peers)
+            self.cycles.append(f"{targets}{int(CLOCK.now() - NOW)}")
+            await asyncio.sleep(1)
+            faults = {name: why for name, why in self.outcome.faults.items() if name in targets}
+            yield changed(self.outcome, faults=faults).SerializeToString()
+
+    async def run(self, seconds):
+        async with running(self.copies):
+            await asyncio.sleep(seconds - 1)
+
+    async def promote(self, **request):
+        return await self.service.PromoteVolume(PromoteVolumeRequest(name="data", **request), None)
+
+    @property
+    def home(self):
+        return self.store.volume_homes.get("data")
+
+
+@cases(
+    new=("b0 b4",),
+    new_leader=("b3", home(copies=[copy_on("b", age=1)])),
+    clock_set_back=("b4", home(copies=[copy_on("b", age=-900)])),
+    further_holder=("bc0 bc4", ON_B, service("db", "data,copies=3,every=4s")),
+    holder_down=("", ON_B, node("b", state=DOWN)),
+    holder_retires=("", home(move=move(ARRIVED, source_id="b"))),
+    home_down=("", A_DOWN),
+    last_pass=("", home(move=move(STOPPING))),
+    restore=("", home(restore__active=True)),
+    recovery=("", service("db", MOUNT, recovery_hold__reason="volumes")),
+)
+@on_virtual_time
+async def test_sync_cycles_keep_their_period(expected, given):
+    """Each cycle is named by its targets and its second."""
+    await (leader := Leader(*given)).run(6)
+    assert (leader.cycles, leader.receivers) == (expected.split(), [])
+
+
+@cases(recorded=(501, 500, 0), on_home=(701, 500, 700), after_move=(9, MOVE_SERIALS, MOVE_SERIALS))
+@on_virtual_time
+async def test_a_serial_exceeds_all_earlier_ones(expected, given):
+    leader = Leader(home(copies=[copy_on("b", given[0])]), a={"volumes": {"data": {"serial": given[1]}}})
+    await leader.run(6)
+    assert [(request.serial, request.volumes[0].copied_serial) for request in leader.requests] == [
+        (expected, given[0]),
+        (expected + 1, expected),
+    ]
+
+
+@cases(
+    rate=(("b", 7, [False]), cluster(spec__volume_move_rate=7)),
+    holder=(("c", 0, [False]), node("b", **PAUSED)),
+    second_volume=(("bb", 0, [True, True]), TWO_VOLUMES, home(name="logs"), node("a", "data", "logs")),
+    no_copies=(("b", 0, []), DB),
+)
+@on_virtual_time
+async def test_replication_follows_a_change(expected, given):
+    leader = Leader()
+    async with running(leader.copies):
+        await put(leader.store, *given)
+        await asyncio.sleep(6)
+        assert all(request.whole for request in leader.receivers)
+        assert (
+            leader.cycles[-1][:-1],
+            leader.requests[-1].bytes_per_second,
+            [request.held for request in leader.receivers],
+        ) == expected
+
+
+@on_virtual_time
+async def test_a_failing_holder_is_retried_with_backoff_and_then_replaced():
+    leader = Leader()
+    leader.outcome.faults["b"] = "disk error"
+    await leader.run(10)
+    assert leader.cycles[:3] == ["b0", "b2", "b5"]
+    assert {cycle[0] for cycle in leader.cycles[3:]} == {recorded.node_id for recorded in leader.home.copies} == {"c"}
+
+
+@cases(
+    no_snapshot=("busy", {"no_state": "busy"}, {}),
+    fault=("b: disk error", {"faults": {"b": "disk error"}}, {}),
+    obstacle=("a disk", {}, {"obstacle": "a disk"}),
+    full=("b: too little room", {}, {"bytes": 1}),
+)
+@on_virtual_time
+async def test_a_failed_cycle_records_its_reason_and_no_copy(expected, given):
+    leader = Leader(home(copy_trouble="behind"), Without(node("c")), a={"volumes": {"data": given[1]}})
+    leader.outcome = RoundOutcome(**given[0])
+    await leader.run(3)
+    assert (expected in leader.home.copy_trouble, list(leader.home.copies)) == (True, [])
+
+
+@cases(
+    unwanted=(0, DB),
+    other_volume=(0, service("db", "data", "logs,copies=2")),
+    no_writer=(1, NO_DB),
+    other_slot=(1, service("db", "v{{.Task.Slot}},copies=2")),
+)
+@on_virtual_time
+async def test_copies_are_forgotten_only_if_their_writer_wants_none(expected, given):
+    await (leader := Leader(changed(ON_B, copy_trouble="behind" * expected), *given)).run(2)
+    assert (len(leader.home.copies), leader.home.copy_trouble) == (expected, "")
+
+
+@cases(
+    ready=((1, 0), "c"),
+    down=((0, 1), "c", node("c", state=DOWN)),
+    read_only=((0, 1), "c", node("c", volume(is_read_only=True))),
+    removed=((0, 0), "z"),
+    home_again=((0, 0), "a"),
+)
+@on_virtual_time
+async def test_a_former_home_renames_its_volume_as_soon_as_it_can(expected, given):
+    await (leader := Leader(DB, home(former_homes=[copy_on(given[0])]), *given[1:])).run(2)
+    assert (len(leader.renames), len(leader.home.former_homes)) == expected
+
+
+FAILOVER = service("db", f"{MOUNT},on-loss=copy,lease=5s"), ON_B, task(""), A_DOWN
+
+
+@on_virtual_time
+async def test_a_home_has_a_whole_lease_to_return_from_each_outage():
+    leader = Leader(*FAILOVER)
+    async with running(leader.copies):
+        for state, seconds, expected in ((READY, 2, "a"), (DOWN, 4, "a"), (DOWN, 3, "b")):
+            await put(leader.store, node("a", "data", state=state))
+            await asyncio.sleep(seconds)
+            assert leader.home.node_id == expected
+    assert leader.renames == [("b", "data", 2)]
+
+
+@cases(
+    writer=("no copy is promoted: db.1.db@a has no lease", task()),
+    reboot=("unless it returns by 2026-01-01 00:15:00", changed(A_DOWN, **SHUTTING_DOWN), home(copy_trouble="behind")),
+    manual=("a does not answer", changed(A_DOWN, **SHUTTING_DOWN), home(copy_trouble="behind"), service("db", MOUNT)),
+)
+@on_virtual_time
+async def test_a_delayed_failover_is_explained_until_the_home_returns(expected, given):
+    leader = Leader(*FAILOVER, *given)
+    async with running(leader.copies):
+        await asyncio.sleep(7)
+        assert expected in leader.home.copy_trouble
+        await put(leader.store, node("a", "data"))
+        await asyncio.sleep(4)
+    assert (leader.home.node_id, leader.home.copy_trouble) == ("a", "")
+
+
+def state(serial, **fields):
+    return {"epoch": 1, "serial": serial, "history": {"branches": [{"id": 1, "count": serial}]}} | fields
+
+
+def holding(**copies):
+    return {"b": {"copies": copies}}
+
+
+FORGOTTEN = NO_HOME, node("a"), node("b", "data.copy", "logs.copy"), task("")
+BOTH_FORGOTTEN = *FORGOTTEN, TWO_VOLUMES, task("", of=TWO_VOLUMES)
+BEHIND = home(later_states=[copy_on("b", 9)])
+OTHERS = [
+    changed(ON_B, id="logs", name="logs"),
+    changed(ON_B, id="web", name="web", writers=["web"]),
+    home(name="plain"),
+]
+
+
+@cases(
+    lost=((["data", "logs"], 8, 2), {}, A_DOWN, ON_B, *OTHERS),
+    forgotten=((["data"], 9, 4), holding(data=state(9, epoch=3)), *FORGOTTEN),
+    forgotten_together=(
+        (["data", "logs"], 9, 2),
+        holding(data=state(9), logs=state(8, held_serial=9)),
+        *BOTH_FORGOTTEN,
+    ),
+    later_state=((["data"], 9, 5), holding(data=state(9, epoch=3)), BEHIND),
+    earlier_epoch=((["data"], 9, 7), holding(data=state(9)), changed(BEHIND, epoch=5, copies=[copy_on("c")]), DB),
+    own_copy_of_lost_home=((["data"], 8, 2), {}, A_DOWN, changed(ON_B, later_states=[copy_on("c", 9)])),
+)
+@on_virtual_time
+async def test_a_user_promotes_the_volumes_of_one_sync_cycle(expected, given):
+    leader, (names, serial, epoch) = Leader(*given[1:], **given[0]), expected
+    index, planned = leader.store.index, await leader.promote(dry_run=True)
+    assert (planned.names, planned.copy.serial, leader.store.index) == (names, serial, index)
+    assert await leader.promote() == planned
+    assert leader.renames == [("b", name, epoch) for name in names]
+    listed = (await leader.service.ListHomes(ListHomesRequest(names=names), None)).homes
+    assert [(stored.node_id, stored.epoch, stored.writers) for stored in listed] == [("b", epoch, ["db"])] * len(names)
+
+
+@cases(
+    unknown=("has no home", {}, NO_HOME),
+    no_copy=("copies=2 on its mount", {}),
+    no_task=("deploy its service first", {}, *FORGOTTEN, task("", desired=SHUTDOWN), task("c")),
+    two_copies=("choose one with --node", {}, *FORGOTTEN, node("c", "data.copy")),
+    incomplete=("b has no whole copy", holding(data=state(0)), *FORGOTTEN),
+    obstacle=("b has no whole copy", holding(data=state(9, obstacle="a disk")), *FORGOTTEN),
+    different_cycles=("one point in time", holding(data=state(9), logs=state(8)), *BOTH_FORGOTTEN),
+    later_state_gone=("no whole state", holding(data=state(0)), BEHIND),
+    moving=("being moved or restored", holding(data=state(9)), changed(BEHIND, move=move())),
+    restoring=("being moved or restored", holding(data=state(9)), changed(BEHIND, restore__active=True)),
+)
+@on_virtual_time
+async def test_a_refused_promotion_renames_nothing(expected, given):
+    leader = Leader(*given[1:], **given[0])
+    assert expected in await refusal_of(leader.promote())
+    assert not leader.renames
+
+
+@on_virtual_time
+async def test_a_promotion_waits_until_the_writer_on_a_reachable_home_has_stopped():
+    leader = Leader(ON_B, node("a", volume(is_read_only=True)), task())
+    assert "still stopping" in await refusal_of(leader.promote())
+    assert (leader.store.tasks.get("db@a").desired_state, leader.renames) == (SHUTDOWN, [])
+    assert 120 <= CLOCK.now() - NOW < 122
+
+
+KNOWN = home(later_states=[copy_on("b", 3)])
+
+
+@cases(
+    later=([9], 8),
+    equal=([], 9, KNOWN),
+    later_than_known=([9], 8, KNOWN),
+    other_volume=([], 8, node("b", volume("data.copy", created_at=5))),
+    truncated_report=([9], 8, node("b", volume("data.copy", created_at=None))),
+    other_home=([], 8, home("b", id="other")),
+    given_up=([], 8, home(chosen_epoch=2)),
+    old_managers=([], 8, cluster(7)),
+    old_node=([], 8, node("b", "data.copy", release="0.5.0")),
+    moving=([], 8, home(move=move())),
+    restoring=([], 8, home(restore__active=True)),
+    home_down=([3], 9, KNOWN, A_DOWN),
+    home_lost=([3], None, KNOWN),
+)
+@on_virtual_time
+async def test_a_later_state_is_recorded_only_from_the_answers_of_both_nodes(expected, given):
+    own = {"volumes": {"data": state(given[0])}} if given[0] else {}
+    leader = Leader(node("b", "data.copy"), *given[1:], a=own, **holding(data=state(9)))
+    async with running(LaterStates(leader.store, CLOCK, leader.nodes)):
+        assert [later.serial for later in leader.home.later_states] == expected
+
+
+@on_virtual_time
+async def test_states_are_compared_when_a_node_changes_and_periodically():
+    leader = Leader(a={"volumes": {"data": state(8)}})
+    async with running(LaterStates(leader.store, CLOCK, leader.nodes)):
+        for serial, objects, seconds, expected in (
+            (9, [node("b", "data.copy")], 1, [9]),
+            (10, [], 31, [10]),
+            (10, [node("b")], 1, []),
+        ):
+            leader.measured |= holding(data=state(serial, synced_at={"seconds": NOW}))
+            await put(leader.store, *objects)
+            await asyncio.sleep(seconds)
+            assert list(leader.home.later_states) == [copy_on("b", later, age=0) for later in expected]
