@@ -1,22 +1,41 @@
 """A worker overwrites or deletes a directory only if it is a copy and another node has its data."""
 
+import os
+import shutil
+from contextlib import asynccontextmanager, nullcontext
+from types import SimpleNamespace
+
 import pytest
 
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.v1.types_pb2 import Mount
+from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundRequest
-from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, ReceiveVolumeRequest, RetireVolumeRequest
+from flota.v1.volume_transfers_pb2 import (
+    AdoptCopyRequest,
+    MeasureVolumesRequest,
+    PassProgress,
+    ReceiveVolumeRequest,
+    RetireVolumeRequest,
+    SendVolumeRequest,
+)
+from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes.copies.calls import why_not_sent
+from flota.worker.volumes import copy_store, histories, storage_markers
+from flota.worker.volumes.copies.calls import RoundCalls, why_not_sent
+from flota.worker.volumes.copies.snapshots import NoState
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volume, VolumeInUse, Volumes
+from flota.worker.volumes.transfer import fallback, frames, journal, sessions
+from flota.worker.volumes.transfer.calls import TransferCalls
+from flota.worker.volumes.transfer.frames import Change
 
 CREATED = "2026-01-01T00:00:00+00:00"
 
 
 @pytest.fixture
-def copies(tmp_path) -> Copies:
-    return Copies(Volumes(tmp_path / "volumes"))
+def copies(tmp_path, synced, replay_in_process, no_open_files) -> Copies:
+    return Copies(Volumes(tmp_path / "volumes"), lambda container, volume: container == "reader")
 
 
 def put(copies: Copies, name: str, **fields) -> None:
@@ -37,11 +56,20 @@ def adoption(serial: int = 5) -> AdoptCopyRequest:
     ("sender", "is_kept"),
     [
         ({"epoch": 2}, False),
+        ({"epoch": 2, "created": CREATED, "promoted_epoch": 2, "promoted_serial": 5}, False),
+        ({"epoch": 3, "chosen_epoch": 3, "sender": {"created": CREATED, "history": {}}}, True),
         ({"epoch": 1}, True),
         ({"epoch": 2, "created": "2026-02-02T00:00:00+00:00"}, True),
         ({"epoch": 3, "promoted_epoch": 2, "promoted_serial": 4}, True),
     ],
-    ids=["same volume", "earlier epoch", "other volume", "older copy was promoted"],
+    ids=[
+        "same volume",
+        "equal copy was promoted",
+        "given up",
+        "earlier epoch",
+        "other volume",
+        "older copy was promoted",
+    ],
 )
 async def test_a_copy_with_data_that_the_sender_lacks_is_renamed_before_a_transfer(copies, sender, is_kept):
     put(copies, "data.copy", copy_of="home", epoch=2, serial=5)
@@ -112,3 +140,229 @@ def test_a_volume_is_not_sent_for_an_earlier_epoch_or_over_a_newer_copy():
     assert why_not_sent(2, 5, asked) == ""
     assert "later epoch" in why_not_sent(3, 5, asked)
     assert "older than its copy" in why_not_sent(2, 4, asked)
+
+
+def records(copies):
+    return {found.name: (found.copy_of, found.epoch, found.serial) for found in copies.volumes.all()}
+
+
+def fill(copies, wanted):
+    """Create volumes, and return a list that gets their records at each announced change."""
+    for name, (copy_of, epoch, serial) in wanted.items():
+        put(copies, name, copy_of=copy_of, epoch=epoch, serial=serial)
+    announced = [copies.volumes.all()]
+    copies.volumes.changed = lambda: announced.append(copies.volumes.all())
+    return announced
+
+
+LAST_PASS = MOVE_SERIALS + 1
+
+
+@pytest.mark.parametrize(
+    ("before", "new_epoch", "expected"),
+    [
+        ({"data.copy": ("home", 1, 5)}, 0, {"data": ("", 2, 5)}),
+        ({"data.copy": ("home", 1, 6)}, 4, {"data": ("", 4, 5)}),
+        ({"data": ("", 2, 5)}, 0, {"data": ("", 2, 5)}),
+        ({"data": ("home", 1, 5)}, 0, {"data": ("", 2, 5)}),
+        ({"data": ("home", 1, 6)}, 2, {"data": ("", 2, 5)}),
+        ({"data": ("", 1, 5), "data.copy": ("home", 0, 3)}, 2, {"data": ("", 2, 5), "data.copy": ("home", 0, 3)}),
+        ({"data": ("", 1, 5), "data.copy": ("home", 1, 5)}, 2, {"data": ("", 2, 5), "data.diverged-1": ("", 1, 5)}),
+        ({"data.copy": ("home", 1, 6)}, 0, None),
+        ({"data.copy": ("home", 2, 6)}, 2, None),
+        ({"data": ("", 1, 4)}, 2, None),
+    ],
+)
+async def test_an_adoption_can_be_repeated_and_only_a_promotion_takes_a_later_cycle(
+    copies, before, new_epoch, expected, synced
+):
+    announced, request = fill(copies, before), adoption()
+    request.new_epoch = new_epoch
+    with nullcontext() if expected else pytest.raises(FailedPrecondition):
+        await copies.adopt(request)
+    assert (records(copies), announced[-1]) == (expected or before, copies.volumes.all())
+    assert ("volumes" in synced) == bool(expected)
+
+
+async def test_a_promotion_after_a_failed_move_uses_the_copy_from_before_the_move(copies):
+    put(copies, "data.copy", copy_of="home", epoch=1, serial=5)
+    fallback.keep(directory := copies.volumes.directory / "data.copy")
+    (directory / "users").mkdir()
+    (directory / "_data/file").write_text("moved")
+    journal.record(directory, 1, LAST_PASS)
+    await copies.adopt(adoption(LAST_PASS))
+    assert contents(copies) == {"data": "moved"}
+    await copies.adopt(AdoptCopyRequest(name="data", home_id="home", epoch=1, serial=5, new_epoch=2))
+    assert contents(copies) == {"data": "data.copy"}
+    assert sorted(os.listdir(copies.volumes.directory / "data")) == ["_data", "volume.json"]
+
+
+@pytest.mark.parametrize("then", ["adoption", "divergence"])
+async def test_a_held_pass_is_applied_before_a_copy_is_renamed(copies, then):
+    put(copies, "data.copy", copy_of="home", epoch=1, serial=4)
+    journal.stage(
+        copies.volumes.directory / "data.copy", 1, [Change(frames.REMOVE, "file"), Change(frames.END, "", 5)], held=True
+    )
+    await (
+        copies.adopt(adoption())
+        if then == "adoption"
+        else copies._prepare(ReceiveVolumeRequest(name="data", home_id="home"))
+    )
+    assert contents(copies) == {}
+
+
+@pytest.mark.parametrize(
+    ("before", "request_fields", "expected"),
+    [
+        ({"data": ("", 1, 5), "data.copy": ("home", 0, 3)}, {"serial": 9}, {"data.copy": ("home", 1, 9)}),
+        (
+            {"data": ("", 1, 5), "data.copy": ("home", 1, 6)},
+            {"serial": 9},
+            {"data.copy": ("home", 1, 9), "data.diverged-1": ("", 1, 6)},
+        ),
+        ({"data": ("", 2, 5)}, {}, None),
+        ({"data": ("", 0, 0), "data.copy": ("home", 2, 9)}, {"epoch": 2}, None),
+        ({"data": ("", 2, MOVE_SERIALS)}, {"undo": True}, {"data.copy": ("home", 1, MOVE_SERIALS)}),
+        ({"data": ("", 2, LAST_PASS)}, {"undo": True, "serial": LAST_PASS}, {"data.copy": ("home", 1, 0)}),
+        ({"data": ("", 2, 5)}, {"undo": True, "serial": 6}, None),
+        ({"data": ("", 2, 0)}, {"undo": True}, None),
+        ({"data": ("", 3, 5)}, {"undo": True}, None),
+    ],
+)
+async def test_only_the_volume_of_the_request_becomes_a_copy(copies, before, request_fields, expected):
+    fill(copies, before)
+    await copies.mark_as_sent("data", 1)
+    await copies.retire(RetireVolumeRequest(**{"name": "data", "home_id": "home", "epoch": 1} | request_fields))
+    assert records(copies) == (expected or before)
+    assert (copies.volumes.directory / "data.copy/promotion-space").exists() == bool(expected)
+
+
+async def test_a_volume_is_retired_once_it_was_sent_and_has_no_writer(copies, monkeypatch):
+    monkeypatch.setattr(copy_store, "_RELEASE_LIMIT", 0.0)
+    put(copies, "data", serial=5)
+    fallback.keep(copies.volumes.directory / "data")
+    request = RetireVolumeRequest(name="data", home_id="home", epoch=1)
+    for container in ("reader", "writer"):
+        await copies.volumes.hold_existing(container, "data")
+    for error in ("could not mark", "used by writer$"):
+        with pytest.raises(FailedPrecondition, match=error):
+            await copies.retire(request)
+        await copies.mark_as_sent("data", 1)
+    await copies.volumes.release("writer")
+    await copies.retire(request)
+    assert (list(records(copies)), copies.volumes.users("data.copy")) == (["data.copy"], set())
+    assert not fallback.exists(copies.volumes.directory / "data.copy")
+
+
+async def test_a_former_home_keeps_each_volume_that_has_files(copies):
+    announced = fill(
+        copies, {"data": ("", 1, 5), "data.diverged-1": ("", 1, 4), "empty": ("", 1, 5), "copy": ("home", 1, 5)}
+    )
+    (copies.volumes.mountpoint("empty") / "file").unlink()
+    assert [await copies.set_aside(name, 1) for name in ("data", "empty", "copy", "none")] == [
+        "data.diverged-1-2",
+        "",
+        "",
+        "",
+    ]
+    assert [found.name for found in announced[-1]] == ["copy", "data.diverged-1", "data.diverged-1-2"]
+
+
+@pytest.mark.parametrize("name", ["data", "data.copy"])
+async def test_no_transfer_begins_over_a_later_state(copies, name):
+    put(copies, name, copy_of="home", epoch=1, serial=5)
+    request = ReceiveVolumeRequest(name="data", home_id="home", epoch=1, sender={"created": CREATED, "history": {}})
+    with pytest.raises(FailedPrecondition, match="has a later state"):
+        async with copies.receiving(None, "", request):
+            pass
+    assert contents(copies) == {name: name}
+
+
+async def test_swapped_storage_is_neither_sent_nor_adopted(copies):
+    for name in ("data", "data.copy"):
+        put(copies, name, copy_of="home" * (name != "data"), epoch=1, serial=5)
+        storage_markers.advance(copies.volumes.directory / name, False)
+        shutil.rmtree(copies.volumes.mountpoint(name))
+    for name, error in (("data", FailedPrecondition), ("data.copy", NotFound), ("none", NotFound)):
+        with pytest.raises(error):
+            copies.source(name, 1)
+    with pytest.raises(FailedPrecondition, match="copy of volume data is missing"):
+        await copies.adopt(adoption())
+
+
+@pytest.mark.parametrize("states_only", [False, True])
+async def test_a_node_describes_its_volumes_and_copies(copies, states_only, monkeypatch):
+    put(copies, "data", labels={"a": "b"}, epoch=1, serial=5)
+    fill(copies, {"data.copy": ("home", 1, 4), "disk": ("", 0, 0), "disk.copy": ("", 0, 0)})
+    monkeypatch.setattr(mounts, "is_mounted", lambda path: path.parent.name == "disk")
+    for name in ("held-6", "journal"):
+        (copies.volumes.directory / "data.copy" / name).touch()
+    await copies.volumes.hold_existing("writer", "data")
+    request = MeasureVolumesRequest(names=["data", "disk", "none"], states_only=states_only)
+    found = await TransferCalls(copies, None, None).MeasureVolumes(request, None)
+    data, copy, disk = found.volumes["data"], found.copies["data"], found.volumes["disk"]
+    assert (data.serial, data.labels, data.users, data.files) == (5, {"a": "b"}, ["writer"], 0 if states_only else 2)
+    assert (copy.serial, copy.held_serial, copy.has_journal, data.HasField("synced_at")) == (4, 6, True, False)
+    assert (disk.obstacle, disk.files, disk.HasField("history")) == ("a disk is mounted at volume disk", 0, False)
+    assert "is no copy" in found.copies["disk"].obstacle
+
+
+@pytest.fixture
+def passes(copies, monkeypatch):
+    """For each pass: its address, its serial, the number of states in the history, and whether the volume is locked."""
+
+    @asynccontextmanager
+    async def sending(identity, source, peer, rate):
+        async def send_pass(epoch, serial, settle):
+            if peer.node_id == "full":
+                raise Unavailable("no space")
+            count = sum(branch.count for branch in histories.read(source).branches)
+            sent.append((peer.host, serial, count, copies.volumes.lock("data").locked()))
+            yield PassProgress(done=True)
+
+        yield SimpleNamespace(send_pass=send_pass)
+
+    sent = []
+    monkeypatch.setattr(sessions, "sending", sending)
+    return sent
+
+
+async def stream(requests):
+    for request in requests:
+        yield request
+
+
+async def test_only_the_last_pass_of_a_move_locks_the_volume_and_counts_as_a_state(copies, passes):
+    put(copies, "data")
+    await copies.volumes.hold_existing("reader", "data")
+    calls = TransferCalls(copies, None, lambda: (None, ""), lambda node_id, host: "way")
+    requests = stream(SendVolumeRequest(name="data", serial=serial) for serial in (0, 9))
+    assert [progress.users async for progress in calls.SendVolume(requests, None)] == [["reader"]] * 2
+    assert passes == [("way", 0, 0, False), ("way", 9, 1, True)]
+
+
+@pytest.mark.parametrize(("had", "expected"), [((2, 5), 7), ((2, 9), 9), ((1, 9), 7), ((2, MOVE_SERIALS), 7)])
+async def test_a_sync_cycle_is_recorded_beside_the_data_before_it_is_sent(copies, passes, tmp_path, had, expected):
+    async def renew(snapshot, pause):
+        if not pause:
+            raise NoState("busy")
+
+    async def cycles(*pauses, epoch=2, peers=1):
+        targets = [{"node_id": name, "peers": [{"node_id": name}] * peers} for name in ("b", "full")]
+        requests = (
+            RoundRequest(volumes=[{"name": "data", "epoch": epoch}], serial=7, pause_seconds=pause, targets=targets)
+            for pause in pauses
+        )
+        return [outcome.no_state or dict(outcome.faults) async for outcome in calls.CopyVolumes(stream(requests), None)]
+
+    fill(copies, {"data": ("", *had)})
+    fallback.keep(directory := copies.volumes.directory / "data")
+    snapshots = SimpleNamespace(renew=renew, kept=lambda names: nullcontext(SimpleNamespace(paths=[tmp_path])))
+    calls = RoundCalls(copies, snapshots, lambda: None, lambda node_id, host: "way")
+    assert (await cycles(), await cycles(0, 1)) == ([], ["busy", {"full": "no space"}])
+    with pytest.raises(FailedPrecondition, match="later epoch"):
+        await cycles(1, epoch=1)
+    with pytest.raises(InvalidArgument):
+        await cycles(1, peers=2)
+    assert (passes, records(copies)) == ([("way", 7, 1, False)], {"data": ("", 2, expected)})
+    assert (storage_markers.recorded(directory).generation, fallback.exists(directory)) == (1, False)

@@ -4,14 +4,21 @@ import errno
 import os
 import shutil
 import tempfile
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from flota.specs.syntax.mounts import parse_mount
-from flota.v1.types_pb2 import Driver
-from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes import storage_markers, store
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import Driver, Mount
+from flota.v1.volume_labels import ANONYMOUS
+from flota.worker.runtime import mounts
+from flota.worker.runtime.container import BadContainer, ContainerError, WrongStorage
+from flota.worker.volumes import driver_mounts, histories, storage_markers, store
 from flota.worker.volumes.calls import all_described
+from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.hidden_mounts import hidden_volumes, unmounted_volumes
 from flota.worker.volumes.store import Volumes
 
@@ -19,7 +26,7 @@ MOUNT = parse_mount("source=data,target=/data,volume-nocopy")
 
 
 @pytest.fixture
-async def volumes(tmp_path):
+async def volumes(tmp_path, synced, no_open_files):
     volumes = Volumes(tmp_path / "volumes")
     await volumes.create("data", Driver(), {})
     (volumes.mountpoint("data") / "rows").write_text("precious")
@@ -155,3 +162,180 @@ def test_a_volume_of_the_image_hides_the_mount_above_it(mounts, hidden):
 )
 def test_a_volume_of_the_image_without_a_mount_is_reported(mount, unmounted):
     assert unmounted_volumes([parse_mount(mount)], ["/srv/db/"]) == unmounted
+
+
+def reports_of(volumes):
+    """Return a dictionary of the volumes as the managers know them, which only announced changes update."""
+
+    def report():
+        reports.clear()
+        reports.update((found.name, found) for found in all_described(volumes))
+
+    reports, volumes.changed = {}, report
+    report()
+    return reports
+
+
+async def test_an_earlier_duplicate_is_refused_until_a_user_accepts_it(volumes, tmp_path, synced):
+    reports, data = reports_of(volumes), volumes.mountpoint("data")
+    await volumes.use("task", MOUNT, tmp_path)
+    assert "_data" in synced
+    earlier, first = os.getxattr(data, storage_markers.ATTRIBUTE), volumes.get("data")
+    await volumes.use("task", MOUNT, tmp_path)
+    assert await volumes.accept("data", Driver(), {}, only_if_changed=True) == first
+    os.setxattr(data, storage_markers.ATTRIBUTE, earlier)
+    for mount in (MOUNT, parse_mount("source=data,target=/data,ro,on-loss=empty")):
+        with pytest.raises(BadContainer, match="is an earlier state"):
+            await volumes.use("task", mount, tmp_path)
+    assert "earlier state" in reports["data"].storage_fault
+    assert (second := await volumes.accept("data", Driver(), {}, only_if_changed=True)) != first
+    assert (reports["data"].storage_fault, reports["data"].is_requested) == ("", True)
+    await volumes.use("task", MOUNT, tmp_path)
+    assert reports["data"].generation == 3
+    assert await volumes.accept("data", Driver(), {}) != second
+
+
+async def test_a_cache_gets_a_new_identity_only_when_its_storage_is_gone(volumes, tmp_path):
+    cache, first = parse_mount("source=data,target=/data,volume-nocopy,on-loss=empty"), volumes.get("data")
+    shutil.rmtree(await volumes.use("task", cache, tmp_path))
+    assert volumes.get("data") == first
+    assert os.listdir(await volumes.use("task", cache, tmp_path)) == []
+    assert volumes.get("data") != first
+
+
+@pytest.mark.parametrize(
+    ("expected", "error"),
+    [
+        ({}, ""),
+        ({"generation": 1}, "earlier state"),
+        ({"created_at": {"seconds": 5}}, "another volume"),
+        ({"copied_serial": 1}, "older than its copy"),
+    ],
+)
+async def test_a_task_starts_only_on_the_expected_volume(volumes, expected, error):
+    reports, lineage = reports_of(volumes), volumes.identities.lineage(volumes.get("data"))
+    lineage.MergeFrom(type(lineage)(**expected))
+    volumes.check_existing(Task(existing_volumes=["data"]))
+    task = Task(existing_volumes=["data"], expected_volumes={"data": lineage})
+    with pytest.raises(BadContainer, match=error) if error else nullcontext():
+        volumes.check_existing(task)
+    assert bool(reports["data"].storage_fault) == ("copied_serial" in expected)
+    await volumes.remove("data")
+    is_other = bool(expected.keys() - {"copied_serial"})
+    with pytest.raises(BadContainer, match="has lost volume") if is_other else nullcontext():
+        volumes.check_existing(task)
+
+
+async def test_only_an_empty_volume_that_a_user_creates_counts_as_requested(volumes):
+    reports = reports_of(restarted := Volumes(volumes.directory))
+    await restarted.create("used", Driver(), {}, user="container")
+    assert ("used" in reports, restarted.users("used")) == (True, {"container"})
+    for name, options in (("data", {}), ("disk", {"device": "/srv", "type": "ext4"}), ("new", {})):
+        await restarted.create(name, Driver(options=options), {})
+    assert [name for name in reports if reports[name].is_requested] == ["new"]
+
+
+async def test_first_files_a_mounted_disk_and_a_read_only_disk_are_noticed(volumes, monkeypatch):
+    await volumes.create("new", Driver(), {})
+    for change in (
+        (volumes.mountpoint("new") / "rows").touch,
+        lambda: monkeypatch.setattr(mounts, "below", lambda directory: [volumes.mountpoint("data")]),
+        lambda: monkeypatch.setattr(store.file_systems, "is_read_only", lambda path: True),
+    ):
+        assert not all_described(volumes)[0].is_read_only
+        volumes.directory_changed()
+        assert not volumes.directory_changed()
+        change()
+        assert volumes.directory_changed()
+    assert all_described(volumes)[0].is_read_only
+
+
+async def test_only_named_local_data_is_marked_and_its_removal_reported(volumes):
+    kinds = {
+        "anonymous": {"labels": {ANONYMOUS: ""}},
+        "copy": {"copy_of": "home"},
+        "share": {"options": {"device": ":/a"}},
+    }
+    for name, fields in (kinds | {"unmounted": {"options": {"device": "/srv"}}, "empty": {}}).items():
+        volumes.create_files(replace(volumes.get("data"), name=name, **fields))
+        if name != "empty":
+            (volumes.mountpoint(name) / "rows").touch()
+    for _ in range(2):
+        await volumes.mark_unmarked()
+    await volumes.check_storage(Mount(source="anonymous"))
+    assert [path.parent.name for path in volumes.directory.glob("*/storage.json")] == ["data"]
+    assert [name for name, found in reports_of(volumes).items() if found.is_copy] == ["copy"]
+    await volumes.prune(lambda volume: True)
+    assert [(found.name, found.lineage.generation) for found in volumes.identities.removed] == [
+        ("data", 1),
+        ("empty", 0),
+        ("unmounted", 0),
+    ]
+
+
+async def test_a_writer_waits_for_the_disk_that_it_has_used_before(volumes, tmp_path, monkeypatch):
+    async def mount(name, options, data):
+        if not is_attached:
+            raise ContainerError("no such device")
+
+    async def failure(options=""):
+        try:
+            await volumes.use("task", parse_mount(f"source=data,target=/data,volume-nocopy{options}"), tmp_path)
+        except ContainerError as error:
+            return type(error)
+
+    monkeypatch.setattr(driver_mounts, "mount", mount)
+    monkeypatch.setattr(storage_markers, "_VOLATILE", ())
+    volumes.write(replace(volumes.get("data"), options={"device": "/dev/disk/by-label/data"}))
+    reports, data, is_attached = reports_of(volumes), volumes.mountpoint("data"), False
+    assert await failure() is ContainerError
+    is_attached = True
+    assert (await failure(), reports["data"].generation) == (None, 0)
+    data.rename(tmp_path / "away")
+    data.mkdir()
+    assert (await failure(",ro"), await failure()) == (None, WrongStorage)
+    assert (reports["data"].last_refusal, reports["data"].storage_fault) == ("is not mounted, or was replaced", "")
+    (tmp_path / "away").rename(data)
+    assert (await failure(), reports["data"].last_refusal) == (None, "")
+    is_attached = False
+    assert (await failure(), await failure(",on-loss=empty")) == (WrongStorage, ContainerError)
+
+
+@pytest.mark.parametrize("was_marked", [False, True])
+async def test_a_full_disk_keeps_no_task_from_starting_and_loses_no_mark(volumes, tmp_path, monkeypatch, was_marked):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "full")
+
+    if was_marked:
+        await volumes.mark_unmarked()
+    monkeypatch.setattr(os, "setxattr", full)
+    await volumes.use("task", MOUNT, tmp_path)
+    mark = storage_markers.recorded(volumes.directory / "data")
+    assert (bool(mark.token), mark.generation, mark.file_system) == (was_marked, 1, "")
+
+
+async def test_a_history_branches_for_other_receivers_and_after_a_restart(volumes, tmp_path):
+    data = await volumes.use("task", MOUNT, tmp_path)
+    for receivers in ("", "b", "", "b", "c"):
+        volumes.branches.advance(data, frozenset(receivers))
+    volumes.branches.end(data)
+    for worker in (volumes, volumes, Volumes(volumes.directory)):
+        await worker.use("task", MOUNT, tmp_path)
+    assert [branch.count for branch in histories.read(data).branches] == [4, 5, 6, 7]
+
+
+@pytest.mark.parametrize(
+    ("name", "error"), [("a/b", "invalid volume name"), ("copy", "being received"), ("data", "cannot be used")]
+)
+async def test_an_invalid_received_or_unreadable_volume_is_neither_used_nor_pruned(volumes, name, error):
+    volumes.receiving.add("copy")
+    (volumes.directory / "data/volume.json").write_text("{")
+    for call in (
+        partial(volumes.create, name, Driver(), {}),
+        partial(volumes.accept, name, Driver(), {}),
+        partial(volumes.hold, "task", Mount(source=name)),
+    ):
+        with pytest.raises(BadContainer, match=error):
+            await call()
+    assert await volumes.prune(lambda volume: True) == []
+    assert all_described(volumes)[0].trouble == Copies(volumes).obstacle(volumes.get("data")) != ""

@@ -22,6 +22,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import WorkerConfig
 from flota.v1.types_pb2 import Driver, Mount, Volume
 from flota.worker.agent.description import Description, describe
+from flota.worker.runtime import processes
 from flota.worker.runtime.container import ContainerError
 from flota.worker.volumes import driver_mounts
 from flota.worker.volumes.calls import VolumeCalls, without_credentials
@@ -32,7 +33,7 @@ NO_CONTEXT = cast(Any, None)
 
 
 @pytest.fixture
-def calls(tmp_path: Path) -> VolumeCalls:
+def calls(tmp_path: Path, synced: list[str]) -> VolumeCalls:
     made = VolumeCalls()
     made.volumes = Volumes(tmp_path / "volumes")
     return made
@@ -150,7 +151,14 @@ async def test_the_node_description_follows_created_and_removed_volumes(calls: V
 
 @pytest.fixture
 def mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], list[str]]:
-    """Install a fake mount(8). Return a function that returns its fstab fields and mount point."""
+    """Install a fake mount(8) and resolver. Return a function that returns the fstab fields and the mount point."""
+
+    def resolve(host, *_):
+        if host != "localhost":
+            raise OSError("unknown name")
+        return [(0, 0, 0, "", ("127.0.0.1", 0))]
+
+    monkeypatch.setattr("socket.getaddrinfo", resolve)
     told = tmp_path / "told"
     program = tmp_path / "bin/mount"
     program.parent.mkdir()
@@ -184,8 +192,7 @@ async def test_driver_options_are_passed_to_mount_on_first_use(
     assert mounted() == [], "only when a task uses it"
     place = await use(calls, "task1", "data", tmp_path)
     device = options["device"]
-    found = [word.replace("addr=::1", "addr=127.0.0.1") for word in mounted()]
-    assert found == [device, str(place), *expected, "0", "0", str(place)]
+    assert mounted() == [device, str(place), *expected, "0", "0", str(place)]
 
 
 async def test_an_unresolvable_server_is_named_in_the_error(
@@ -412,3 +419,51 @@ async def test_pruning_with_a_list_of_names_removes_no_other_volume(calls: Volum
         await create(calls, name)
     await calls.PruneVolumes(PruneVolumesRequest(all=True, only={"names": ["listed"]}), NO_CONTEXT)
     assert set(await listed(calls)) == {"other"}
+
+
+async def test_each_creation_and_removal_is_one_event(calls: VolumeCalls) -> None:
+    events = []
+    calls.record_event = lambda kind, action, name, **attributes: events.append(
+        f"{action} {name}{attributes.get('reclaimed', '')}"
+    )
+    for name in ("data", "data", "logs"):
+        await create(calls, name, type="tmpfs", device="tmpfs")
+    [found] = (await calls.ListVolumes(ListVolumesRequest(names=["logs"]), NO_CONTEXT)).volumes
+    await calls.RemoveVolume(RemoveVolumeRequest(name=found.name), NO_CONTEXT)
+    await calls.PruneVolumes(PruneVolumesRequest(all=True), NO_CONTEXT)
+    assert events == ["create data", "create logs", "destroy logs", "destroy data", "prune 0"]
+
+
+async def test_a_share_is_mounted_for_its_first_user_and_unmounted_after_its_last(calls, tmp_path, monkeypatch):
+    async def mount(name, options, data):
+        mounted.append(data)
+
+    mounted = []
+    monkeypatch.setattr(driver_mounts, "mount", mount)
+    monkeypatch.setattr("flota.worker.runtime.mounts.is_mounted", mounted.__contains__)
+    monkeypatch.setattr("flota.worker.runtime.mounts.unmount", mounted.remove)
+    for user in ("first", "second"):
+        for wanted in (share(tmp_path), Mount(source="share"), Mount(source="plain")):
+            await calls.volumes.use(user, wanted, tmp_path / "nothing", new_options=True)
+    for user, remaining in (("first", 1), ("second", 0)):
+        await calls.volumes.release(user)
+        assert len(mounted) == remaining
+
+
+@pytest.mark.parametrize(
+    ("kind", "has_helper", "is_split"), [("cifs", True, True), ("cifs", False, False), ("ceph", True, False)]
+)
+async def test_only_the_helper_for_windows_shares_gets_a_credentials_file(
+    tmp_path, monkeypatch, kind, has_helper, is_split
+):
+    async def run(command, limit, pass_fds):
+        files.extend(os.pread(descriptor, 999, 0).decode() for descriptor in pass_fds)
+        return processes.Completed(32, "mount: unknown filesystem type")
+
+    files = []
+    monkeypatch.setattr(processes, "run", run)
+    monkeypatch.setattr("shutil.which", lambda name, path: has_helper)
+    with pytest.raises(ContainerError, match=f"knows no file system '{kind}'"):
+        await driver_mounts.mount("data", {"type": kind, "device": "//nas/a", "o": "user,pass=x"}, tmp_path)
+    assert files[:-1] == ["password=x\n"] * is_split
+    assert (" user,credentials=" if is_split else " user,pass=x ") in files[-1]

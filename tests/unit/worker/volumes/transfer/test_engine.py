@@ -1,5 +1,6 @@
 """The differ and the applier, on real directories."""
 
+import errno
 import mmap
 import os
 import stat
@@ -9,6 +10,7 @@ from random import Random
 
 import pytest
 
+from flota.worker.volumes import copy_up
 from flota.worker.volumes.transfer import attributes, differ, frames, journal, system, tree
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.frames import Change
@@ -16,13 +18,13 @@ from flota.worker.volumes.transfer.index import BLOCK, CHUNK, Index
 from flota.worker.volumes.transfer.tree import TransferError
 from tests.unit.worker.volumes.transfer.trees import Mirror, account, disturb, write_at
 
+pytestmark = pytest.mark.usefixtures("no_open_files")
+
 
 @pytest.fixture(autouse=True)
-def _no_syncs(monkeypatch, request):
-    """Disable syncs, which would wait for all other writers to this disk."""
+def _no_syncs(request):
     if "mapped" not in request.node.name:
-        monkeypatch.setattr(system, "sync_file_system", lambda descriptor: None)
-        monkeypatch.setattr(os, "fsync", lambda descriptor: None)
+        request.getfixturevalue("synced")
 
 
 @pytest.fixture
@@ -196,3 +198,95 @@ def test_directories_nested_too_deep_are_refused(source, mirror, monkeypatch):
     (source / "1/2/3/4").mkdir()
     with pytest.raises(TransferError, match="nested more than 3 deep"):
         mirror.run()
+
+
+def test_an_unchanged_tree_yields_no_change_and_counts_each_inode_once(source, mirror):
+    (source / "inner").mkdir()
+    (source / "inner/file").write_bytes(b"x" * BLOCK + bytes(BLOCK + 5))
+    (source / "link").hardlink_to(source / "inner/file")
+    (source / "symlink").symlink_to("link")
+    mirror.run()
+    assert list(mirror.differ.changes(False)) == []
+    assert tree.measure(source) == (
+        sum(512 * (source / name).lstat().st_blocks for name in ("", "inner", "link", "symlink")),
+        4,
+    )
+
+
+@pytest.mark.parametrize("can_punch", [True, False])
+def test_new_holes_and_appended_zeros_reach_the_copy(source, mirror, monkeypatch, can_punch):
+    def unsupported(result):
+        raise OSError(errno.EOPNOTSUPP, "not supported")
+
+    (source / "table").write_bytes(b"x" * 3 * CHUNK)
+    (source / "log").write_bytes(b"x" * (CHUNK + BLOCK))
+    mirror.run()
+    with (source / "table").open("r+b") as file:
+        system.punch_hole(file.fileno(), CHUNK - 4096, CHUNK + 8192)
+    write_at(source / "log", CHUNK + BLOCK, bytes(BLOCK))
+    if not can_punch:
+        monkeypatch.setattr(system._libc, "fallocate", lambda *arguments: -1)
+        monkeypatch.setattr(system, "_check", unsupported)
+    assert mirror.run() == 3 * BLOCK
+    assert account(mirror.copy) == account(source)
+    with (mirror.copy / "table").open("rb") as file:
+        assert os.lseek(file.fileno(), 0, os.SEEK_HOLE) == (CHUNK - 4096 if can_punch else 3 * CHUNK)
+
+
+def test_short_writes_are_continued(source, mirror, monkeypatch):
+    (source / "table").write_bytes(Random(0).randbytes(CHUNK + BLOCK))
+    pwrite = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:9000], offset))
+    mirror.run()
+
+
+def test_a_later_pass_syncs_all_that_it_has_changed(source, mirror, synced):
+    (source / "inner").mkdir()
+    with closing(Applier(mirror.copy, mirror.index)) as applier:
+        for edit, expected in (
+            ((source / "inner/old").touch, ["*"]),
+            ((source / "new").touch, ["copy", "new"]),
+            ((source / "inner/old").unlink, ["inner"]),
+            ((source / "inner/more").mkdir, ["inner", "more"]),
+            (lambda: (source / "link").symlink_to("new"), ["*"]),
+        ):
+            edit()
+            for directory in (source, source / "inner"):
+                os.utime(directory, (1, 1))
+            synced.clear()
+            journal.apply(applier, [*mirror.differ.changes(False), Change(frames.END)])
+            assert (synced, account(mirror.copy)) == (expected, account(source))
+
+
+def test_a_change_that_is_out_of_place_is_refused(source):
+    (source / "file").touch()
+    opening = Change(frames.CREATE, "file", 0, attributes.read(source / "file", (source / "file").stat()))
+    for changes, error in (
+        *(([Change(kind)], "out of place") for kind in (frames.DATA, frames.HOLE, frames.CLOSE, frames.HELLO)),
+        *(([opening, Change(kind)], "out of place") for kind in (frames.CREATE, frames.PUT, frames.REMOVE)),
+        *(([opening, Change(frames.DATA, "", at, bytes(BLOCK + 1))], "no blocks") for at in (-CHUNK, 1, CHUNK - BLOCK)),
+        ([opening, Change(frames.END)], "in the middle of a file"),
+        ([opening._replace(path="missing/file")], "'missing/file' cannot be written"),
+        ([opening._replace(path="a/" * 401 + "file")], "nested more than"),
+        ([opening._replace(path="a\0")], "no name of a file"),
+        ([], "has no end"),
+    ):
+        with closing(Applier(source, Index())) as applier, pytest.raises(TransferError, match=error):
+            journal.apply(applier, changes)
+
+
+def test_an_images_files_are_copied_with_their_links_and_holes(source, mirror, monkeypatch):
+    (inner := source / "inner").mkdir()
+    for offset, size in ((0, 5), (CHUNK, 2 * CHUNK + 5)):
+        write_at(inner / "sparse", offset, Random(0).randbytes(size))
+    os.truncate(inner / "sparse", 5 * CHUNK)
+    (inner / "link").hardlink_to(inner / "sparse")
+    (inner / "symlink").symlink_to("nowhere")
+    os.mkfifo(inner / "fifo", 0o600)
+    for path in (inner, *inner.iterdir()):
+        os.utime(path, (1, 1), follow_symlinks=False)
+    monkeypatch.chdir(mirror.copy)
+    with tree.opened(source) as content:
+        copy_up._copy_tree(content)
+    assert account(mirror.copy / "inner") == account(inner)
+    assert (mirror.copy / "inner/sparse").stat().st_blocks * 512 < 3 * CHUNK
