@@ -3,6 +3,8 @@
 import asyncio
 from functools import partial
 
+import pytest
+
 from flota.manager.volumes import bind_homes, bind_sources, bind_tracker, homes
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.ownership import STACK
@@ -27,6 +29,7 @@ from tests.unit.manager.volumes.objects import (
     SHUTDOWN,
     SHUTTING_DOWN,
     STARTING,
+    Without,
     cases,
     changed,
     cluster,
@@ -218,3 +221,13 @@ async def test_a_deploy_describes_its_new_bind_sources(expected, given):
     findings = await bind_sources.missing(after | {"removed": None}, before, store_with(*given[3:]), given[0])
     assert len(findings) == len(expected)
     assert all(map(says, findings, expected)), findings
+
+
+@pytest.mark.parametrize("event", [Without(writer("")), writer("b", ASSIGNED, id="db@")], ids=["removed", "placed"])
+@on_virtual_time
+async def test_a_search_is_stored_only_for_a_task_that_still_waits(event):
+    store = store_with(WRITER, writer(""), writer("", desired=SHUTDOWN, id="stopped"))
+    async with running(bind_tracker.BindTracker(store, CLOCK, having("b", silent="c"))):
+        await put(store, event)
+        await asyncio.sleep(10)
+    assert not any(stored.HasField("bind_search") for stored in store.tasks)

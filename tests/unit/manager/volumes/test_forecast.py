@@ -70,6 +70,7 @@ async def empty_copies(changes, *objects, measure=None):
     global_service=(False, [(None, service(replicas=None))]),
     share=(False, [(DB, TWO)], node("a", volume(options=NFS))),
     empty=(False, [(DB, TWO)], node("a", volume(is_empty=True, is_requested=True))),
+    constraint_replaced=(True, [(ON_A, AVOIDING)], PROXY, *PROXIES),
 )
 @on_virtual_time
 async def test_a_change_warns_if_it_may_give_replicas_an_empty_volume(expected, given):

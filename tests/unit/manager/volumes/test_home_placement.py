@@ -8,6 +8,7 @@ from flota.specs.ownership import STACK
 from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.objects_pb2 import BackupSearch
 from flota.v1.recovery_pb2 import LostVolume
+from flota.v1.stack_pb2 import Stack, StackBatch, StackRun
 from tests.unit.manager.volumes.objects import (
     ARRIVED,
     ASSIGNED,
@@ -112,6 +113,8 @@ def allowed(store, name="db"):
     named_like_copy=([], *NEW, node("b", "data.copy", volume("other.copy", is_copy=True))),
     copy_of_old_worker=([""], *NEW, COPIED, node("b", "data.copy")),
     obsolete_copy=([], *NEW, COPIED, node("b", "data.copy", obsolete_copies={"data.copy": {"seconds": 100}})),
+    disk_lost_after_task=([""], node("a"), ended()),
+    old_node_without_lineage=(["a"], node("a", volume(created_at=5), release="0.2.0")),
 )
 def test_a_writer_runs_only_where_its_data_is(expected, given):
     assert allowed(store_with(*given)) == expected
@@ -208,6 +211,17 @@ def test_replicas_stay_with_their_shared_volume_during_a_recovery(expected, give
     assert allowed(store_with(TWO, *given)) == expected
 
 
+def deploying(*pending):
+    change = {"name": "web", "service": changed(READER.spec, backups=[{"to": "nas"}])}
+    run = StackRun(id="run", pending_services=pending, batch_ids=["batch"])
+    return (
+        service(**STACKED),
+        Stack(id="shop", name="shop", run_id="run"),
+        run,
+        StackBatch(id="batch", changes=[change]),
+    )
+
+
 def searched(**result):
     return task("", backup_searches=[changed(BackupSearch(volume="data", target="nas"), **result)])
 
@@ -240,6 +254,15 @@ EMPTY_ON_B = node("b", volume(is_empty=True))
     backup=(["ONLY_BACKUP", RESTORE(""), EMPTY_ANYWHERE], *NEW, searched(time=1)),
     local_backup=(["ONLY_BACKUP", RESTORE(" --node c"), EMPTY_ANYWHERE], *NEW, searched(time=1, hostname="c")),
     in_place=(["ONLY_BACKUP", RESTORE(" --in-place --node b"), EMPTY_ANYWHERE], *NEW, EMPTY_ON_B, searched(time=1)),
+    pending_plan=(["SEARCHING"], *NEW, *deploying("web")),
+    written_plan=([], *NEW, *deploying()),
+    in_place_on_node_of_backup=(
+        ["ONLY_BACKUP", RESTORE(" --in-place --node c"), EMPTY_ANYWHERE],
+        *NEW,
+        EMPTY_ON_B,
+        node("c", volume(is_empty=True)),
+        searched(time=1, hostname="c"),
+    ),
 )
 def test_a_waiting_task_names_the_commands_that_end_the_wait(expected, given):
     store, found = store_with(*BACKED_UP, task(""), *given), []
@@ -345,3 +368,13 @@ def test_a_task_tells_its_node_which_volume_must_exist_and_with_which_lineage(ex
 def test_a_home_replaces_the_affinity_of_its_volume():
     demand = homes.bound(Demand(volumes=("data", "other")), task(""), store_with())
     assert (demand.volumes, [binding.node_ids for binding in demand.homes]) == (("other",), [("a",)])
+
+
+@cases(
+    removed_service=(task(of=OLD),),
+    no_mounts=(task(spec=None),),
+    before_mount=(task(of=service("db", "/srv,ro")), DISK),
+)
+def test_a_task_without_its_services_volumes_is_not_bound(expected, given):
+    store = store_with(*given)
+    assert (homes.follows_volumes(expected, store), homes.bindings(expected, store)) == (False, ())

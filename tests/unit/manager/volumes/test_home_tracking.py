@@ -8,7 +8,7 @@ import pytest
 from flota.manager.volumes import acceptance, home_tracker, lineages, users
 from flota.manager.volumes.node_calls import VolumeCalls
 from flota.rpc.auth.callers import Caller, set_caller
-from flota.rpc.errors import PermissionDenied
+from flota.rpc.errors import PermissionDenied, Unavailable
 from flota.specs.ownership import STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.local_pb2 import CreateVolumeResponse, ListVolumesResponse, PruneVolumesResponse
@@ -55,7 +55,7 @@ PER_SLOT = service("db", "v{{.Task.Slot}}", replicas=2)
 
 
 def stored_homes(tables):
-    return [changed(stored, meta=None) for stored in tables.volume_homes]
+    return [changed(stored, meta=None) for stored in sorted(tables.volume_homes, key=lambda stored: stored.id)]
 
 
 @cases(
@@ -142,9 +142,7 @@ async def test_an_event_has_the_effect_that_a_new_leader_would_compute(expected,
     """The first object of a case is the event."""
     store = store_with(*given)
     async with running(home_tracker.Homes(store, CLOCK)):
-        unaware = store_with(
-            *given, *(Without(stored) for stored in store_with(*given).volume_homes), *store.volume_homes, expected
-        )
+        unaware = store_with(*given, NO_HOME, *store.volume_homes, expected)
         await put(store, expected)
         await asyncio.sleep(1)
     assert stored_homes(store) != stored_homes(unaware)
@@ -301,3 +299,17 @@ def test_a_volume_is_in_use_by_any_slot_or_node_and_during_an_update():
 @cases(recorded=({"data.copy": ["db"]}, "b"), outdated=({}, "c"), no_writer=({}, "b", NO_DB))
 def test_a_recorded_copy_is_in_use_by_the_volumes_writer(expected, given):
     assert users.writers_of_copies(["data", "data.copy"], given[0], store_with(WITH_COPY, *given[1:])) == expected
+
+
+@on_virtual_time
+async def test_a_failed_commit_is_repeated(monkeypatch):
+    async def fail(change):
+        raise Unavailable("no quorum")
+
+    store = store_with(task("b"))
+    monkeypatch.setattr(store, "update", fail)
+    async with running(home_tracker.Homes(store, CLOCK)):
+        monkeypatch.undo()
+        await put(store, ended("c", of=service("removed")))
+        await asyncio.sleep(5)
+    assert store.volume_homes.get("data").node_id == "b"

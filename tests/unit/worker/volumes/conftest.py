@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.worker.volumes.transfer import receiver, sessions, system, tree
+from flota.worker.volumes.transfer import helper, receiver, sessions, system, tree
 
 
 @pytest.fixture
@@ -32,6 +32,7 @@ def no_open_files(tmp_path):
 @pytest.fixture
 def replay_in_process(monkeypatch):
     async def replay(directory):
-        receiver.recover(directory)
+        receiver.main(lambda: {"directory": directory, "sender_id": ""})
 
+    monkeypatch.setattr(helper, "say", lambda **fields: None)
     monkeypatch.setattr(sessions, "replay", replay)

@@ -1,5 +1,6 @@
 """A worker overwrites or deletes a directory only if it is a copy and another node has its data."""
 
+import asyncio
 import os
 import shutil
 from contextlib import asynccontextmanager, nullcontext
@@ -366,3 +367,31 @@ async def test_a_sync_cycle_is_recorded_beside_the_data_before_it_is_sent(copies
         await cycles(1, peers=2)
     assert (passes, records(copies)) == ([("way", 7, 1, False)], {"data": ("", 2, expected)})
     assert (storage_markers.recorded(directory).generation, fallback.exists(directory)) == (1, False)
+
+
+async def test_an_adoption_stops_the_receiver_which_has_first_finished_the_journal(copies, monkeypatch):
+    killed = asyncio.Event()
+    monkeypatch.setattr(
+        sessions, "receiving", lambda *_: nullcontext(SimpleNamespace(helper=SimpleNamespace(kill=killed.set)))
+    )
+    put(copies, "data.copy", copy_of="former home", epoch=1, serial=4)
+    journal.stage(copies.volumes.directory / "data.copy", 1, [Change(frames.END, "", 5)])
+    async with copies.receiving(None, "", ReceiveVolumeRequest(name="data", home_id="home", epoch=1)):
+        assert (records(copies), copies.volumes.receiving) == ({"data.copy": ("home", 1, 5)}, {"data.copy"})
+        adopting = asyncio.create_task(copies.adopt(adoption()))
+        await killed.wait()
+    await adopting
+    assert (list(records(copies)), copies.volumes.receiving) == (["data"], set())
+
+
+async def test_a_retirement_waits_for_the_writer_and_then_checks_the_volume_again(copies):
+    def only_reads(container, name):
+        copies.volumes.write(Volume(name, CREATED, epoch=2))
+        (copies.volumes.directory / name / "users" / container).unlink()
+        return False
+
+    put(copies, "data", epoch=1)
+    await copies.mark_as_sent("data", 1)
+    await copies.volumes.hold_existing("writer", "data")
+    await Copies(copies.volumes, only_reads).retire(RetireVolumeRequest(name="data", home_id="home", epoch=1))
+    assert records(copies) == {"data": ("", 2, 0)}

@@ -154,7 +154,7 @@ def mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], lis
     """Install a fake mount(8) and resolver. Return a function that returns the fstab fields and the mount point."""
 
     def resolve(host, *_):
-        if host != "localhost":
+        if host not in ("localhost", "127.0.0.1"):
             raise OSError("unknown name")
         return [(0, 0, 0, "", ("127.0.0.1", 0))]
 
@@ -172,8 +172,8 @@ def mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], lis
     ("options", "expected"),
     [
         (
-            {"type": "nfs", "device": ":/export", "o": "addr=10.0.0.9,rw,nfsvers=4"},
-            ["nfs", "addr=10.0.0.9,rw,nfsvers=4"],
+            {"type": "nfs", "device": ":/export", "o": "addr=127.0.0.1,rw,nfsvers=4"},
+            ["nfs", "addr=127.0.0.1,rw,nfsvers=4"],
         ),
         (
             {"type": "nfs4", "device": ":/export", "o": "ro,addr=localhost,soft"},
@@ -442,6 +442,7 @@ async def test_a_share_is_mounted_for_its_first_user_and_unmounted_after_its_las
     monkeypatch.setattr(driver_mounts, "mount", mount)
     monkeypatch.setattr("flota.worker.runtime.mounts.is_mounted", mounted.__contains__)
     monkeypatch.setattr("flota.worker.runtime.mounts.unmount", mounted.remove)
+    monkeypatch.setattr("flota.worker.runtime.mounts.bind", lambda *paths: pytest.fail("the options are unchanged"))
     for user in ("first", "second"):
         for wanted in (share(tmp_path), Mount(source="share"), Mount(source="plain")):
             await calls.volumes.use(user, wanted, tmp_path / "nothing", new_options=True)

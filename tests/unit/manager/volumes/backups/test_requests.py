@@ -3,6 +3,7 @@
 import asyncio
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,9 +16,11 @@ from flota.manager.volumes.backups.loop import BackupLoop
 from flota.manager.volumes.backups.search import BackupSearches
 from flota.manager.volumes.backups.series import Series, planned
 from flota.rpc.auth.callers import Caller, set_caller
-from flota.rpc.errors import Unavailable
+from flota.rpc.errors import PermissionDenied, Unavailable
+from flota.specs.ownership import STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import (
+    BackupLocation,
     BackUpRequest,
     BackupSnapshot,
     BackupStatus,
@@ -32,6 +35,7 @@ from flota.v1.backups_pb2 import (
 )
 from flota.v1.objects_pb2 import BackupSearch, Config, Secret
 from flota.v1.specs_pb2 import BackupPlan
+from flota.v1.users_pb2 import UserRole
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.volumes.objects import (
     ASSIGNED,
@@ -330,6 +334,9 @@ async def test_a_restore_prefers_the_mounts_options_and_a_drill_writes_to_no_sha
     no_node=("the restore test of volume data from nas failed: no node could run it", "", "abc", STATUS),
     no_service=("no service mounts", "", "", NO_DB),
     old_managers=("a restore test needs", "", "", cluster(4)),
+    global_service=("a", "", "", backed_up(replicas=None), node("b", "data"), task()),
+    one_of_several_volumes=("b", "b", "", backed_up(replicas=2), node("b", "data")),
+    five_attempts=("the restore test could not run: a: a fails", "", "abcde", *map(node, "def")),
 )
 @on_virtual_time
 async def test_a_restore_test_runs_on_a_node_that_may_run_the_service(expected, given):
@@ -430,3 +437,74 @@ async def test_a_search_runs_as_soon_as_it_may_succeed(expected, given):
             await asyncio.sleep(0.9)
             [search] = leader.store.tasks.get("db@").backup_searches
             assert search.HasField("time") == (second >= expected)
+
+
+@on_virtual_time
+async def test_an_operator_uses_only_the_planned_target():
+    leader = Leader(backed_up(spec__annotations__labels={STACK: "shop"}), USB, changed(NAS, swarm__schedule="@daily"))
+    set_caller(Caller(Kind.CALLER_USER, user="ann", user_role=UserRole.USER_ROLE_OPERATOR, stacks=frozenset(["shop"])))
+    await leader.calls.ListBackups(BackupLocation(volume="data", target="nas"), None)
+    for location in (BackupLocation(volume="data", target="usb"), BackupLocation(target="nas")):
+        with pytest.raises(PermissionDenied):
+            await leader.calls.ListBackups(location, None)
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@on_virtual_time
+async def test_a_backup_of_another_owner_is_restored_only_by_its_id(in_place):
+    operated = cluster(users={"ann": {"stacks": ["shop"]}}), backed_up(spec__annotations__labels={STACK: "shop"})
+    leader = Leader(*operated, *([] if in_place else [LOST]), backups={"data": [{"id": "other", "origin": "share"}]})
+    async with running(InPlaceRestores(leader.jobs, Random(0))):
+        assert "could read it" in await refusal_of(leader.restore(in_place=in_place))
+        leader.backups["data"].append(BACKUP)
+        assert (await leader.restore(in_place=in_place, snapshot_id="other")).snapshot.id == "other"
+
+
+@cases(promoted=("node was lost", {"node_id": "b"}), replaced=("restored again meanwhile", {"restore": None}))
+@on_virtual_time
+async def test_an_abandoned_restore_does_not_make_an_empty_volume_count_as_data(expected, given):
+    leader = Leader(NO_HOME, node("a", volume(is_empty=True)))
+    restore = asyncio.create_task(refusal_of(leader.restore(in_place=True)))
+    await asyncio.sleep(3)
+    [stored] = leader.store.volume_homes
+    assert not stored.HasField("lineage")
+    await put(leader.store, changed(stored, **given[0]))
+    async with running(InPlaceRestores(leader.jobs, Random(0))):
+        assert expected in await asyncio.wait_for(restore, 5)
+
+
+@on_virtual_time
+async def test_a_restore_during_a_backup_needs_another_backup():
+    leader = Leader(changed(STATUS, unsaved_restore="first"))
+    backup = asyncio.create_task(leader.calls.BackUp(BackUpRequest(location=DATA), None))
+    await asyncio.sleep(0.5)
+    await put(leader.store, changed(STATUS, unsaved_restore="second"))
+    await backup
+    assert leader.store.backup_statuses.get(STATUS.id).unsaved_restore == "second"
+
+
+@cases(unchanged=("aaa",), plan_removed=("aa", NO_DB))
+@on_virtual_time
+async def test_a_node_makes_two_backups_at_a_time_while_they_are_planned(expected, given):
+    members = service("db", "v{{.Task.Slot}}", replicas=3, spec__backups=[{"to": "nas", "schedule": "* * * * *"}])
+    leader = Leader(members, node("a", "v1", "v2", "v3"))
+    async with running(BackupLoop(leader.jobs)):
+        await asyncio.sleep(59.8)
+        assert leader.asked_nodes == "aa"
+        await put(leader.store, *given)
+        await asyncio.sleep(5)
+    assert leader.asked_nodes == expected
+
+
+@pytest.mark.parametrize("event", [Without(task("")), task("b", ASSIGNED, id="db@")], ids=["removed", "placed"])
+@on_virtual_time
+async def test_a_search_is_stored_only_for_a_task_that_still_waits(event):
+    async def ask(node_id, method, request, kind):
+        await asyncio.sleep(2)
+        return kind()
+
+    store = Leader(*NEW, task("")).store
+    async with running(BackupSearches(store, CLOCK, SimpleNamespace(ask=ask))):
+        await put(store, event, node("new"))
+        await asyncio.sleep(70)
+    assert not any(stored.backup_searches for stored in store.tasks)

@@ -21,6 +21,7 @@ from tests.simulation.volumes.restic import Restic
 from tests.unit.manager.volumes.objects import (
     CLOCK,
     DOWN,
+    NO_DB,
     NOW,
     Without,
     cases,
@@ -147,3 +148,21 @@ async def test_only_a_user_writes_to_the_target_of_another_swarm_whose_images_st
     await Leader().back_up()
     assert [snapshot.host for snapshot in restic.made["swarm"]] == ["swarm", "other", "swarm"]
     assert [snapshot.host for snapshot in restic.kept["images"]] == ["swarm", "other"]
+
+
+DIGEST = f"sha256:{'1' * 64}"
+PINNED = service(spec__task__container__image=f"db@{DIGEST}")
+
+
+@cases(
+    local=(1, DIGEST, PINNED),
+    of_registry=(0, "sha256:2", PINNED),
+    no_service=(0, DIGEST, NO_DB),
+    old_managers=(0, DIGEST, cluster(4)),
+)
+@on_virtual_time
+async def test_only_the_local_images_of_services_are_saved(restic, expected, given):
+    leader = Leader(*given[1:])
+    leader.built = given[0]
+    made = await leader.back_up()
+    assert (len(made.snapshot.images), made.error) == (expected, "")

@@ -84,3 +84,10 @@ async def test_a_result_belongs_to_its_backup_and_reaches_the_retention(swarm):
     recovery = Recovery(volumes=[{"volume": {"name": "data"}, "snapshot_id": one.id} for one in listed])
     [warning] = failed_tests(state, recovery, Catalog({"data": [Found("nas", one) for one in listed]}))
     assert warning.startswith("backup corrupt ")
+
+
+@pytest.mark.parametrize("is_custom", [True, False])
+def test_only_the_plans_test_clears_a_failure_of_release_0_3_0_and_counts_for_its_schedule(is_custom):
+    status = BackupStatus(restore_test={"error": "bad", "schedule": "@daily"})
+    verification.record(status, verification.result_of("a", ["count"], is_custom, ""), RestoreTest(), 1.0)
+    assert (bool(status.restore_test.error), status.restore_test.HasField("due_at")) == (is_custom, not is_custom)

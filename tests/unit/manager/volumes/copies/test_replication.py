@@ -3,6 +3,8 @@
 import asyncio
 from random import Random
 
+import pytest
+
 from flota.manager.volumes.copies.later_states import LaterStates
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.nodes import CalledNodes
@@ -36,6 +38,7 @@ from tests.unit.manager.volumes.objects import (
     put,
     refusal_of,
     running,
+    says,
     service,
     store_with,
     task,
@@ -48,7 +51,7 @@ TWO_VOLUMES = service("db", MOUNT, "logs,copies=2,every=4s", "plain")
 
 
 class Leader:
-    """The controller and its service. It also answers for the nodes; a sync cycle takes a second."""
+    """The controller and its service. It also answers for the nodes; a sync cycle takes `duration` seconds."""
 
     def __init__(self, *objects, **measured):
         self.store, self.measured = store_with(service("db", MOUNT), *objects), measured
@@ -56,9 +59,10 @@ class Leader:
         self.copies = Copies(self.store, CLOCK, self.nodes, Random(0))
         self.service = VolumeCopies(self.store, CLOCK, self.copies)
         self.cycles, self.requests, self.receivers, self.renames = [], [], [], []
-        self.outcome = RoundOutcome()
+        self.outcome, self.duration, self.delay = RoundOutcome(), 1, 0
 
     async def ask(self, node_id, method, request, kind):
+        await asyncio.sleep(self.delay)
         if kind is MeasureVolumesResponse:
             return kind(**self.measured.get(node_id, {}))
         self.renames.append((node_id, request.name, getattr(request, "new_epoch", "aside")))
@@ -76,7 +80,7 @@ class Leader:
             self.requests.append(request := RoundRequest.FromString(data))
             targets = "".join(peer.node_id for target in request.targets for peer in target.peers)
             self.cycles.append(f"{targets}{int(CLOCK.now() - NOW)}")
-            await asyncio.sleep(1)
+            await asyncio.sleep(self.duration)
             faults = {name: why for name, why in self.outcome.faults.items() if name in targets}
             yield changed(self.outcome, faults=faults).SerializeToString()
 
@@ -230,6 +234,7 @@ def holding(**copies):
 
 FORGOTTEN = NO_HOME, node("a"), node("b", "data.copy", "logs.copy"), task("")
 BOTH_FORGOTTEN = *FORGOTTEN, TWO_VOLUMES, task("", of=TWO_VOLUMES)
+READER = service("web", "data,ro")
 BEHIND = home(later_states=[copy_on("b", 9)])
 OTHERS = [
     changed(ON_B, id="logs", name="logs"),
@@ -272,6 +277,16 @@ async def test_a_user_promotes_the_volumes_of_one_sync_cycle(expected, given):
     later_state_gone=("no whole state", holding(data=state(0)), BEHIND),
     moving=("being moved or restored", holding(data=state(9)), changed(BEHIND, move=move())),
     restoring=("being moved or restored", holding(data=state(9)), changed(BEHIND, restore__active=True)),
+    reader_waits=(
+        "deploy its service first",
+        {},
+        *FORGOTTEN,
+        Without(task("")),
+        READER,
+        task("", of=READER),
+        node("b", volume("data.copy", is_copy=True)),
+    ),
+    other_task_waits=("deploy its service first", {}, *FORGOTTEN, task("", of=service("db", "new"))),
 )
 @on_virtual_time
 async def test_a_refused_promotion_renames_nothing(expected, given):
@@ -327,3 +342,69 @@ async def test_states_are_compared_when_a_node_changes_and_periodically():
             await put(leader.store, *objects)
             await asyncio.sleep(seconds)
             assert list(leader.home.later_states) == [copy_on("b", later, age=0) for later in expected]
+
+
+@cases(
+    rate=(2, cluster(spec__volume_move_rate=7)),
+    mount=(2, service("db", f"{MOUNT},pause=2s")),
+    unrelated=(1, task()),
+)
+@on_virtual_time
+async def test_new_settings_interrupt_a_running_cycle(expected, given):
+    leader = Leader()
+    leader.duration = 100
+    async with running(leader.copies):
+        await put(leader.store, *given)
+        await asyncio.sleep(2)
+    assert len(leader.cycles) == expected
+
+
+@on_virtual_time
+async def test_a_writer_is_not_frozen_again_right_after_a_slow_cycle():
+    leader = Leader()
+    leader.duration = 5
+    await leader.run(12)
+    assert leader.cycles[2] == "b11"
+
+
+@on_virtual_time
+async def test_no_cycle_reaches_a_copy_during_its_promotion():
+    leader = Leader(home(copies=[copy_on("b")]), A_DOWN)
+    async with running(leader.copies):
+        leader.delay = 3
+        promotion = asyncio.create_task(refusal_of(leader.promote()))
+        await asyncio.sleep(0.1)
+        leader.delay = 0
+        await put(leader.store, node("a", "data"))
+        assert ("is not lost" in await promotion, leader.cycles) == (True, [])
+        await asyncio.sleep(1)
+    assert leader.cycles
+
+
+@cases(
+    named_later_state=("", task(""), BEHIND),
+    named_forgotten_copy=("", task(""), *FORGOTTEN, node("c", "data.copy")),
+    home_appears=("has appeared", home(), *FORGOTTEN),
+    volume_appears=("has appeared", node("c", "data"), *FORGOTTEN),
+    home_moves=("try again", home(epoch=2), BEHIND),
+    home_removed=("try again", NO_HOME, BEHIND),
+)
+@on_virtual_time
+async def test_a_promotion_notices_a_change_while_it_asks_the_node(expected, given):
+    leader = Leader(*given[1:], **holding(data=state(9)))
+    leader.delay = 2
+    promotion = asyncio.create_task(refusal_of(leader.promote(node_id="b")))
+    await asyncio.sleep(1)
+    await put(leader.store, given[0])
+    assert says(await promotion, expected)
+
+
+@pytest.mark.parametrize("event", [NO_HOME, home(epoch=2, restore__active=True)], ids=["removed", "new epoch"])
+@on_virtual_time
+async def test_a_comparison_is_dropped_if_the_home_changes_meanwhile(event):
+    leader = Leader(node("b", "data.copy"), a={"volumes": {"data": state(8)}}, **holding(data=state(9)))
+    leader.delay = 1
+    async with running(LaterStates(leader.store, CLOCK, leader.nodes)):
+        await put(leader.store, event, node("new"))
+        await asyncio.sleep(5)
+    assert not any(stored.later_states for stored in leader.store.volume_homes)

@@ -4,12 +4,14 @@ import asyncio
 from contextlib import asynccontextmanager
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 from flota.manager.operations import Operations
 from flota.manager.volumes.moves.groups import group_of
 from flota.manager.volumes.moves.loop import Moves
+from flota.manager.volumes.moves.nodes import CalledTransferNodes
 from flota.manager.volumes.moves.service import VolumeMoves
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, Unavailable
@@ -22,6 +24,9 @@ from flota.v1.volume_transfers_pb2 import (
     MeasureVolumesResponse,
     MoveVolumeRequest,
     PassProgress,
+    ReceiveVolumeMessage,
+    ReceiveVolumeRequest,
+    SendVolumeRequest,
 )
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.volumes.objects import (
@@ -177,6 +182,14 @@ COPY_ON_B = {"copies": {"data": {"bytes": 100, "files": 2}}, "free_bytes": 0, "f
     overwrites_copy=("", {"b": COPY_ON_B}),
     keeps_copy=("too little room", {"b": COPY_ON_B}, home(copies=[copy_on("b")])),
     clones_copy=("", {"b": COPY_ON_B | {"has_reflinks": True}}, home(copies=[copy_on("b")])),
+    device_on_both=(
+        "",
+        {},
+        service("db", "data", "conf,volume-opt=device=/srv"),
+        CONF_ON_A,
+        node("b", "conf", release="0.2.0"),
+    ),
+    declared_share=("", {}, service("db", "data", "conf,ro,volume-opt=type=nfs"), CONF_ON_A),
 )
 @on_virtual_time
 async def test_a_move_is_planned_only_if_the_data_and_its_tasks_fit(expected, given):
@@ -327,3 +340,62 @@ async def test_a_drain_retries_with_backoff_and_forgets_its_failure_when_it_ends
         await put(leader.store, node("a", "data"))
         await asyncio.sleep(0.5)
     assert not leader.home.HasField("move")
+
+
+@on_virtual_time
+async def test_a_new_leader_asks_whether_the_task_still_runs_before_it_finishes_a_move():
+    arrived = home("b", epoch=2, move=move(ARRIVED, stopped=[{"service_id": "db", "slot": 1}]))
+    leader = Leader(arrived, node("b", "data"), task("b", running_since=NOW))
+    async with running(leader.moves):
+        await asyncio.sleep(5)
+        assert leader.store.tasks.get("db@b").confirmation_asked_at.seconds == NOW + 5
+        await put(leader.store, task("b", running_since=NOW, confirmed_until=NOW + 5))
+        await asyncio.sleep(1)
+    assert (leader.calls, leader.home.move.phase) == (["retire on a"], VolumeMove.PHASE_DONE)
+
+
+@on_virtual_time
+async def test_a_move_back_cannot_be_cancelled_and_needs_no_registry():
+    leader = Leader(home(move=move(STOPPING, returning=True)), task(), node("b", **DRAINED))
+    async with running(leader.moves):
+        assert await refusal_of(leader.service.CancelVolumeMove(CancelVolumeMoveRequest(name="data"), None))
+        assert len(await leader.listed(leaving_node_id="b")) == 1
+    assert (leader.calls, leader.store.tasks.get("db@a").desired_state) == (["pass"], SHUTDOWN)
+
+
+@cases(drain_ends=("", node("a", "data")), manual_move=("move", home(move=move())))
+@on_virtual_time
+async def test_no_move_begins_whose_cause_has_passed_during_its_planning(expected, given):
+    async def measure_slowly(*arguments):
+        await asyncio.sleep(1)
+        return await Leader.measure(leader, *arguments)
+
+    leader = Leader(A_DRAINED)
+    leader.measure = measure_slowly
+    async with running(leader.moves):
+        await put(leader.store, *given)
+        await asyncio.sleep(2)
+    assert leader.home.move.id == expected
+
+
+@pytest.mark.parametrize(
+    ("failure", "suffix"), [("", ""), ("it closed the connection", ""), ("full", "; at the target: full")]
+)
+@on_virtual_time
+async def test_a_failed_pass_names_the_receivers_own_error(failure, suffix):
+    async def call(node_id, method, requests):
+        first = await anext(requests)
+        if node_id == "b":
+            yield ReceiveVolumeMessage(peer={"port": 7}).SerializeToString()
+            await asyncio.sleep(0.1 if failure else 60)
+            raise Unavailable(failure)
+        assert SendVolumeRequest.FromString(first) == SendVolumeRequest(
+            name="data", peer={"port": 7}, bytes_per_second=5, serial=9
+        )
+        for done in (False, True):
+            yield PassProgress(done=done).SerializeToString()
+
+    nodes = CalledTransferNodes(SimpleNamespace(call=call), None)
+    async with nodes.transfer("b", ReceiveVolumeRequest(name="data", sender_node_id="a"), 5) as run_pass:
+        assert [progress.done async for progress in run_pass(9)] == [False, True]
+        assert await refusal_of(anext(run_pass(9))) == f"a node has ended the transfer{suffix}"

@@ -28,6 +28,7 @@ from flota.worker.volumes.transfer import (
     fanotify,
     helper,
     mirror,
+    tracker,
 )
 from tests.unit.worker.volumes.transfer.trees import account, disturb
 
@@ -287,3 +288,22 @@ async def test_a_snapshot_is_reused_until_it_is_deleted(worker, monkeypatch, end
     assert await asyncio.wait_for(deleted.get(), 30) == first.paths[0].parent
     assert worker.steps[-1] == "close"
     await worker.snapshots.stop()
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_the_last_pass_reads_the_open_files_that_changed_without_an_event(tmp_path, monkeypatch, is_known):
+    def writable_inodes(groups, limit):
+        rows.write_text("mapped")
+        return {rows.stat().st_ino} if is_known else None
+
+    (rows := tmp_path / "source/rows").parent.mkdir()
+    rows.touch()
+    closed = threading.Event()
+    monkeypatch.setattr(tracker, "Watch", lambda root: SimpleNamespace(take=fanotify.Changes, close=closed.set))
+    monkeypatch.setattr(snapshot_program, "_MIN_TRACKED_FILES", 2)
+    monkeypatch.setattr(open_files, "writable_inodes", writable_inodes)
+    monkeypatch.setattr(helper, "say", lambda **fields: None)
+    orders = {"volumes": [(rows.parent, tmp_path / "snapshot")]}, {"budget": BUDGET}, {"containers": []}
+    with suppress(StopIteration):
+        snapshot_program.main(iter(orders).__next__)
+    assert ((tmp_path / "snapshot/rows").read_text(), closed.is_set()) == ("mapped", True)

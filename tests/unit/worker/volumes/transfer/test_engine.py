@@ -13,6 +13,7 @@ import pytest
 from flota.worker.volumes import copy_up
 from flota.worker.volumes.transfer import attributes, differ, frames, journal, system, tree
 from flota.worker.volumes.transfer.applier import Applier
+from flota.worker.volumes.transfer.differ import scan
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.index import BLOCK, CHUNK, Index
 from flota.worker.volumes.transfer.tree import TransferError
@@ -290,3 +291,31 @@ def test_an_images_files_are_copied_with_their_links_and_holes(source, mirror, m
         copy_up._copy_tree(content)
     assert account(mirror.copy / "inner") == account(inner)
     assert (mirror.copy / "inner/sparse").stat().st_blocks * 512 < 3 * CHUNK
+
+
+def test_the_other_names_of_a_replaced_inode_are_linked_again(source, mirror):
+    for target in ("old", "new"):
+        for path in source.iterdir():
+            path.unlink()
+        (source / "first").symlink_to(target)
+        os.link(source / "first", source / "second", follow_symlinks=False)
+        mirror.run()
+    assert account(mirror.copy) == account(source)
+
+
+@pytest.mark.parametrize(
+    ("call", "harmless"), [("listxattr", errno.EOPNOTSUPP), ("getxattr", errno.ENODATA), ("stat", errno.ENOENT)]
+)
+def test_an_unreadable_file_is_not_mistaken_for_a_missing_one(source, monkeypatch, call, harmless):
+    def fail(*arguments, **options):
+        raise OSError(number, "failed")
+
+    (source / "file").touch()
+    os.setxattr(source / "file", "user.a", b"b")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, call, fail)
+        number = harmless
+        scan(source)
+        number = errno.EIO
+        with pytest.raises(OSError, match="failed"):
+            scan(source)

@@ -1,8 +1,10 @@
 """A copy has a complete state or says that it has none. The helper programs run in this process."""
 
+import errno
 import io
 import os
 import queue
+import socket
 import threading
 from contextlib import closing, contextmanager, nullcontext, suppress
 from random import Random
@@ -224,3 +226,15 @@ def test_a_receiver_stops_before_the_disks_reserve(copy, transfer, monkeypatch):
     (copy.parent / "source/rows").write_text("6")
     with pytest.raises(TransferError, match="too little room for the arriving data"):
         transfer.send(6)
+
+
+def test_a_receiver_behind_nat_waits_for_its_first_port_before_it_takes_another(monkeypatch):
+    def create_server(address, family):
+        if address[0] or address[1] == receiver.PORTS[0]:
+            raise OSError(errno.EADDRNOTAVAIL if address[0] else errno.EADDRINUSE, "failed")
+        return address, family, round(sum(sleeps))
+
+    sleeps = []
+    monkeypatch.setattr(receiver, "time", SimpleNamespace(monotonic=lambda: 100 + sum(sleeps), sleep=sleeps.append))
+    monkeypatch.setattr(socket, "create_server", create_server)
+    assert receiver._listen("::1") == (("", receiver.PORTS[1]), socket.AF_INET6, 3)
