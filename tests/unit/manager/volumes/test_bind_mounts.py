@@ -54,11 +54,11 @@ RELEASE = ran("b", kind=Task.KIND_RELEASE_COMMAND)
 A_DOWN = node("a", state=DOWN)
 
 
-def having(node_ids, silent="", other_engine=""):
+def having(node_ids, slow="", other_engine=""):
     """Answer as nodes of which only these have /srv, and none has /missing."""
 
     async def check(asked, checked):
-        await asyncio.sleep(60 if asked.id in silent else 0)
+        await asyncio.sleep(60 if asked.id in slow else 0)
         paths = {mount.source for mount in checked.spec.container.mounts if not mount.bind_create_source}
         if "/missing" in paths or ("/srv" in paths and asked.id not in node_ids):
             raise FailedPrecondition("no such path")
@@ -202,7 +202,7 @@ ALL, CANNOT_START = having("abc"), ["cannot start on b, c"]
     bound_by_volume=(CANNOT_START, having("a"), [], [WITH_VOLUME]),
     old_managers=(CANNOT_START, having("a"), [], [WRITER], cluster(6)),
     device=(["runs only on a,"], having("a"), [], [service("db", "new,volume-opt=o=bind,volume-opt=device=/srv")]),
-    no_answer=(["check the bind source /srv on c"], having("abc", silent="c"), [], [WRITER]),
+    no_answer=(["check the bind source /srv on c"], having("abc", slow="c"), [], [WRITER]),
     other_engine=(["on b, /srv leads to Docker"], having("abc", other_engine="b"), [], [WRITER]),
     docker_state=(["has Docker's files"], ALL, [], [service("db", "/var/lib/docker")]),
     shared=(["shares /srv with web,"], ALL, [], [WRITER, service("web", "/srv,ro")]),
@@ -227,7 +227,7 @@ async def test_a_deploy_describes_its_new_bind_sources(expected, given):
 @on_virtual_time
 async def test_a_search_is_stored_only_for_a_task_that_still_waits(event):
     store = store_with(WRITER, writer(""), writer("", desired=SHUTDOWN, id="stopped"))
-    async with running(bind_tracker.BindTracker(store, CLOCK, having("b", silent="c"))):
+    async with running(bind_tracker.BindTracker(store, CLOCK, having("b", slow="c"))):
         await put(store, event)
         await asyncio.sleep(10)
     assert not any(stored.HasField("bind_search") for stored in store.tasks)

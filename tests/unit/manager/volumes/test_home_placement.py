@@ -134,7 +134,7 @@ def test_a_reader_follows_the_writer(expected, given):
 
 
 OLD = service("old")
-SILENT = changed(A_DOWN, status__silent_since=NOW)
+UNREACHABLE = changed(A_DOWN, status={"state": DOWN, "silent_since": {"seconds": NOW}})
 
 
 @cases(
@@ -155,10 +155,10 @@ SILENT = changed(A_DOWN, status__silent_since=NOW)
     writer_of_existing_service=([], SHARE, OLD, task(of=OLD)),
     former_writer_after_first_run=([], SHARE, task(of=OLD), ended("b")),
     former_writer_of_cache=(["a"], service("db", f"{DISK_MOUNT},on-loss=empty"), task(of=OLD)),
-    former_writer_unreachable=([""], SHARE, SILENT, task(of=OLD)),
+    former_writer_unreachable=([""], SHARE, UNREACHABLE, task(of=OLD)),
     former_writer_down=([], SHARE, A_DOWN, task(of=OLD)),
-    former_writer_given_up=([], SHARE, changed(SILENT, **DRAINED), task(of=OLD)),
-    former_writer_not_awaited=([], SHARE, UPGRADED, SILENT, task(of=OLD)),
+    former_writer_given_up=([], SHARE, changed(UNREACHABLE, **DRAINED), task(of=OLD)),
+    former_writer_not_awaited=([], SHARE, UPGRADED, UNREACHABLE, task(of=OLD)),
 )
 def test_a_volume_with_driver_options_keeps_its_disk_and_has_one_writer(expected, given):
     assert allowed(store_with(NO_HOME, *given)) == expected

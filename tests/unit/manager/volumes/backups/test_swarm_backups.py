@@ -52,7 +52,7 @@ class Leader:
         yield CreateBackupMessage(data=b"state")
 
     def has_reported(self, node_id):
-        return node_id != "silent"
+        return node_id != "slow"
 
     def called(self, tag):
         return {self.built} - {""}
@@ -111,7 +111,7 @@ async def test_an_image_is_saved_once_and_kept_while_a_backup_lists_it(restic):
     assert [status.state_digest for status in leader.store.backup_statuses] == [""]
 
 
-@cases(reported=((1, ""), node("silent", state=DOWN)), silent=((31, "may lack images of silent,"), node("silent")))
+@cases(reported=((1, ""), node("slow", state=DOWN)), slow=((31, "may lack images of slow,"), node("slow")))
 @on_virtual_time
 async def test_a_backup_waits_for_the_image_lists_of_ready_nodes(restic, expected, given):
     assert says((await Leader(*given).back_up()).warning, expected[1])
