@@ -49,6 +49,7 @@ def test_an_obsolete_release_command_is_cancelled_only_before_its_start():
         web=gate:{} task2=release,complete                    | task2 SHUTDOWN (it succeeded)
         web=release,updating task=old task2=release,preparing |
         web=gate:{},short-deadline task2=release,preparing | task2 SHUTDOWN (it did not start within *)
+        web=gate:{} task2=release,starting                 |
     """
     check(table, Situation.writes)
 

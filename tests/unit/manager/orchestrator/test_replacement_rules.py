@@ -373,3 +373,12 @@ def test_restarts_on_the_node_count_within_the_window():
         task=failed,status.container:{local_restarts:2;first_ended_at:{seconds:899}} | True
     """
     check(table, is_restarted)
+
+
+def test_an_update_begins_with_a_replacement_that_is_not_stable_yet():
+    table = """
+        web=two task=old task2=old,slot2,replacing                                        | 1
+        web=two task=old task2=old,slot2,replacing,running_since.seconds:993              | 2
+        web=two,serial,spec.update.monitor.seconds:200 task=old task2=old,slot2,replacing | 2
+    """
+    check(table, lambda case: created(case).slot)

@@ -44,6 +44,7 @@ def test_a_job_runs_until_it_is_complete():
         web=job,no-restart,spec.replicated_job:{total_completions:3;max_concurrent:1} task=failed,unwanted | create new
         web=job,spec.replicated_job.total_completions:3 task2=slot2 | create new
         web=job,spec.replicated_job:{total_completions:3;max_concurrent:1} task2=slot2 |
+        web=job,runs,schedule_status.history.started_at:{} task=stopped,job_iteration.index:0 | create new
     """
     check(table, Situation.task_writes)
 

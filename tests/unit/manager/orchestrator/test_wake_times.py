@@ -86,6 +86,7 @@ def test_the_deadline_of_an_update_counts_from_its_last_progress():
         web=updating,two task=old,failed,unwanted task2=slot2,waiting task3=old,waiting | 1010
         web=updating,two task=old,starting task2=slot2,starting,pid,young | 1004
         web=updating,two,serial,spec.update.delay.seconds:70 task=old,waiting task2=slot2,waiting | 1020
+        web=updating,no-restart,update_status.resumed_at.seconds:990 task=presumed-lost n1=down   | 1590
     """
     check(table, wake_time)
 

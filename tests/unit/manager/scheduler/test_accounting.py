@@ -87,6 +87,7 @@ def test_the_counts_follow_any_series_of_events(seed):
 def test_a_volume_binds_tasks_for_as_long_as_a_node_has_it():
     nodes = view_of(*(node(name, description__volumes=[{"name": "data"}]) for name in "ab")).nodes
     nodes.put_node(node("a"))
+    nodes.put_node(nodes.nodes["b"].node)
     assert not nodes.has_volumes("a", ["data"])
     nodes.drop_node("b")
     assert nodes.has_volumes("a", ["data"])

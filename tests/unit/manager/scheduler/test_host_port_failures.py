@@ -9,7 +9,7 @@ from flota.manager.scheduler.failures import Failures
 from flota.v1.objects_pb2 import Task
 
 
-@pytest.mark.parametrize(("runs", "leaves"), [([20] * 9, False), ([3] * 4, False), ([3] * 5, True), ([0], True)])
+@pytest.mark.parametrize(("runs", "leaves"), [([20] * 9, False), ([1] * 4, False), ([3] * 5, True), ([0], True)])
 def test_crashes_count_against_the_node(runs, leaves):
     failures, ports = Failures(), [{"publish_mode": "PUBLISH_MODE_HOST", "published_port": 80}]
     for number, run in enumerate(runs):

@@ -109,6 +109,7 @@ def test_a_task_counts_by_its_usage_else_by_its_limit_and_at_least_by_its_reserv
     measure(cluster, **seen)
     assert best(cluster) == expected
     cluster.set.release("t1")
+    measure(cluster, db=2 * GIB)
     info = cluster.set.nodes["a"]
     assert (info.expected, info.seen, info.reserved_cpu) == (0, 0, 0)
 
