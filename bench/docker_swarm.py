@@ -15,7 +15,7 @@ import docker
 from docker.errors import DockerException
 
 from bench.processor import used_seconds
-from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, Running, until
+from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, NO_MONITORING, Running, until
 from flota.lab import Lab, LabNode
 from tests.cluster.dockerd import daemon_command
 
@@ -104,7 +104,7 @@ class DockerSwarm:
             docker.types.TaskTemplate(container),
             name=name,
             mode=docker.types.ServiceMode("replicated", replicas),
-            update_config=docker.types.UpdateConfig(parallelism=parallelism, delay=0, monitor=0, order="stop-first"),
+            update_config=docker.types.UpdateConfig(parallelism, delay=0, monitor=NO_MONITORING, order="stop-first"),
         )
 
     def _update(self, name: str, change: Any) -> None:

@@ -1,13 +1,17 @@
 """What everyday operations cost in a swarm that is in use: the second part of `bench.swarm`.
 
-Three nodes run services of three replicas on one overlay network. Each task is a web server, with a command as its
-health check every ten seconds. Both sides get the same calls of Docker's API. Processor time is that of the nodes'
-cgroups, containers included. It counts SETTLE more seconds, for the work that follows an operation's result.
+Three nodes run services of three replicas on one overlay network. Each task is a web server. Both sides get the same
+calls of Docker's API. Processor time is that of the nodes' cgroups, containers included. It counts SETTLE more seconds,
+for the work that follows an operation's result.
+
+Services with health checks are added last, and have their own row. Otherwise the deploy would include the wait for the
+first check, and the slower side would pay for more checks during each operation.
 
 On a kernel without IPVS, Docker sets up no load balancing, which favours it.
 """
 
 import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any, NamedTuple
@@ -15,15 +19,17 @@ from typing import Any, NamedTuple
 from docker import APIClient, types
 
 from bench.processor import lab_seconds
-from bench.workload import IMAGE, Swarm
+from bench.workload import IMAGE, NO_MONITORING, Swarm
 from flota.lab import Lab
 
 SERVICES = 60
 REPLICAS = 3
-CHECK_INTERVAL = 10
+CHECKED_SERVICES, CHECK_INTERVAL = 10, 5
 SETTLE = 3
 _NETWORK = "shared"
-_TIMEOUT = 600
+# Seconds. Both are multiples of CHECK_INTERVAL.
+_REST, _IDLE_WINDOW = 10, 20
+_POLL_INTERVAL, _TIMEOUT = 0.3, 1800
 
 
 class Cost(NamedTuple):
@@ -42,28 +48,26 @@ class FullSwarm:
     def deploy(self, services: int) -> None:
         pool = types.IPAMPool("10.64.0.0/20")
         self._api.create_network(_NETWORK, driver="overlay", ipam=types.IPAMConfig(pool_configs=[pool]))
-        for number in range(services):
-            self._create(f"web{number}", has_check=True)
-        wait_until(lambda: len(self.running()) == services * REPLICAS, 2)
+        self._start([f"web{number}" for number in range(services)])
 
     def add(self) -> None:
-        """Add the service for `update`. It has no health check, which would only make the update wait."""
-        self._create("changing", has_check=False)
-        wait_until(lambda: len(self.running(service="changing")) == REPLICAS, 0.3)
+        """Add the service for `update`."""
+        self._start(["changing"])
+
+    def add_checked(self, services: int) -> None:
+        """Add services that have a command as their health check."""
+        self._start([f"checked{number}" for number in range(services)], has_check=True)
 
     def update(self) -> None:
         service = self._api.inspect_service("changing")
         version, template = service["Version"]["Index"], service["Spec"]["TaskTemplate"]
         template["ContainerSpec"]["Env"] = [f"VERSION={version}"]
         self._api.update_service("changing", version, task_template=template, fetch_current_spec=True)
-        wait_until(
-            lambda: self._api.inspect_service("changing").get("UpdateStatus", {}).get("State") == "completed", 0.3
-        )
+        wait_until(lambda: self._api.inspect_service("changing").get("UpdateStatus", {}).get("State") == "completed")
 
     def running(self, **filters: str) -> dict[str, str]:
         """Return the node of each running task, by the task's id."""
-        tasks = self._api.tasks(filters={"desired-state": "running", **filters})
-        return {task["ID"]: task["NodeID"] for task in tasks if task["Status"]["State"] == "running"}
+        return {task["ID"]: task["NodeID"] for task in self._running_tasks(**filters)}
 
     def cost(self, operation: Callable[[], None]) -> Cost:
         began, used = time.monotonic(), lab_seconds(self._lab, self._lab.nodes)
@@ -73,11 +77,28 @@ class FullSwarm:
         return Cost(seconds, lab_seconds(self._lab, self._lab.nodes) - used)
 
     def idle_percent(self) -> float:
-        """Return the share of one core that all nodes use during one round of health checks."""
-        time.sleep(CHECK_INTERVAL)
-        return 100 * self.cost(lambda: time.sleep(CHECK_INTERVAL - SETTLE)).processor_seconds / CHECK_INTERVAL
+        """Return the share of one core that all nodes use while nothing changes."""
+        time.sleep(_REST)
+        return 100 * self.cost(lambda: time.sleep(_IDLE_WINDOW - SETTLE)).processor_seconds / _IDLE_WINDOW
 
-    def _create(self, name: str, *, has_check: bool) -> None:
+    def _running_tasks(self, **filters: str) -> list[dict[str, Any]]:
+        tasks = self._api.tasks(filters={"desired-state": "running", **filters})
+        return [task for task in tasks if task["Status"]["State"] == "running"]
+
+    def _start(self, names: list[str], *, has_check: bool = False) -> None:
+        """Create services, and wait until all their tasks run."""
+        pending = [self._create(name, has_check=has_check) for name in names]
+
+        def have_started() -> bool:
+            # Poll one service, because listing all tasks would add to the measured processor time.
+            if len(self.running(service=pending[-1])) >= REPLICAS:
+                counts = Counter(task["ServiceID"] for task in self._running_tasks())
+                pending[:] = [service_id for service_id in pending if counts[service_id] < REPLICAS]
+            return not pending
+
+        wait_until(have_started)
+
+    def _create(self, name: str, *, has_check: bool) -> str:
         check = types.Healthcheck(test=["CMD", "/bin/busybox", "true"], interval=CHECK_INTERVAL * 10**9)
         container = types.ContainerSpec(
             self._image,
@@ -85,19 +106,20 @@ class FullSwarm:
             stop_grace_period=0,
             healthcheck=check if has_check else None,
         )
-        self._api.create_service(
+        created = self._api.create_service(
             types.TaskTemplate(container, networks=[_NETWORK]),
             name=name,
             mode=types.ServiceMode("replicated", REPLICAS),
-            update_config=types.UpdateConfig(parallelism=1, monitor=0),
+            update_config=types.UpdateConfig(parallelism=1, monitor=NO_MONITORING),
         )
+        return str(created["ID"])
 
 
 def connect(host: str) -> Any:
     return APIClient(host, version="1.41", timeout=120)
 
 
-def wait_until(condition: Callable[[], bool], interval: float) -> None:
+def wait_until(condition: Callable[[], bool], interval: float = _POLL_INTERVAL) -> None:
     """Raises TimeoutError."""
     deadline = time.monotonic() + _TIMEOUT
     while not condition():
@@ -120,12 +142,15 @@ def measure(swarm: Swarm) -> dict[str, float]:
             full.add()
             idle = full.idle_percent()
             update = full.cost(full.update)
+            full.add_checked(CHECKED_SERVICES)
+            checks = full.idle_percent() - idle
     finally:
         swarm.down()
     return {
         "full_deploy": deploy.seconds,
         "full_deploy_processor": deploy.processor_seconds,
         "full_idle_processor": idle,
+        "full_checks_processor": checks,
         "full_update": update.seconds,
         "full_update_processor": update.processor_seconds,
     }

@@ -47,11 +47,12 @@ ROWS: dict[str, tuple[str, str, float | None]] = {
     "node_rss_idle": ("memory of all daemons of a manager's machine, shared pages once, idle", "MiB", 1),
     "node_rss_100": ("the same, 100 tasks in the cluster", "MiB", 1),
     "idle_processor": ("processor time of all daemons of the leader's machine, idle", "%", None),
-    "full_deploy": ("60 services with health checks on one network, create → running", "s", 10),
+    "full_deploy": ("60 services on one network, create → running", "s", 10),
     "full_deploy_processor": ("its processor time", "s", 10),
     "full_update": ("rolling update of one service among them", "s", None),
     "full_update_processor": ("its processor time", "s", 2),
-    "full_idle_processor": ("processor time of their three nodes, idle", "%", 5),
+    "full_idle_processor": ("processor time of their three nodes, idle", "%", 1),
+    "full_checks_processor": ("what 30 more tasks add to it, with a health check every 5 s", "%", 5),
 }
 # flota's goal: at most this multiple of the machine's lower bound.
 OF_LIMIT = 1.5
@@ -106,7 +107,13 @@ def measure(sides: list[str], runs: int) -> dict[str, dict[str, float]]:
     for run in range(1, runs + 1):
         for side in sides:
             note(f"{side}: day {run} of {runs}")
-            days[side].append(day(SIDES[side]()) | full_swarm.measure(SIDES[side]()))
+            rows: dict[str, float] = {}
+            for part in (day, full_swarm.measure):
+                measured = part(SIDES[side]())
+                # A later failure must not lose these figures.
+                note(", ".join(f"{row} {value:.2f}" for row, value in measured.items()))
+                rows |= measured
+            days[side].append(rows)
     return {side: {row: statistics.median(one[row] for one in of) for row in of[0]} for side, of in days.items()}
 
 

@@ -25,6 +25,8 @@ LIMIT = "limit_"
 REST = 12
 # The polling interval for checks that return their own timestamp.
 POLL_INTERVAL = 0.25
+# An update's shortest monitor period in Docker's API, in nanoseconds. Docker reads 0 as its default of five seconds.
+NO_MONITORING = 1
 # The program of the workload's containers.
 COMMAND = ("/bin/sleep", "100000")
 
