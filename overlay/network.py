@@ -113,12 +113,11 @@ class Network:
         self.set_local(())
         await self.wan.start(self._run_directory, self.encryption.implementation)
         self._awaiting = self._start_awaiting_interface()
-        lost_tasks = LostTasks(self._wanted, self.probes.reachable, self._reconcile_all)
         self._running = [
             essential(self._reconciler.run(), "the overlay's reconciler"),
             asyncio.create_task(lasting(self.wan.run, "tunnels between nodes")),
             asyncio.create_task(lasting(self._repair.run, "repair of the overlay's kernel state")),
-            asyncio.create_task(lasting(lost_tasks.run, "probes of withdrawn tasks")),
+            asyncio.create_task(lasting(self._lost_tasks.run, "probes of withdrawn tasks")),
             asyncio.create_task(lasting(self._remove_unused, "removal of unused networks")),
             asyncio.create_task(lasting(self._attached.create_spares, "namespaces for the next tasks")),
         ]
@@ -152,6 +151,7 @@ class Network:
         self.wan = Wan(self._model, underlay, kernel, self._reconcile_all, self._repair.check_now)
         self.ingress = Ingress(run, wanted, reconciler, kernel, segments, threads)
         self.probes = Probes(run, wanted, self.ingress, threads)
+        self._lost_tasks = LostTasks(wanted, self.probes.reachable, self._reconcile_all)
         self.data_path = DataPathProber(run, wanted, self.ingress, publisher, threads, Random())
         self.listeners = ListenerCheck(run, wanted, threads)
         self._attached = AttachedTasks(
@@ -202,6 +202,7 @@ class Network:
             touched |= self._wanted.in_use()
         if touched:
             self._reconciler.touch(touched)
+            self._lost_tasks.wake()
 
     def _note_own_mac(self, changes: Iterable[AssignmentChange]) -> bool:
         """Read this node's MAC suffix from the peer records of its own tasks. Returns whether the suffix changed."""

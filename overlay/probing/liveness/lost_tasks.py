@@ -36,15 +36,23 @@ class LostTasks:
         self._on_change = on_change
         # By task ID. An earlier task of the same node may have missed probes only because it has no namespace yet.
         self._misses: dict[str, int] = {}
+        self._model_changed = asyncio.Event()
+
+    def wake(self) -> None:
+        """Call it after each change of the model."""
+        self._model_changed.set()
 
     async def run(self) -> None:
         """Runs until cancelled."""
         revision = -1
         withdrawn: dict[str, list[NetworkPeer]] = {}
         while True:
+            self._model_changed.clear()
             if revision != self._wanted.model.revision:
                 revision, withdrawn = self._wanted.model.revision, self._withdrawn()
             await asyncio.gather(self._probe(withdrawn), asyncio.sleep(_INTERVAL))
+            if not withdrawn:
+                await self._model_changed.wait()
 
     def _withdrawn(self) -> dict[str, list[NetworkPeer]]:
         """The remote tasks whose silence would mean that they are lost, by node ID."""

@@ -85,3 +85,24 @@ def test_the_misses_of_an_earlier_task_do_not_shorten_a_pause():
 
     run(story())
     assert here.wanted.paths(["app"])["10.0.1.2"] == {"10.0.1.6", "10.0.1.7"}
+
+
+@pytest.mark.parametrize("idle_seconds", [0.5, 60])
+def test_a_withdrawal_is_noticed_after_a_time_without_any(idle_seconds):
+    service = NetworkService(network_id="app", service_id="web", virtual_ip="10.0.1.2", answers_probes=True)
+    here = Here(a_network("app"), service, a_peer("app", "new", 3, "10.0.1.7/24"))
+
+    async def reachable(network_id, addresses):
+        return set()
+
+    async def story():
+        lost_tasks = LostTasks(here.wanted, reachable, lambda: None)
+        probing = asyncio.create_task(lost_tasks.run())
+        await asyncio.sleep(idle_seconds)
+        here.told(a_peer("app", "old", 2, "10.0.1.6/24", ready=False))
+        lost_tasks.wake()
+        await asyncio.sleep(14)
+        await cancel(probing)
+
+    run(story())
+    assert here.wanted.paths(["app"])["10.0.1.2"] == {"10.0.1.7"}
