@@ -20,7 +20,8 @@ class History:
     """Stores recent events and streams new ones. Call all methods on the event loop."""
 
     def __init__(self) -> None:
-        self._events: deque[ContainerEvent] = deque(maxlen=_REMEMBERED)
+        # With their times in nanoseconds. They are serialized, because a task with a range of ports takes megabytes.
+        self._events: deque[tuple[int, bytes]] = deque(maxlen=_REMEMBERED)
         self._listeners: set[asyncio.Queue[ContainerEvent]] = set()
         # The last observed status of each task.
         self._seen: dict[str, TaskStatus] = {}
@@ -45,7 +46,7 @@ class History:
 
     def _publish(self, event: ContainerEvent) -> None:
         event.at.seconds, event.at.nanos = divmod(wall_time_ns(), 1_000_000_000)
-        self._events.append(event)
+        self._events.append((event.at.ToNanoseconds(), event.SerializeToString()))
         for queue in self._listeners:
             queue.put_nowait(event)
 
@@ -79,8 +80,8 @@ class History:
         try:
             if since is not None:
                 first = since.ToNanoseconds()
-                for event in [one for one in self._events if one.at.ToNanoseconds() >= first]:
-                    yield event
+                for data in [data for at, data in self._events if at >= first]:
+                    yield ContainerEvent.FromString(data)
             yield ContainerEvent()
             while True:
                 yield await queue.get()
