@@ -14,7 +14,7 @@ from typing import Any
 from flota.manager.access.redaction import shown
 from flota.manager.control.base import ControlBase
 from flota.manager.store import Event, Store, WatchClosed, Watcher
-from flota.manager.store.schema import KINDS, StoreObject, wrap
+from flota.manager.store.schema import KINDS, StoreObject, wrap_into
 from flota.rpc.errors import FlotaError, InvalidArgument, ResourceExhausted, Unavailable
 from flota.v1.control_pb2 import WatchMessage, WatchRequest
 from flota.v1.objects_pb2 import Task
@@ -175,12 +175,13 @@ def _created(obj: StoreObject) -> WatchMessage:
 def _message(event: Event) -> WatchMessage:
     message = _changed(event.kind, event.object, event.index)
     if event.old is not None and event.kind == StoreAction.KIND_UPDATE:
-        message.old.CopyFrom(wrap(shown(event.old)))
+        wrap_into(message.old, shown(event.old))
     return message
 
 
 def _changed(kind: "StoreAction.Kind.ValueType", obj: StoreObject, version: int) -> WatchMessage:
-    message = WatchMessage(kind=kind, object=wrap(shown(obj)))
+    message = WatchMessage(kind=kind)
+    wrap_into(message.object, shown(obj))
     message.version.index = version
     return message
 

@@ -401,7 +401,14 @@ def word_for(message: type[Any]) -> str:
 
 def wrap(obj: StoreObject) -> Object:
     """Put an object into the `Object` envelope that log and snapshots carry."""
-    return Object(**{word_of(obj): obj})  # type: ignore[arg-type]
+    envelope = Object()
+    wrap_into(envelope, obj)
+    return envelope
+
+
+def wrap_into(envelope: Object, obj: StoreObject) -> None:
+    """Like `wrap`, for a field of another message, whose constructor would copy the object a second time."""
+    getattr(envelope, word_of(obj)).CopyFrom(obj)
 
 
 def unwrap(envelope: Object) -> StoreObject:

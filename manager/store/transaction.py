@@ -9,7 +9,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from flota.manager.clock import timestamp
 from flota.manager.memory_usage import MemoryUsage
-from flota.manager.store.schema import KINDS, Kind, StoreObject, word_for, word_of, wrap
+from flota.manager.store.schema import KINDS, Kind, StoreObject, word_for, word_of, wrap, wrap_into
 from flota.manager.store.tables import Table
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.audit_pb2 import AuditPage
@@ -174,7 +174,8 @@ class Transaction:
             self.check_feature(feature, f"a {word}")
         self.writes.append(Write(self._views[word].get(obj.id), obj))
         self._views[word].record(obj.id, obj)
-        self.actions[word, obj.id] = StoreAction(kind=kind, object=wrap(obj))
+        action = self.actions[word, obj.id] = StoreAction(kind=kind)
+        wrap_into(action.object, obj)
 
     def to_entry(self, now: float) -> bytes:
         """The bytes for the Raft log; `now` is the proposer's wall clock in seconds."""
