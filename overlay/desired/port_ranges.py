@@ -1,6 +1,6 @@
 """Finds runs of consecutive ports, so that the kernel gets one rule for a range instead of thousands. Pure."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
@@ -15,6 +15,12 @@ class PortRange(NamedTuple):
 
     def ports(self) -> list[tuple[str, int]]:
         return [(self.protocol, number) for number in range(self.first, self.last + 1)]
+
+
+def may_be_in_range(port: tuple[str, int], ports: Container[tuple[str, int]]) -> bool:
+    """A quick test: a range extends for at least half its length on one side of each of its ports."""
+    protocol, number = port
+    return (protocol, number - MIN_RANGE // 2) in ports or (protocol, number + MIN_RANGE // 2) in ports
 
 
 def split_ranges(

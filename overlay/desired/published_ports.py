@@ -19,7 +19,7 @@ from random import Random
 from typing import NamedTuple
 
 from flota.overlay.addresses import version_of
-from flota.overlay.desired.port_ranges import PortRange, split_ranges
+from flota.overlay.desired.port_ranges import PortRange, may_be_in_range, split_ranges
 from flota.overlay.desired.proxy_protocol import leads_to
 from flota.overlay.desired.sticky import SLOTS, slots
 from flota.overlay.desired.virtual_addresses import MAX_HELD_RATE, chosen
@@ -153,6 +153,10 @@ def network_change(old: Mapping[Port, Target], new: Mapping[Port, Target], rando
     """Return the commands that change a network's namespace from `old` to `new`, or "" if they are equal."""
     if old == new:
         return ""
+    changed = [*(port for port, target in new.items() if old.get(port) != target), *(old.keys() - new.keys())]
+    if not any(may_be_in_range(port, old) or may_be_in_range(port, new) for port in changed):
+        # All ranges stay as they are, and finding them is slow.
+        old, new = ({port: ports[port] for port in changed if port in ports} for ports in (old, new))
     (old, old_ranges), (new, ranges) = split_ranges(old, _continues), split_ranges(new, _continues)
     lines: list[str] = []
     if ranges != old_ranges:

@@ -30,8 +30,8 @@ class _Swept:
     tasks: dict[bytes, str | None] = field(default_factory=dict)
     # The target port and the service of each UDP port. None if the entries are unknown.
     udp: dict[int, tuple[int, str | None]] | None = field(default_factory=dict)
-    # What `udp` was derived from. A range has thousands of ports, and most changes concern other networks.
-    inputs: tuple[Ports, dict[str, str]] | None = None
+    # What `udp` was derived from. A range has thousands of ports, and most changes concern other tasks.
+    inputs: tuple[Ports, dict[tuple[str, ...], str | None]] | None = None
 
 
 class PortFlows:
@@ -93,10 +93,12 @@ class PortFlows:
         services = desired.living(network_id)
         living = {packed_address(address): service_id for address, service_id in services.items()}
         swept = self._networks.setdefault(network_id, _Swept())
+        backend_lists = {target.addresses for target in ports.values()}
+        owners = {addresses: services.get(addresses[0]) for addresses in backend_lists if addresses}
         udp = swept.udp
-        if udp is None or swept.inputs != (ports, services):
+        if udp is None or swept.inputs != (ports, owners):
             udp = {
-                number: (target.port, services.get(target.addresses[0]) if target.addresses else None)
+                number: (target.port, owners.get(target.addresses))
                 for (protocol, number), target in ports.items()
                 if protocol == "udp"
             }
@@ -106,13 +108,13 @@ class PortFlows:
             namespace = network_namespace(self._run_directory, network_id)
             remaining = await self._threads.inside(namespace, partial(_sweep_network, ports, living))
             tasks = (tasks & living.keys()) | {backend for _, backend in remaining}
-        backends = set[str]().union(*{target.addresses for target in ports.values()})
+        backends = set[str]().union(*backend_lists)
         if udp and network_id in desired.ingress():
             # A task may send from its port without ever becoming ready.
             backends.update(desired.local_addresses(network_id))
         tasks.update(map(packed_address, backends))
         swept.tasks, swept.udp = {address: living.get(address) for address in tasks}, udp
-        swept.inputs = ports, services
+        swept.inputs = ports, owners
         if not ports and not tasks:
             del self._networks[network_id]
 

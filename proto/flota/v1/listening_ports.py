@@ -18,8 +18,10 @@ SHORT_TIMEOUT, LONG_TIMEOUT = 60.0, 300.0
 def exposed_ports(task: Task) -> set[int]:
     """The task's published and routed ports, except ranges of UDP ports."""
     if task.target_ports:
-        tcp = {port for key, port in task.target_ports.items() if key.startswith("tcp ")}
-        udp = {port + UDP for key, port in task.target_ports.items() if key.startswith("udp ")}
+        # A protobuf map's own `items` is several times slower.
+        targets = dict(task.target_ports).items()
+        tcp = {port for key, port in targets if key.startswith("tcp ")}
+        udp = {port + UDP for key, port in targets if key.startswith("udp ")}
         return tcp | without_ranges(udp) if udp else tcp
     # Releases before 0.5.0 set no `target_ports`.
     published = (port for port in task.endpoint.spec.ports if port.protocol == PortConfig.PROTOCOL_TCP)

@@ -208,6 +208,18 @@ def test_a_range_of_ports_takes_one_rule_for_each_ip_version() -> None:
     assert (network_loaded(of_network).keys(), node_loaded(of_node)) == (ports.keys(), in_node)
 
 
+def test_a_change_rewrites_the_ranges_only_if_it_concerns_one() -> None:
+    shortest = {("udp", number): Target(("10.0.0.5",), number) for number in range(100, 116)}
+    for port in shortest:
+        rest = {other: target for other, target in shortest.items() if other != port}
+        assert network_change(shortest, rest, Random(1)).count("add element") == 15
+        assert "udp dport 100-115" in network_change(rest, shortest, Random(1))
+    for number in (116, 200):
+        single = {("udp", number): Target(("10.0.0.6",), number)}
+        assert network_change(shortest, shortest | single, Random(1)) == network_change({}, single, Random(1))
+        assert network_change(shortest | single, shortest, Random(1)) == network_change(single, {}, Random(1))
+
+
 def test_a_port_with_an_address_or_interface_is_published_only_there() -> None:
     port = PortConfig(target_port=80, published_port=8080)
     local, local6 = PortConfig(), PortConfig()
