@@ -640,3 +640,10 @@ def test_only_the_number_of_a_later_round_confirms_a_read():
     for context, reads in ((b"other", 0), (earlier.to_bytes(8), 0), ((earlier + 1).to_bytes(8), 1), (b"", 0)):
         receive(raft, 2, "HEARTBEAT_RESPONSE", term=1, context=context)
         assert len(raft.take_reads()) == reads
+
+
+def test_a_transferee_forgets_its_leader_when_it_campaigns():
+    raft = follower()
+    for kind in ("HEARTBEAT", "TIMEOUT_NOW"):
+        receive(raft, 2, kind, term=1)
+    assert (raft.term, raft.leader) == (2, 0)

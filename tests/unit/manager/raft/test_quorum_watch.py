@@ -210,3 +210,10 @@ def test_a_quicker_member_needs_only_the_entry_that_the_leader_is_writing(writin
     assert (group.watch.quicker_member().node_id, group.watch.members[1].behind) == ("m2", 0)
     receive(writing_leader, 2, "HEARTBEAT", term=2)
     assert group.watch.quicker_member() is None
+
+
+def test_a_removal_is_reported_before_a_conflict_and_that_before_a_failed_disk(group):
+    group.disk.trouble, group.watch.conflict = "EIO", "conflict"
+    assert str(group.watch.error()) == "conflict"
+    group.watch.removal = "removed"
+    assert str(group.watch.error()) == "removed"
