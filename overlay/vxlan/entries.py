@@ -82,9 +82,9 @@ class Entries:
             run_all([send, self.mark] if change.put_marks or change.drop_marks else [send])
         except BaseException:
             self._programmed = self._read()
-            # An entry node needs a route, a routing rule and a mark, but `_read` sees only the rule.
-            for mark in change.put_marks:
-                self._programmed.marks.pop(mark, None)
+            # An entry node needs a route, a routing rule and a mark, but `_read` sees only the rule. Without its MAC,
+            # it is set again or removed by the next call.
+            self._programmed.marks |= dict.fromkeys(change.put_marks, "")
             raise
         self._programmed = target
         self._done = wanted
