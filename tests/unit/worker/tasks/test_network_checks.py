@@ -101,3 +101,8 @@ async def test_a_worker_out_of_file_descriptors_does_not_fail_the_task():
 def test_an_http_check_overrides_the_images_and_uses_the_nodes_address_on_the_host_network():
     assert Check.of(merged(HealthConfig(http="80"), HealthConfig(test=["CMD", "x"]))) == Check((), port=80, path="/")
     assert address_of(Task(networks=[{"network_id": "host"}]), Loopback()) == "192.0.2.1"
+
+
+@pytest.mark.parametrize(("addresses", "checked"), [([], "127.0.0.1"), (["fd00::2/64"], "fd00::2")])
+def test_a_task_outside_the_host_network_is_never_checked_at_the_nodes_address(addresses, checked):
+    assert address_of(Task(networks=[{"addresses": addresses}]), Loopback()) == checked

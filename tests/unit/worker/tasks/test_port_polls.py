@@ -1,0 +1,106 @@
+"""How often a task's ports are read, and what happens to its connections and names while it waits for them."""
+
+import asyncio
+from contextlib import nullcontext
+from itertools import pairwise
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from flota.worker.tasks.state_machine import RUNNING, STARTING
+from tests.unit.worker.node import Life, Node, virtual
+from tests.unit.worker.tasks.support import VOLUME, adopted, task_with
+from tests.unit.worker.workers import settle
+
+SERVER = {"target_ports": {"tcp 8080": 80}, "awaited_ports": [80], "must_listen": True}
+MEMBER = {"container": {"mounts": [VOLUME | {"source": "data{{.Task.Slot}}"}]}}
+
+
+@pytest.mark.parametrize(
+    ("fields", "state", "listening", "first", "pauses"),
+    [
+        pytest.param({}, RUNNING, set(), 0.5, {0: 1, 40: 10}, id="client"),
+        pytest.param(SERVER, RUNNING, {80}, 0.1, {0: 1, 40: 10}, id="serving"),
+        pytest.param(SERVER, RUNNING, {81}, 0.1, {0: 1, 40: 1}, id="served port is closed"),
+        pytest.param(
+            SERVER | {"must_listen": False}, RUNNING, set(), 0.1, {0: 0.1, 40: 0.5, 61: 18}, id="not listening yet"
+        ),
+        pytest.param(MEMBER, RUNNING, {80}, 0.5, {40: 1, 300: 75}, id="member"),
+        pytest.param(MEMBER | {"slot": 0}, RUNNING, {80}, 0.5, {40: 10}, id="global"),
+        pytest.param(SERVER, STARTING, set(), 0, {0: 0.02, 2: 0.2, 20: 0.5}, id="starting"),
+    ],
+)
+@virtual
+async def test_polls_get_rarer_with_age_unless_a_port_is_expected(fields, state, listening, first, pauses):
+    await settle()
+    node, ages = Node(), []
+
+    async def listening_ports(task, pids):
+        ages.append(asyncio.get_running_loop().time() - 5)
+        return listening
+
+    node.listening_ports = listening_ports
+    adopted(node, task_with(**fields), state=state)
+    await asyncio.sleep(1.7 * max(pauses))
+    assert ages[0] == pytest.approx(first)
+    assert {age: next(end - start for start, end in pairwise(ages) if start >= age) for age in pauses} == pytest.approx(
+        pauses, rel=0.25
+    )
+
+
+@pytest.mark.parametrize("holds", [False, True])
+@virtual
+async def test_a_slow_task_may_get_traffic_after_half_a_second_and_explains_its_wait_after_ten(holds):
+    node = Node(on_loopback={80, 99})
+    node.holds_connections, node.hold_closed_ports = lambda task: holds, AsyncMock()
+    life = Life(node, task_with(**SERVER))
+
+    async def after(seconds):
+        await asyncio.sleep(seconds)
+        status = life.controller.status
+        return status.container.awaits_ports, [held.args[1] for held in node.hold_closed_ports.mock_calls], status.error
+
+    assert await after(0.4) == (False, [], "")
+    assert await after(0.2) == (True, [True] * holds, "")
+    node.listening, reports = {1, 2, 3, 4}, len(life.seen)
+    assert await after(9) == (True, [True] * holds, "")
+    assert (life.controller.status.container.listening_ports, len(life.seen)) == ([1, 2, 3, 4], reports + 1)
+    assert (await after(1))[2].endswith(
+        "listens on ports 1, 2, 3, 4, and has bound port 80 to loopback instead of 0.0.0.0"
+    )
+    node.listening, node.on_loopback = {1, 2, 3, 4, 5}, ()
+    assert (await after(1))[2].endswith("listens on ports 1, 2, 3, 4, …")
+    node.listening = {80}
+    assert await after(1) == (False, [True, False] * holds, "")
+
+
+@pytest.mark.parametrize(
+    ("fields", "has_name", "is_polled"),
+    [
+        ({}, True, True),
+        ({"kind": "KIND_CANARY"}, True, True),
+        ({"job_iteration": {}}, True, False),
+        ({"kind": "KIND_RUN"}, False, False),
+        ({"service_id": ""}, False, False),
+    ],
+)
+@virtual
+async def test_only_tasks_that_serve_resolve_their_own_name_and_report_ports(fields, has_name, is_polled):
+    node = Node()
+    node.resolving_itself = Mock(return_value=nullcontext())
+    life = Life(node, task_with(**fields))
+    await settle()
+    assert (node.resolving_itself.called, node.polls > 0) == (has_name, is_polled)
+    await life.gone()
+    assert asyncio.all_tasks() == {asyncio.current_task()}
+
+
+@virtual
+async def test_ports_of_the_worker_and_of_other_programs_on_the_host_are_not_the_tasks():
+    node = Node()
+    node.members = AsyncMock(return_value={7})
+    node.listening_ports = AsyncMock(side_effect=lambda task, pids: {80, 61520} if pids == {7} else set())
+    ports = [{"target_port": 80, "proxy_protocol": "PROXY_PROTOCOL_V2"}]
+    life = Life(node, task_with(networks=[{"network_id": "host"}], endpoint={"spec": {"ports": ports}}))
+    await settle()
+    assert life.controller.status.container.listening_ports == [80]
