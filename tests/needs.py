@@ -56,12 +56,14 @@ TOOLS: dict[str, Path | str] = {
     "sshd": CACHE / "ssh/sshd",
     "traefik": CACHE / "traefik/bin/traefik",
     "oauth2-proxy": CACHE / "oauth2-proxy/bin/oauth2-proxy",
+    "wg": "wg",
+    "wireguard-go": "wireguard-go",
     "zsh": "zsh",
 }
 # Their numbers in capabilities(7). Root in a container lacks these by default.
 CAPABILITIES = {"CAP_DAC_READ_SEARCH": 2, "CAP_NET_ADMIN": 12, "CAP_SYS_ADMIN": 21, "CAP_SYS_NICE": 23}
 # `make test` installs no other program. A test that declares another runs in `make test-slow`.
-BASIC = {"root", "lab", *CAPABILITIES, "bash", "git", "ip", "pgrep", "ssh"}
+BASIC = {"root", "lab", *CAPABILITIES, "bash", "git", "ip", "pgrep", "ssh", "wg", "wireguard-go"}
 
 
 def declared_by(item: pytest.Item) -> list[str]:

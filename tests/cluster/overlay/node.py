@@ -89,10 +89,6 @@ async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
             for task_id in request["tasks"]:
                 await network.detach(task_id)
             return {"seconds": time.perf_counter() - begin}
-        case "change":
-            task = Task.FromString(bytes.fromhex(request["task"]))
-            await network.change(task.id, task.networks)
-            return {}
         case "adopt":
             await network.adopt(
                 set(request["tasks"]), map(Task.FromString, map(bytes.fromhex, request.get("known", ())))

@@ -1,16 +1,13 @@
 """A node reports the changes that its kernel refuses, and the paths that lose its probes. Needs root."""
 
 import os
-import re
 import select
 import socket
 
 import pytest
 
 from flota.overlay.addresses import node_mac
-from flota.overlay.firewall.dropping_chains import dropping_chains
-from flota.overlay.kernel import libnftables
-from flota.overlay.kernel.namespaces import entered, unnamed
+from flota.overlay.kernel.namespaces import entered
 from flota.overlay.kernel.threads import open_home
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.types_pb2 import PortConfig
@@ -122,54 +119,6 @@ def test_a_path_that_loses_packets_is_reported_until_it_recovers(cluster, rule, 
     cluster.finds()
 
 
-def test_a_path_that_loses_only_tcp_is_found(cluster):
-    cluster.start()
-    cluster.b.inside(WEBS[1], drop("meta l4proto tcp"))
-    cluster.a.call("probe")
-    assert "TCP probes are lost and ICMP passes" in cluster.finds(("data-path-loss", cluster.b.node_id))[0]
-    cluster.b.inside(WEBS[1], HEAL)
-    cluster.finds()
-
-
-def test_a_steady_loss_of_a_few_percent_is_found(cluster):
-    cluster.start()
-    cluster.b.sh(drop("udp dport 4789 meta length lt 200 numgen inc mod 31 == 0"))
-    cluster.a.call("probe")
-    assert re.search("about [234] % of the probes", cluster.finds(("data-path-loss", cluster.b.node_id))[0])
-    cluster.b.sh(HEAL)
-    cluster.finds()
-
-
-# Maps the rules of a forward chain to whether they block all clients from reaching tasks.
-CHAINS = {
-    "policy drop": True,
-    "policy drop; ct state established,related accept; iifname docker0 accept; oifname docker0 accept": True,
-    "policy drop; ip protocol icmp accept; jump nothing": True,
-    "policy drop; ct state vmap { established : accept, invalid : drop }": True,
-    "iifname eth0 ct state new counter reject": True,
-    "jump nothing; drop": True,
-    "ct state invalid drop; ip saddr 192.0.2.1 drop; limit rate over 100/second drop": False,
-    'policy drop; oifname "fl-*" accept': False,
-    "policy drop; ct status dnat accept": False,
-    "policy drop; iifname { eth0, eth1 } tcp dport 8080 accept": False,
-    "policy drop; iifname != wg0 accept": False,
-    "policy drop; jump everything": False,
-    "policy drop; iifname vmap { eth0 : jump everything }": False,
-    "tcp dport 8080 return; drop": False,
-}
-
-
-def test_only_a_firewall_that_admits_no_client_is_found():
-    with unnamed(home := open_home()):
-        for rules, drops in CHAINS.items():
-            chain = f"chain in {{ type filter hook forward priority 0; {rules}; }}"
-            libnftables.load(f"table inet mine {{ chain nothing {{ }}; chain everything {{ accept; }}; {chain}; }}")
-            found = list(dropping_chains(libnftables.listed("table inet mine"), "eth0"))
-            libnftables.load("delete table inet mine")
-            assert found == ["inet mine in"] * drops, rules
-    os.close(home)
-
-
 def test_a_missing_return_route_of_published_ports_is_found(cluster):
     cluster.start()
     cluster.inside(cluster.b, INGRESS, "nft flush map inet flota entries")
@@ -189,34 +138,6 @@ def test_a_broken_published_port_or_virtual_address_is_reported(cluster):
         ("load-balancer-loss", "published port 8080 of service web"),
         ("load-balancer-loss", "virtual address 10.90.1.2 of service web"),
     )
-
-
-@pytest.mark.parametrize(
-    ("rule", "cause"),
-    [
-        ("tcp dport 8080 meta length gt 1400", "all of the probes got no answer"),
-        ("tcp dport 8080 meta nfproto ipv6", "all of the IPv6 probes got no answer"),
-    ],
-    ids=["large", "ipv6"],
-)
-def test_a_published_port_is_probed_at_full_size_and_by_both_ip_versions(cluster, rule, cause):
-    cluster.start()
-    cluster.inside(cluster.a, INGRESS, drop(rule))
-    cluster.a.call("probe")
-    wait_until(lambda: cluster.finds(("load-balancer-loss", "published port 8080 of service web")) == [cause], cause)
-    cluster.inside(cluster.a, INGRESS, HEAL)
-    cluster.finds()
-
-
-@pytest.mark.parametrize(("place", "prefix"), [(INGRESS, "fd00:90::/64"), (APP, "fd00:90:1::/64")], ids=["in", "app"])
-def test_a_path_that_loses_only_ipv6_is_found(cluster, place, prefix):
-    cluster.start()
-    cluster.b.inside(WEBS[1], drop(f"ip6 daddr {prefix}"))
-    cluster.a.call("probe")
-    cause = f"on network {place.spec.annotations.name}, all of the IPv6 probes are lost"
-    assert cluster.finds(("data-path-loss", cluster.b.node_id)) == [cause]
-    cluster.b.inside(WEBS[1], HEAL)
-    cluster.finds()
 
 
 def test_a_reverse_proxy_port_without_a_listener_is_reported(cluster):

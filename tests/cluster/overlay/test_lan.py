@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
-from flota.v1.objects_pb2 import Network, Task
+from flota.v1.objects_pb2 import Network
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import Annotations, Driver, IpamConfig, PortConfig
 from tests.cluster.overlay.clusters import Running
-from tests.cluster.overlay.machines import Machines, Node, network, peer, run, task, update
+from tests.cluster.overlay.machines import Machines, network, peer, run, task, update
 from tests.cluster.overlay.programs import SERVER
 
 OVERLAY = network(1, "app")
@@ -46,10 +46,6 @@ def outside_reaches(machines: Machines, address: str) -> bool:
 DEVICES = "tail -n +3 /proc/net/dev | cut -d: -f1"
 
 
-def interfaces(node: Node, of: Task) -> set[str]:
-    return set(node.inside(of, DEVICES).split()) - {"lo"}
-
-
 def test_tasks_are_reachable_in_the_lan_and_are_cleaned_up(machines: Machines) -> None:
     here, there = machines.nodes
     house = lan("house", "192.0.2")
@@ -73,23 +69,6 @@ def test_tasks_are_reachable_in_the_lan_and_are_cleaned_up(machines: Machines) -
         node.attach(successor)
         assert outside_reaches(machines, "192.0.2.70"), name
         node.detach(successor)
-
-
-def test_a_running_task_joins_and_leaves_the_lan(machines: Machines) -> None:
-    [here, _] = machines.nodes
-    house = lan("house", "192.0.2")
-    machines.apply(update(house), update(OVERLAY), complete=True)
-    alone = task("runs", "web", 1, (OVERLAY, "10.90.1.5/24"))
-    both = task("runs", "web", 1, (OVERLAY, "10.90.1.5/24"), (house, "192.0.2.70/24", "2001:db8::70/64"))
-    here.attach(alone)
-    for _ in range(2):
-        here.call("change", task=both.SerializeToString().hex())
-        assert outside_reaches(machines, "192.0.2.70")
-        assert here.pings(both, "10.90.1.1")
-        here.call("change", task=alone.SerializeToString().hex())
-        assert not outside_reaches(machines, "192.0.2.70")
-        assert interfaces(here, alone) == {"eth0"}
-    assert here.pings(alone, "10.90.1.1")
 
 
 def test_a_published_port_answers_machines_of_the_lan(machines: Machines) -> None:

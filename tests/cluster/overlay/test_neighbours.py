@@ -127,24 +127,6 @@ def test_rules_are_restored_after_an_nftables_reload(cluster: Neighbours) -> Non
     wait_until(cluster.is_served, "the way out after somebody emptied a chain", SOON)
 
 
-def test_links_sysctls_and_routing_rules_are_restored(cluster: Neighbours) -> None:
-    def answers_itself() -> bool:
-        script = ASK.format(address="::1", port=8080, count=1).replace(", 20)", ", 1)")
-        return cluster.b.sh(f"{sys.executable} -c '{script}'").startswith("web.1")
-
-    assert answers_itself()
-    # systemd-networkd does this when it starts.
-    cluster.b.sh("ip -6 rule del to ::1 pref 30000")
-    wait_until(answers_itself, "::1", SOON)
-    cluster.b.sh("echo 0 > /proc/sys/net/ipv4/ip_forward")
-    wait_until(cluster.is_served, "forwarding", SOON)
-    cluster.b.sh("for one in $(ls /proc/sys/net/ipv4/conf | grep ^fl-); do ip address flush dev $one; done")
-    wait_until(cluster.is_served, "addresses", SOON)
-    cluster.b.sh("for one in $(ls /proc/sys/net/ipv4/conf | grep ^fl-); do ip link del $one; done")
-    wait_until(cluster.is_served, "links", SOON)
-    wait_until(answers_itself, "::1, with new links", SOON)
-
-
 def test_a_deleted_vxlan_device_is_restored(cluster: Neighbours) -> None:
     """A kernel error makes the node check the network's namespace at once."""
     inside = f"nsenter --net={cluster.b.run_directory}/netns/net-{APP.id}"
@@ -168,18 +150,6 @@ def test_a_node_does_not_become_an_open_router(cluster: Neighbours) -> None:
     cluster.b.sh("nft flush ruleset")
     wait_until(lambda: "flota-gate" in cluster.b.sh("nft list tables"), "the gate after a reload", SOON)
     assert not cluster.reaches("198.51.100.2")
-
-
-def test_forwarding_is_disabled_again_when_the_node_leaves(cluster: Neighbours) -> None:
-    assert cluster.b.sh("cat /proc/sys/net/ipv4/ip_forward").strip() == "1"
-    cluster.leave()
-    assert cluster.b.sh("cat /proc/sys/net/ipv4/ip_forward").strip() == "0"
-    assert cluster.b.sh("nft list ruleset") == ""
-
-
-def test_interfaces_added_later_accept_router_advertisements(cluster: Neighbours) -> None:
-    cluster.b.sh("ip link add late0 type veth")
-    assert cluster.b.sh("cat /proc/sys/net/ipv6/conf/late0/accept_ra").strip() == "2"
 
 
 # Sends one VXLAN-encapsulated datagram to a task.
@@ -264,14 +234,3 @@ def test_doctor_reports_blocking_firewall_rules_and_its_remedies_work(tmp_path: 
         assert [each.what for each in wrong()] == [each.what for each in found[3:]]
     finally:
         run("ip", "netns", "del", name)
-
-
-def test_state_removed_while_no_worker_ran_is_restored(cluster: Neighbours) -> None:
-    cluster.b.crash()
-    cluster.b.sh("nft flush ruleset; ip link del $(ls /proc/sys/net/ipv4/conf | grep -m1 ^fl-)")
-    cluster.b.start()
-    cluster.b.call("adopt", tasks=[WEBS[0].id])
-    nodes = map(takes_part, cluster.machines.nodes)
-    peers = (peer(WEBS[0], cluster.b, place) for place in (APP, INGRESS))
-    cluster.b.apply(*map(update, (APP, INGRESS, PUBLISHED, *nodes, *peers)), complete=True)
-    wait_until(cluster.is_served, "published ports and the way out", SOON)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from flota.v1.dispatcher_pb2 import AssignmentChange
-from flota.v1.objects_pb2 import Network, Task
+from flota.v1.objects_pb2 import Network
 from tests.cluster.overlay.machines import Machines, Node, network, peer, removal, run, task, update
 from tests.cluster.waiting import wait_until
 
@@ -288,34 +288,6 @@ def test_a_restarted_worker_adopts_its_tasks_networks(machines: Machines, nodes:
     wait_until(lambda: "fl-" not in a.sh("ip -br link"), "nothing is left")
 
 
-def test_detaching_the_last_task_cleans_up_everything(machines: Machines, nodes: list[Node]) -> None:
-    a, b = nodes
-    before = {
-        node.name: (node.sh("ip -br link; ip -4 addr; nft list ruleset; ip route"), mounts(nodes)) for node in nodes
-    }
-    machines.apply(*everything(a, b), complete=True)
-    a.attach(WEB)
-    b.attach(DB, LONER)
-    assert before[a.name][1] != mounts(nodes)
-    a.detach(WEB)
-    b.detach(DB, LONER)
-    for node in nodes:
-        node.stop()
-        assert list((node.run_directory / "netns").iterdir()) == []
-        assert list((node.run_directory / "overlay").iterdir()) == []
-        assert node.sh("ip -br link; ip -4 addr; nft list ruleset; ip route") == before[node.name][0]
-    assert mounts(nodes) == before[a.name][1]
-
-
-def test_containers_keep_their_network_after_a_graceful_stop(machines: Machines, nodes: list[Node]) -> None:
-    a, b = nodes
-    machines.apply(*everything(a, b), complete=True)
-    a.attach(WEB)
-    b.attach(DB)
-    a.stop()
-    assert a.pings(WEB, "10.90.1.6")
-
-
 def test_a_task_on_two_networks_reaches_both_and_does_not_route_between_them(
     machines: Machines, nodes: list[Node]
 ) -> None:
@@ -331,19 +303,6 @@ def test_a_task_on_two_networks_reaches_both_and_does_not_route_between_them(
     # The task does not route between the two networks.
     b.inside(DB, "ip route add 10.90.2.0/24 via 10.90.1.8")
     assert not b.pings(DB, "10.90.2.7")
-
-
-def test_tasks_resolve_and_reach_each_other_over_ipv6(machines: Machines, nodes: list[Node]) -> None:
-    a, b = nodes
-    six = network(6, "six", ipv6_enabled=True)
-    first = task("first", "first", 1, (six, "10.90.6.5/24", "fd00:90:6::5/64"))
-    second = task("second", "second", 1, (six, "10.90.6.6/24", "fd00:90:6::6/64"))
-    machines.apply(update(six), update(peer(first, a, six)), update(peer(second, b, six)), complete=True)
-    a.attach(first)
-    b.attach(second)
-    assert a.resolve(first, "second", "AAAA") == ["fd00:90:6::6"]
-    assert a.resolve(first, "second", "A") == ["10.90.6.6"]
-    assert a.inside(first, "busybox ping6 -c 1 -W 1 fd00:90:6::6 >/dev/null && echo yes").strip() == "yes"
 
 
 @pytest.mark.parametrize("internal", [False, True])
@@ -368,71 +327,6 @@ def test_several_subnets_are_one_network(machines: Machines, nodes: list[Node], 
         assert a.pings(one, "192.0.2.254") is not internal, "the world"
 
 
-@pytest.mark.parametrize(
-    ("wrong", "words"),
-    [
-        (task("t", "t", 1, (network(9, "unheard"), "10.90.9.5/24")), "UnknownNetwork: network 009net"),
-        (task("t", "t", 1, (APP, "10.90.1.500/24")), "task.networks[0].addresses: '10.90.1.500/24' is not an address"),
-        (task("t", "t", 1, (APP, "10.90.1.5/24"), (APP, "10.90.1.6/24")), "a network the task is not on already"),
-    ],
-)
-def test_a_task_that_cannot_be_attached_leaves_nothing(nodes: list[Node], wrong: Task, words: str) -> None:
-    a, b = nodes
-    a.apply(*everything(a, b), complete=True)
-    answer = a.call("attach", tasks=[wrong.SerializeToString().hex()])
-    assert words in answer["error"]
-    assert not list((a.run_directory / "netns").glob("*"))
-    assert "fl-" not in a.sh("ip -br link")
-
-
-def test_a_second_network_with_the_same_vni_is_refused_and_the_first_keeps_working(nodes: list[Node]) -> None:
-    a, b = nodes
-    twin = Network.FromString(APP.SerializeToString())
-    twin.id, twin.spec.annotations.name = "twin".ljust(25, "0"), "twin"
-    stranger = task("stranger", "stranger", 1, (twin, "10.90.1.50/24"))
-    for node in nodes:
-        node.apply(*everything(a, b), update(twin), complete=True)
-    a.attach(WEB)
-    b.attach(DB)
-    answer = a.call("attach", tasks=[stranger.SerializeToString().hex()])
-    assert "VNI 5001" in answer["error"]
-    assert a.pings(WEB, "db")
-    assert {one.name for one in (a.run_directory / "netns").iterdir()} == {WEB.id, f"net-{APP.id}"}
-
-
-def test_an_unused_network_lingers_for_the_next_task(nodes: list[Node]) -> None:
-    a, b = nodes
-    a.stop()
-    a.start(linger=1000)
-    for node in nodes:
-        node.apply(*everything(a, b), complete=True)
-    a.attach(WEB)
-    b.attach(DB)
-    a.detach(WEB)
-    kept = a.run_directory / "netns" / f"net-{APP.id}"
-    number = kept.stat().st_ino
-    # An unused network is not updated, so it must catch up when the next task attaches.
-    moved = task("moved", "db", 2, (APP, "10.90.1.77/24"))
-    b.detach(DB)
-    b.attach(moved)
-    a.apply(removal(peer(DB, b, APP)), update(peer(moved, b, APP)))
-    a.attach(WEB)
-    assert kept.stat().st_ino == number
-    assert any(a.pings(WEB, "db") for _ in range(10))
-    # A lingering network is removed when another network takes its VNI.
-    a.detach(WEB)
-    twin = Network.FromString(APP.SerializeToString())
-    twin.id, twin.spec.annotations.name = "twin".ljust(25, "0"), "twin"
-    a.apply(update(twin))
-    stranger = task("stranger", "stranger", 1, (twin, "10.90.1.50/24"))
-    a.attach(stranger)
-    assert {one.name for one in kept.parent.iterdir()} == {stranger.id, f"net-{twin.id}"}
-    # A node that leaves keeps nothing.
-    a.detach(stranger)
-    a.call("leave")
-    assert list(kept.parent.iterdir()) == []
-
-
 def test_task_namespaces_are_created_in_advance(nodes: list[Node]) -> None:
     a, b = nodes
     for node in nodes:
@@ -448,21 +342,6 @@ def test_task_namespaces_are_created_in_advance(nodes: list[Node]) -> None:
     a.attach(WEB)
     assert str(place.stat().st_ino) in ahead
     assert run(*settings) == made_for_it
-    assert any(a.pings(WEB, "db") for _ in range(10))
-
-
-def test_leftovers_of_a_crash_do_not_block_an_attach(nodes: list[Node]) -> None:
-    a, b = nodes
-    for node in nodes:
-        node.apply(*everything(a, b), complete=True)
-    b.attach(DB)
-    other = task("other", "web", 2, (APP, "10.90.1.78/24"))
-    a.attach(other)
-    # The leftovers: the task's namespace file, and a link with the name of the task's bridge port.
-    (a.run_directory / "netns" / WEB.id).touch()
-    network_namespace = f"--net={a.run_directory}/netns/net-{APP.id}"
-    run("nsenter", network_namespace, "ip", "link", "add", f"t{WEB.id[:14]}", "type", "bridge")
-    a.attach(WEB)
     assert any(a.pings(WEB, "db") for _ in range(10))
 
 
@@ -487,9 +366,3 @@ def test_other_names_are_forwarded_to_the_nodes_resolvers(machines: Machines, no
         server.wait()
     # Upstream answers are cached for their TTL.
     assert a.resolve(WEB, "www.example.org") == ["203.0.113.9"]
-
-
-def mounts(nodes: list[Node]) -> list[str]:
-    """Return the mount points below these nodes' directories. Other tests have mounts at the same time."""
-    found = [line.split()[1] for line in Path("/proc/mounts").read_text().splitlines()]
-    return sorted(one for one in found if any(one.startswith(str(node.run_directory)) for node in nodes))

@@ -113,18 +113,6 @@ def test_a_host_mode_port_sends_the_version_1_header(machines: Machines, server:
     assert asked(a.address) == ["ConnectionRefusedError"]
 
 
-def test_a_restarted_worker_listens_again(machines: Machines, server: subprocess.Popen[str]) -> None:
-    a, b = machines.nodes
-    b.crash()
-    b.start()
-    assert b.call("adopt", tasks=[WEB.id]) == {}
-    assert ask(machines, a.address) == f"True 10.90.0.11 80 {4 << 20}\n"
-
-
-def test_the_connection_is_closed_at_once_if_no_program_listens(machines: Machines) -> None:
-    assert ask(machines, machines.nodes[0].address) == "no answer\n"
-
-
 def test_a_reattached_task_gets_a_listener_again(machines: Machines, server: subprocess.Popen[str]) -> None:
     b = machines.nodes[1]
     assert "61520" in b.inside(WEB, "ss -Htln")

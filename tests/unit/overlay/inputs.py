@@ -4,7 +4,7 @@ from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.desired.underlay import Underlay
 from flota.overlay.wireguard.encryption import Encryption
-from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
+from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.network_options import ENCRYPTED_OPTION
 from flota.v1.objects_pb2 import Network, Task
 
@@ -46,11 +46,13 @@ class Here:
         self.model.apply(map(a_change, things), complete=False)
 
 
-def a_change(thing: Network | NetworkPeer | NetworkService) -> AssignmentChange:
+def a_change(thing: Network | NetworkPeer | NetworkService | WanNode) -> AssignmentChange:
     match thing:
         case Network():
             return AssignmentChange(network=thing)
         case NetworkPeer():
             return AssignmentChange(peer=thing)
+        case WanNode():
+            return AssignmentChange(wan_node=thing)
         case _:
             return AssignmentChange(service=thing)

@@ -75,3 +75,19 @@ def test_forwarding_follows_an_address_that_moves_to_this_node_and_back():
     assert before.neighbours == {"10.0.1.5": "02:42:0a:00:01:05"}, "another thread may still read it"
     state.follow(there, {})
     assert state.table.wanted() == before
+
+
+@pytest.mark.parametrize("is_sticky", [False, True])
+def test_a_former_virtual_address_acts_as_the_present_one_and_both_last_as_long_as_a_task(is_sticky):
+    services = {"s1": a_service(1, Balance.BALANCE_STICKY) if is_sticky else a_service(1)}
+    state, peers, both = NetworkState(HERE), {"a": a_peer("a")}, {"10.0.1.201", "10.9.0.1"}
+    former = {"10.9.0.1": "s1", "10.9.0.2": "removed"}
+    state.follow(peers, services)
+    state.follow(peers, services, former)
+    assert (state.balance, state.sticky) == (dict.fromkeys(both, ("10.0.1.5",)), both if is_sticky else set())
+    state.follow(peers, services)
+    assert state.balance.keys() == {"10.0.1.201"}
+    state.follow(peers, {})
+    assert (state.balance, state.paths) == ({}, {address: {"10.0.1.5"} for address in both})
+    state.follow({}, {})
+    assert state.paths == {}

@@ -74,3 +74,32 @@ def test_with_managers_a_task_that_never_answered_is_not_suspected():
     suspicion = Suspicion()
     assert rounds(suspicion, peers, 10, dead={"n1"}, alone=False) == (set(), 0)
     assert rounds(suspicion, peers, MISSES, dead={"n1", "n2"}, alone=False) == ({"n2"}, 1)
+
+
+def test_the_managers_view_is_kept_apart_from_the_nodes_overrides():
+    node = Node("a", "b", "c")
+    node.assign(peer("d", ready=False), NetworkPeer(network_id="net", task_id="e", ready=True))
+    for _ in range(2):
+        node.readiness.set_down("a", True)
+    node.readiness.suspect({("net", "b"), ("net", "d")})
+    node.assign(peer("a"), peer("b"))
+    assert (node.ready, [name for name in "abcd" if node.readiness.is_avoided(("net", name))]) == ("ce", ["b"])
+    restored = node.readiness.uncorrected(AssignmentChange(peer=known) for known in node.model.peers("net"))
+    assert [change.peer.task_id for change in restored if not change.peer.ready] == ["d"]
+    assert node.readiness.ready["net"].keys() == set("abc")
+    node.assign(peer("c"), complete=True)
+    node.readiness.apply([AssignmentChange(peer=peer("c"), action="ACTION_REMOVE")], False)
+    assert (node.readiness.ready, node.readiness.is_avoided(("net", "b"))) == ({}, False)
+
+
+def test_probes_are_few_unless_a_miss_awaits_confirmation_and_skip_removed_tasks():
+    peers = {"net": {f"t{number}": peer(f"t{number}", f"n{number}") for number in range(500)}}
+    suspicion, dead, sizes = Suspicion(), ("net", "t0"), []
+    for _ in range(5):
+        chosen = suspicion.choose(peers, alone=False)
+        assert dead in chosen
+        suspicion.record(peers, {place: place != dead for place in chosen})
+        sizes.append((len(chosen), suspicion.is_calm))
+    assert sizes == [(20, False), (100, False), (100, True), (20, True), (20, True)]
+    suspicion.record({}, {dead: False})
+    assert (suspicion.choose({}, alone=True), suspicion.suspects(alone=True)) == ([], set())

@@ -106,3 +106,28 @@ def test_a_withdrawal_is_noticed_after_a_time_without_any(idle_seconds):
 
     run(story())
     assert here.wanted.paths(["app"])["10.0.1.2"] == {"10.0.1.7"}
+
+
+def test_the_withdrawn_tasks_of_other_nodes_are_probed_in_turn_and_lost_after_thirteen_misses():
+    withdrawn = [a_peer("app", f"t{host}", 2, f"10.0.1.{host}/24", ready=False) for host in range(6)]
+    withdrawn[0].ready = withdrawn[0].node_down = True
+    spared = [a_peer("app", f"s{node}", node, f"10.0.2.{node}/24", ready=node == 2) for node in range(1, 5)]
+    spared[2].starting, spared[3].service_id = True, "removed"
+    service = NetworkService(network_id="app", service_id="web", answers_probes=True)
+    here = Here(a_network("app", ingress=True), service, *withdrawn, *spared, a_peer("app", "node", 5, ready=False))
+    asked, changes = [], []
+
+    async def reachable(network_id, addresses):
+        asked.append("".join(addresses).replace("10.0.1.", ""))
+        if len(asked) == 3:
+            raise OSError("a probe that was not sent is no miss")
+        return set()
+
+    async def story():
+        probing = asyncio.create_task(LostTasks(here.wanted, reachable, lambda: changes.append(len(asked))).run())
+        await asyncio.sleep(20)
+        await cancel(probing)
+
+    run(story())
+    assert (asked[:3], changes) == (["0123", "4501", "2345"], [14])
+    assert {address for address in here.wanted.living("app") if "10.0.1." in address} == {"10.0.1.0"}

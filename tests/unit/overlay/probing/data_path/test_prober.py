@@ -1,0 +1,242 @@
+"""What the prober sends and reports: on a simulated path, and in the real kernel."""
+
+import asyncio
+import re
+from collections import Counter
+from itertools import count
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from flota.base import conditions
+from flota.base.background import cancel
+from flota.overlay.kernel.threads import NamespaceThreads
+from flota.overlay.probing.data_path import sending
+from flota.overlay.probing.data_path.prober import DataPathProber
+from flota.overlay.probing.echo import Echo
+from flota.overlay.probing.liveness.readiness import Readiness
+from tests.unit.overlay.inputs import Here, a_change, a_peer
+from tests.unit.overlay.testbed import (
+    APP,
+    BACK,
+    INGRESS,
+    changed,
+    in_testbed,
+    is_readable,
+    port,
+    service,
+    task,
+    until,
+)
+from tests.unit.worker.node import virtual
+
+WEB = service("web", APP, 100, answers_probes=True)
+PUBLISHED = service("web", INGRESS, answers_probes=True, ports=[port(8080)])
+
+
+def peer(host, node, place=APP, **fields):
+    return changed(a_peer(place.id, f"web{host}", node, *task(f"web{host}", place).networks[0].addresses), **fields)
+
+
+class Probed(Here):
+    """Node n1 runs web5. `loses` gets each probe: an Echo, a TCP address, or a SYN's (version, port)."""
+
+    def __init__(self, monkeypatch, *assigned, has_ipv6_clients=True):
+        super().__init__()
+        self.readiness, self.tasks["web5"] = Readiness(self.model.apply), task("web5", APP)
+        self.assign(APP, WEB, peer(5, 1), *assigned)
+        self.sent, self.loses, self.has_session, self._has_ipv6_clients = (
+            [],
+            lambda probe: False,
+            True,
+            has_ipv6_clients,
+        )
+        monkeypatch.setattr(sending.Round, "send", lambda probes, *_: self._send(probes))
+        prober = DataPathProber(Path(), self.wanted, self, self, self, Random(1))
+        self.running = asyncio.create_task(prober.run(self.readiness.ready, lambda: self.has_session))
+
+    def assign(self, *items):
+        self.readiness.apply(map(a_change, items), False)
+
+    async def after(self, seconds):
+        """Return the conditions. `sent` has the probes of these seconds."""
+        self.sent.clear()
+        await asyncio.sleep(seconds)
+        assert not self.running.done()
+        return {found.subject: found.cause + " (degraded)" * found.degraded for found in conditions.listed()}
+
+    async def _send(self, probes):
+        kinds = [(kind, kind.all) for kind in (probes.echoes, probes.connections)]
+        kinds += [(syns, [(version, number) for number in syns.all]) for version, syns in probes.syns.items()]
+        for kind, sent in kinds:
+            self.sent += sent
+            kind.answered = {index for index, probe in enumerate(sent) if not self.loses(probe)}
+        await asyncio.sleep(sending.TIMEOUT)
+
+    async def inside(self, namespace, function):
+        return self._has_ipv6_clients
+
+    async def namespace(self):
+        return SimpleNamespace(namespace=Path(), node_addresses={})
+
+    def backends(self, network_id, key):
+        return next(iter(self.wanted.mesh()[network_id].get(key, [("10.0.9.6",)])))
+
+    def is_inner(self, network_id, key):
+        return (network_id, *key) == ("ingress", "tcp", 443)
+
+    def counts(self):
+        return Counter(probe[:2] if isinstance(probe, Echo) else probe for probe in self.sent)
+
+
+def echoes_to(*addresses, size=0):
+    return lambda probe: isinstance(probe, Echo) and probe.address in addresses and probe.size >= size
+
+
+def every(number, matches):
+    counter = count()
+    return lambda probe: matches(probe) and next(counter) % number == 0
+
+
+@virtual
+async def test_a_sample_covers_each_path_and_backend_that_must_answer(monkeypatch):
+    closed = [port(1, "udp"), port(2, mode="host"), port(3, host_address="192.0.2.1"), port(4, interface="lan0")]
+    node = Probed(
+        monkeypatch,
+        peer(6, 2),
+        peer(7, 3, service_id="vpn"),
+        peer(8, 4, ready=False),
+        service("vpn", APP, 101),
+        service("held", APP, 102, answers_probes=True, holds_connections=True),
+        peer(9, 1, service_id="held"),
+        INGRESS,
+        changed(PUBLISHED, allow_from=["db"]),
+        peer(6, 2, INGRESS),
+        service("db", INGRESS, answers_probes=True, ports=closed),
+        peer(7, 1, INGRESS, service_id="db"),
+        BACK,
+        service("web", BACK, answers_probes=True),
+        peer(6, 2, BACK),
+        has_ipv6_clients=False,
+    )
+    node.tasks["unready"] = task("unready9", BACK)
+    node.wanted.inner_ports |= {443, 444}
+    paths = {
+        (address, size): number
+        for address in ("10.0.1.6", "fd00:1::6", "10.0.9.6")
+        for size, number in ((1450, 1), (0, 8))
+    }
+    balancers = {("10.0.1.100", 1450): 2, ("fd00:1::100", 1450): 2, (4, 8080): 1, (4, 443): 1}
+    assert (await node.after(9), node.counts()) == ({}, paths | balancers | {"10.0.1.6": 1, "10.0.9.6": 1})
+    node.assign(changed(WEB, allow_from=["db"]))
+    assert (await node.after(10), node.counts()) == ({}, paths | balancers | {"10.0.9.6": 1})
+    node.has_session = False
+    assert (await node.after(10), node.sent) == ({}, [])
+
+
+@pytest.mark.parametrize(
+    ("loses", "subject", "cause"),
+    [
+        (echoes_to("10.0.1.6", "10.0.1.100"), "n2", "on network app, all of the probes are lost"),
+        (echoes_to("fd00:9::6"), "n2", "on network ingress, all of the IPv6 probes are lost"),
+        (echoes_to("10.0.1.6", size=1400), "n2", r".* 1450 bytes are lost and small ones pass \(MTU\)"),
+        (every(2, echoes_to("fd00:1::6", size=1)), "n2", ".*, about 50 % of the probes are lost"),
+        (
+            every(25, lambda probe: probe[:2] == ("10.0.1.6", 0)),
+            "n2",
+            r".*, about 4 % of the probes are lost \(degraded\)",
+        ),
+        (lambda probe: probe == "10.0.1.6", "n2", ".*, TCP probes are lost and ICMP passes .*off."),
+        (echoes_to("10.0.1.100"), "virtual address 10.0.1.100 of service web", "all of the probes got no answer"),
+        (lambda probe: probe[1] == 8080, "published port 8080 of service web", "all of the probes got no answer"),
+        (lambda probe: probe == (6, 443), "port 443 of the reverse proxy", "all of the IPv6 probes got no answer"),
+    ],
+)
+@virtual
+async def test_a_lasting_loss_is_reported_with_its_cause_until_it_ends(monkeypatch, loses, subject, cause):
+    node = Probed(monkeypatch, peer(6, 2), INGRESS, PUBLISHED, peer(6, 2, INGRESS))
+    node.wanted.inner_ports.add(443)
+    node.loses = loses
+    assert await node.after(17) == {}
+    assert (await node.after(2)).keys() == (set() if "degraded" in cause else {subject})
+    reported = await node.after(12)
+    assert reported.keys() == {subject}
+    assert re.fullmatch(cause, reported[subject])
+    node.loses = lambda probe: False
+    assert await node.after(8) == reported
+    assert await node.after(4) == {}
+    await node.after(10)
+    assert node.counts()["10.0.1.6", 1450] == 1
+
+
+@virtual
+async def test_only_a_confirmed_loss_outlasts_its_task_and_none_outlasts_its_source(monkeypatch):
+    node = Probed(monkeypatch, peer(6, 2))
+    node.loses = echoes_to("10.0.1.6", "10.0.1.7")
+    await node.after(17)
+    node.assign(peer(6, 2, ready=False), peer(7, 2))
+    assert await node.after(10) == {}
+    assert "n2" in await node.after(20)
+    node.assign(peer(6, 2), peer(7, 2, ready=False))
+    assert "n2" in await node.after(4)
+    assert {probe: number for probe, number in node.counts().items() if "10.0.1" in str(probe)} == {
+        ("10.0.1.6", 1450): 5,
+        ("10.0.1.6", 0): 120,
+        "10.0.1.6": 1,
+    }
+    node.assign(peer(6, 2, ready=False))
+    assert await node.after(4) == {}
+    for address in ("10.0.1.6", "10.0.1.100"):
+        node.loses = echoes_to(address)
+        node.assign(peer(5, 1), peer(6, 2))
+        assert await node.after(40)
+        node.assign(peer(5, 1, ready=False))
+        assert await node.after(8) == {}
+
+
+@virtual
+async def test_probes_and_reports_are_bounded_in_a_large_outage_and_end_with_the_prober(monkeypatch):
+    node = Probed(monkeypatch, *(peer(number, number) for number in range(10, 40)))
+    node.loses = lambda probe: True
+    await node.after(3)
+    kinds = Counter(probe.address[:4] if isinstance(probe, Echo) else "tcp" for probe in node.sent)
+    assert kinds == {"10.0": 30 + 16, "fd00": 24 + 16, "tcp": 16}
+    await node.after(4)
+    assert sum(probe[1] == 0 for probe in node.sent) == 2 * 120 + 6
+    assert len(await node.after(20)) == 8
+    await cancel(node.running)
+    assert not conditions.listed()
+
+
+@in_testbed
+async def test_kernels_answer_every_kind_of_probe_and_programs_see_none(testbed):
+    node = await testbed.node(INGRESS, changed(PUBLISHED, ports=[port(8080), port(8081, target_port=81)]))
+    web = await node.run(task("web5", INGRESS))
+    web.drop("meta length > 1000")
+    ingress, threads = await node.overlay.ingress.namespace(), NamespaceThreads(node.descriptor)
+
+    async def answered(size):
+        probes = sending.Round()
+        probes.echoes.add(
+            "", [Echo("10.0.9.5", size), Echo("fd00:9::5", size), *[Echo("10.0.9.6")] * 32, Echo("10.0.9.5")]
+        )
+        probes.connections.add("", ["10.0.9.6", "10.0.9.5"])
+        for syns in probes.syns.values():
+            syns.add("", [8080, 8081, 8082])
+        await probes.send(threads, ingress.namespace, ingress.node_addresses, {4: size, 6: size})
+        return [kind.answered for kind in (probes.echoes, probes.connections, *probes.syns.values())]
+
+    await until(lambda: answered(1000), [{0, 1, 34}, {1}, {0, 1}, {0, 1}])
+    await until(lambda: answered(1001), [{34}, {1}, set(), set()])
+    assert not is_readable(web.server, 0)
+
+    monitored = {"ingress": {"web5": web.peers[0]}}
+    await node.overlay.ingress.forward_ports([443])
+    await testbed.assign(PUBLISHED)
+    probing = asyncio.create_task(node.overlay.data_path.run(monitored, lambda: True))
+    await asyncio.sleep(19)
+    await cancel(probing)
+    assert testbed.failures == {"published port 8080 of service web", "port 443 of the reverse proxy"}
+    testbed.failures.clear()

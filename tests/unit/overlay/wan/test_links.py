@@ -1,0 +1,135 @@
+"""Which peers get a tunnel, what each may send, and when its endpoints are tried."""
+
+from dataclasses import replace
+
+import pytest
+
+from flota.overlay.wan.links import Links, Seen, endpoints_of
+from flota.v1.dispatcher_pb2 import WanNode
+from flota.v1.node_reach import TUNNEL_RANGES, probe_address_of, tunnel_address_of
+from tests.unit.overlay.testbed import changed
+
+
+def node(name, public="", local="", **fields):
+    return WanNode(
+        id=name,
+        key={"public_key": name.encode(), "port": 1},
+        open_address=public,
+        local_address=local,
+        **{"vtep": "192.0.2.1", **fields},
+    )
+
+
+def links_of(own, *others):
+    links = Links()
+    links.follow(own.id, {member.id: member for member in (own, *others)})
+    return links
+
+
+OWN, PEER = node("a", "203.0.113.1", "10.0.0.1"), node("b", "203.0.113.2", "10.0.0.2")
+INSIDE, RELAY = node("i", inside=True), node("r", "203.0.113.9", inside=True, relay=True)
+PRIVATE, PUBLIC, HEARD = "10.0.0.2:1", "203.0.113.2:1", Seen(handshake_age=0, received=92)
+
+
+def attempts(links, seen, times):
+    """Return (time, endpoint, whether the session is reset) for each setting that WireGuard gets."""
+    found = []
+    for now in times:
+        links.observe(seen, now)
+        for setting in links.settings(seen, now)[0]:
+            seen[setting.key] = replace(
+                Seen() if setting.anew else seen.get(setting.key, Seen()), allowed=setting.allowed
+            )
+            found.append((now, setting.endpoint, setting.anew))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("nodes", "peers"),
+    [
+        ([INSIDE, RELAY], ""),
+        ([INSIDE, RELAY, PEER, node("j", inside=True)], "br"),
+        ([RELAY, INSIDE, PEER], "bi"),
+        ([OWN, node("b", vtep="2001:db8::2")], ""),
+    ],
+)
+def test_far_nodes_and_their_relay_get_tunnels(nodes, peers):
+    assert links_of(*nodes).peers.keys() == set(peers)
+
+
+@pytest.mark.parametrize(
+    ("peer", "endpoints"),
+    [
+        (PEER, (PRIVATE, PUBLIC)),
+        (node("b", "", "10.0.0.1"), ()),
+        (node("b", "2001:db8::2", "203.0.113.7"), ("[2001:db8::2]:1",)),
+    ],
+)
+def test_a_local_address_is_an_endpoint_only_if_it_may_be_a_neighbours(peer, endpoints):
+    assert endpoints_of(OWN, peer) == endpoints
+
+
+@pytest.mark.parametrize(
+    ("peer", "expected"),
+    [
+        (PEER, [(100, PRIVATE, False), (101, PUBLIC, True), (112, PRIVATE, False), (123, PUBLIC, False)]),
+        (node("b", "203.0.113.2"), [(100, PUBLIC, False), (111, PUBLIC, True), (122, PUBLIC, False)]),
+        (node("b"), [(100, "", False)]),
+    ],
+)
+def test_endpoints_take_turns_until_the_peer_answers(peer, expected):
+    links = links_of(OWN, peer)
+    assert links.unreached(100) == []
+    assert attempts(links, {}, range(100, 125)) == expected
+    assert (links.is_settling(103), links.is_settling(104)) == (True, False)
+    assert (links.unreached(116), links.unreached(117)) == ([], ["b"] * bool(peer.open_address))
+    assert links.settings({b"b": Seen(), b"gone": Seen()}, 125)[1] == [b"gone"]
+    links.observe({}, 126)
+    assert links.unreached(126) == []
+
+
+@pytest.mark.parametrize(
+    ("moved", "endpoints"), [(node("b", "203.0.113.7"), ["203.0.113.7:1"]), (node("b", "", "10.0.0.7"), []), (PEER, [])]
+)
+def test_a_live_tunnel_follows_only_a_new_sole_public_address(moved, endpoints):
+    links, seen = links_of(OWN, node("b", "203.0.113.2")), {b"b": HEARD}
+    assert (attempts(links, seen, range(100, 115)), links.is_settling(100)) == ([(100, "", False)], False)
+    links.follow("a", {"a": OWN, "b": moved})
+    assert [endpoint for _, endpoint, _ in attempts(links, seen, [115, 116])] == endpoints
+
+
+def test_a_quiet_session_is_reset_once_and_the_next_counts_from_zero():
+    links, seen = links_of(OWN, node("b")), {b"b": replace(HEARD, endpoint=PUBLIC)}
+    assert attempts(links, seen, range(100, 118)) == [(100, "", False), (117, PUBLIC, True)]
+    assert [bool(links.ways(now)) for now in (116, 117)] == [True, False]
+    links.observe({b"b": HEARD}, 118)
+    assert links.ways(118)
+    links.observe({b"b": Seen(handshake_age=180, received=999)}, 200)
+    assert not links.ways(200)
+
+
+@pytest.mark.parametrize(
+    ("own", "heard", "ways"), [(node("a"), {b"r": HEARD}, "hr"), (node("a"), {}, ""), (OWN, {b"r": HEARD}, "r")]
+)
+def test_an_optional_tunnel_uses_a_live_relay_only_between_hidden_nodes(own, heard, ways):
+    links = links_of(own, RELAY, PEER, node("h"))
+    links.observe(heard, 100)
+    assert links.ways(100).keys() == set(ways)
+
+
+@pytest.mark.parametrize(
+    ("own", "peer", "allowed"),
+    [
+        (OWN, PEER, {f"{tunnel_address_of('b')}/32"}),
+        (RELAY, PEER, {f"{tunnel_address_of('b')}/32"}),
+        (OWN, changed(PEER, relay=True), {TUNNEL_RANGES[4]}),
+        (
+            node("a", vtep="fd00::1"),
+            node("b", "", "fd00::2", vtep="fd00::2"),
+            {f"{tunnel_address_of('b', 6)}/128", "fd00::2/128"},
+        ),
+    ],
+)
+def test_only_the_relay_may_send_from_the_addresses_of_others(own, peer, allowed):
+    [setting], _ = links_of(own, peer).settings({}, 0)
+    assert setting.allowed == {f"{probe_address_of('b')}/32", *allowed}

@@ -1,0 +1,124 @@
+"""Tunnels between nodes with real WireGuard devices."""
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from flota.v1.dispatcher_pb2 import WanNode
+from flota.v1.node_reach import probe_address_of, tunnel_address_of
+from tests.unit.overlay.inputs import a_change
+from tests.unit.overlay.testbed import (
+    INTERNAL,
+    OUTSIDE,
+    changed,
+    in_testbed,
+    task,
+    until,
+)
+
+pytestmark = pytest.mark.needs("wg", "wireguard-go")
+
+
+def described(node, **fields):
+    fields = {**dict.fromkeys(("vtep", "open_address", "local_address"), node.address), **fields}
+    return WanNode(id=node.name, key=node.overlay.wan.reach([]).key, **fields)
+
+
+def devices(node):
+    return [name for name in node.links() if name.startswith("fl-wg_")]
+
+
+@in_testbed
+async def test_networks_move_into_a_tunnel_once_it_answers_and_back_when_it_is_removed(testbed):
+    node, other = await testbed.node(INTERNAL), await testbed.node()
+    web, _ = await node.run(task("web5", INTERNAL)), await other.run(task("web6", INTERNAL))
+    assert web.reaches("10.0.3.6") == "web6"
+    # Only the second node can begin a handshake, so that two never collide.
+    members = described(node), described(other, open_address="")
+    await testbed.assign(*members)
+    await until(lambda: node.overlay.wan.way_to("n2", "") and other.overlay.wan.way_to("n1", ""), step=0.25)
+    await asyncio.sleep(0.1)
+    other.drop("iifname lan0 udp dport 4789")
+    [device] = devices(node)
+    assert (web.reaches("10.0.3.6"), node.links()[device].mtu, web.links()["eth0"].mtu) == ("web6", 1420, 1370)
+    assert node.addresses(device) == {tunnel_address_of("n1"), probe_address_of("n1")}
+    settings = {
+        "ipv4.conf.{}.accept_redirects": "0",
+        "ipv4.conf.{}.send_redirects": "0",
+        "ipv6.conf.{}.disable_ipv6": "1",
+    }
+    assert {name: node.sysctl(name.format(device)) for name in settings} == settings
+    await node.stop()
+    await node.start("web5")
+    await asyncio.sleep(0.1)
+    assert web.reaches("10.0.3.6") == "web6"
+    node.overlay.apply(map(a_change, testbed.assigned.values()), complete=True)
+    assert node.overlay.wan.way_to("n2", "") == tunnel_address_of("n2")
+
+    await testbed.remove(*members)
+    await asyncio.sleep(0.1)
+    other.drop("")
+    assert (devices(node), web.reaches("10.0.3.6"), web.links()["eth0"].mtu) == ([], "web6", 1450)
+
+
+@in_testbed
+async def test_unreached_nodes_are_reported_and_only_a_relay_keeps_its_device_without_a_worker(testbed):
+    node = await testbed.node()
+    own = described(node, relay=True)
+    peers = [
+        changed(
+            own, id=f"n{n}", relay=False, open_address=f"192.0.2.{n}", key=changed(own.key, public_key=bytes([n]) * 32)
+        )
+        for n in (8, 9)
+    ]
+    node.overlay.wan.reach_changed = Mock()
+    await testbed.assign(own, *peers)
+    await asyncio.sleep(20)
+    assert (node.overlay.wan.reach([]).unreached, node.overlay.wan.reach_changed.call_count) == (["n8", "n9"], 1)
+    await node.stop()
+    [device] = devices(node)
+    await testbed.remove(peers[1])
+    await node.start()
+    await node.sync()
+    await asyncio.sleep(0.1)
+    assert {to for to, link in node.routes().items() if link == device} == {
+        tunnel_address_of("n8"),
+        probe_address_of("n8"),
+    }
+    assert node.overlay.wan.reach([]).key == own.key
+    await node.overlay.leave()
+    assert (devices(node), node.overlay.wan.reach([]).key == own.key) == ([], False)
+
+    await node.overlay.enroll("n1", "2001:db8::1", 4789)
+    await testbed.assign(
+        described(node, vtep="2001:db8::1", mtu=1300), changed(peers[0], vtep="2001:db8::8", local_address="")
+    )
+    await asyncio.sleep(0.1)
+    assert (node.links()[device].mtu, node.addresses(device)) == (
+        1280,
+        {tunnel_address_of("n1", 6), probe_address_of("n1")},
+    )
+    await node.stop()
+    assert devices(node) == []
+
+
+@in_testbed
+async def test_a_node_reports_how_it_reaches_the_managers_also_while_a_route_is_missing(testbed):
+    node = await testbed.node()
+
+    def reach(manager):
+        found = node.overlay.wan.reach([f"{manager}:2377"])
+        return found.local_address, found.translated, found.leads_to_managers, found.mtu
+
+    assert reach("127.0.0.1") == (node.address, False, False, 1500)
+    assert reach("manager.test") == (node.address, False, True, 1500)
+    for mtu in (1400, 9000):
+        node.ip(f"link set lan0 mtu {mtu}")
+        await node.overlay.enroll("n1", "203.0.113.1", 4789)
+        assert reach(OUTSIDE) == (node.address, True, True, min(mtu, 1500))
+    assert reach("[2001:db8:9::1]")[2]
+    node.ip("route delete default")
+    assert reach(OUTSIDE)[:3] == (node.address, True, True)
+    await node.overlay.enroll("n1", "203.0.113.2", 4789)
+    assert reach(OUTSIDE)[:3] == ("", True, False)
