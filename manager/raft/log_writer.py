@@ -49,6 +49,8 @@ class LogWriter:
         self.thread = BlockingThread("raft-log")
         # Why the disk cannot be written; empty when it can.
         self.trouble = ""
+        # Whether a failed write is retried. A failed snapshot is not, so its `trouble` lasts until the next write.
+        self.is_retrying = False
         # The start time of the write that the core is waiting for; None if there is no such write.
         self.busy_since: float | None = None
         # Like `busy_since`, but the thread clears it, so that a busy event loop does not look like a slow disk.
@@ -99,12 +101,12 @@ class LogWriter:
                     meanwhile = None
                 seconds = await written
             except OSError as error:
-                self.busy_since = None
+                self.busy_since, self.is_retrying = None, True
                 self.report_failure(error)
                 self._refused()
                 await asyncio.sleep(_PAUSE)
                 continue
-            self.busy_since = None
+            self.busy_since, self.is_retrying = None, False
             if self.trouble:
                 _log.info("the disk can be written again")
                 self.trouble = ""

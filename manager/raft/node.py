@@ -305,6 +305,11 @@ class RaftNode:
         return [Peer(node_id=member.node_id, address=member.address) for member in self.raft.conf.members]
 
     @property
+    def awaits_disk(self) -> bool:
+        """Whether a write has failed, and is retried."""
+        return self._disk.is_retrying
+
+    @property
     def disk_problem(self) -> str:
         """Why this member cannot write to its disk, and so cannot participate; empty if it can."""
         return self._disk.trouble

@@ -39,7 +39,7 @@ async def until_rejoined(node: RaftNode, named: Collection[str] = ()) -> None:
         has_leader = _has_leader(node)
         is_led, had_leader = has_leader or had_leader, has_leader
         is_asked = named and checks < _NAMED_CHECKS
-        if node.disk_problem or (is_led and not is_asked and not node.history.opponents):
+        if node.awaits_disk or (is_led and not is_asked and not node.history.opponents):
             continue
         addresses = sorted(set(node.finder.addresses) - {node.member.address})
         histories = await asyncio.gather(*(_history_to_join(node, address, is_led, named) for address in addresses))

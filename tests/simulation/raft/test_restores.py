@@ -15,9 +15,12 @@ from tests.simulation.raft.restores import run_restores
 THREE = 4
 # The others are restored while a new member knows its leader, but has no vote yet.
 FORGOTTEN_LEARNER = 200584
+# The same after its disk has refused a snapshot. No later write shows that the disk works again.
+REFUSED_SNAPSHOT = 201161
+SEEDS = [*range(6), FORGOTTEN_LEARNER, REFUSED_SNAPSHOT]
 
 
-@pytest.mark.parametrize("seed", [*slow([*range(6), FORGOTTEN_LEARNER]), *soak(range(6, 6 + EXPLORED // 5))])
+@pytest.mark.parametrize("seed", [*slow(SEEDS), *soak(range(6, 6 + EXPLORED // 5))])
 def test_no_seed_loses_a_surviving_row(seed, tmp_path):
     assert run_restores(seed, tmp_path).rows
 
