@@ -18,7 +18,7 @@ class Forecast(NamedTuple):
     """The findings of a change, the most severe first."""
 
     findings: list[Finding]
-    # Those about replicas that would start on empty volumes. They hold a deploy from git until a user promotes it.
+    # Those about empty volumes that hold a deploy from git until a user promotes it.
     empty_copies: list[Finding]
 
 
@@ -46,8 +46,8 @@ async def of_changes(tx: Transaction, op: Operation, changes: Sequence[Change], 
         name = spec.annotations.name
         # A failure of this check holds a deploy from git, as its findings do.
         with checking(f"whether replicas of {name} get empty volumes", empty_copies.append):
-            copies = forecast.empty_copies(spec, before, specs, tx, op.measure_volumes)
-            empty_copies += [finding.but(service=name) async for finding in copies]
+            async for finding, holds in forecast.empty_copies(spec, before, specs, tx, op.measure_volumes):
+                (empty_copies if holds else findings).append(finding.but(service=name))
         await asyncio.sleep(0)
     with checking("the bind sources", findings.append):
         # Only admins may add a bind mount, and other users must not learn which paths a node has.

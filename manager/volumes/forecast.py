@@ -93,11 +93,20 @@ def _gained_nodes(spec: ServiceSpec, former: ServiceSpec, nodes: list[Node], tab
     return [node for node in nodes if node.id in gained or not placement_selects(former, node)]
 
 
+def _is_spread(spec: ServiceSpec, former: ServiceSpec | None, name: str, nodes: list[Node], tables: ReadTables) -> bool:
+    """Whether the service's own replicas, mounts or constraints spread the volume to `nodes`."""
+    if former is None or max_replicas(spec) > max_replicas(former):
+        return True
+    was_unbound = name in _unbound(former, {former.annotations.name: former}, tables)
+    return not (was_unbound and all(placement_selects(former, node) for node in nodes))
+
+
 async def empty_copies(
     spec: ServiceSpec, before: Changes, changes: Changes, tables: ReadTables, measure: Measure | None
-) -> AsyncIterator[Finding]:
+) -> AsyncIterator[tuple[Finding, bool]]:
     """Yield a warning for each non-empty volume that would be empty for some replicas of `spec`.
 
+    Each comes with whether it holds a deploy from git. Indirect causes only warn, as 0.5.0 deployed such commits.
     `tables` already contain the changes. `before` has the former specs, also of a writer that the replicas followed.
     """
     former = before.get(spec.annotations.name)
@@ -113,8 +122,9 @@ async def empty_copies(
         holders = nodes_with_files(name, tables)
         if nodes and not holders and measure is not None:
             holders = await _just_filled(name, tables, measure)
-        if holders and {node.id for node in nodes} - {node.id for node in holders}:
-            yield Finding(
+        holder_ids = {node.id for node in holders}
+        if holders and (without_data := [node for node in nodes if node.id not in holder_ids]):
+            finding = Finding(
                 f"volume {name} has data on {listed(holders)}, and replicas on other nodes get an empty one",
                 Severity.DATA_LOSS,
                 key="deploy.replicas",
@@ -123,6 +133,7 @@ async def empty_copies(
                 "give a named volume's mount `volume: {x-affinity: node}`; to spread them, use shared storage; "
                 "for a cache, use a named volume with `volume: {x-on-loss: empty}`",
             )
+            yield finding, _is_spread(spec, former, name, without_data, tables)
 
 
 def other_volumes(spec: ServiceSpec, service: Service, tables: ReadTables) -> list[str]:

@@ -43,10 +43,14 @@ PROXIES = [task(name, of=PROXY, endpoint__ports=PORTS, endpoint__spec__ports=POR
 AVOIDING = service(replicas=2, where="service.proxy==other-node")
 
 
-async def empty_copies(changes, *objects, measure=None):
+async def forecast_of(changes, *objects, measure=None):
     store = store_with(*objects, *(after or Without(before) for before, after in changes))
     with Operations(store, CLOCK, Random(0), measure_volumes=measure).begin(Caller(Kind.CALLER_LOCAL)) as op:
-        return "".join((await of_changes(store.trial(), op, [Change(*pair) for pair in changes])).empty_copies)
+        return await of_changes(store.trial(), op, [Change(*pair) for pair in changes])
+
+
+async def empty_copies(*given, measure=None):
+    return "".join(text for text in (await forecast_of(*given, measure=measure)).findings if "an empty one" in text)
 
 
 @cases(
@@ -75,6 +79,19 @@ async def empty_copies(changes, *objects, measure=None):
 @on_virtual_time
 async def test_a_change_warns_if_it_may_give_replicas_an_empty_volume(expected, given):
     assert says(await empty_copies(*given), "volume data has data on a," * expected)
+
+
+@cases(
+    second_replica=(True, [(DB, TWO)]),
+    new_service=(True, [(None, TWO)]),
+    new_mount=(True, [(service("db", "other", replicas=2), TWO)]),
+    constraint_removed=(True, [(ON_A, TWO)]),
+    affinity_removed=(False, [(AVOIDING, TWO)], PROXY, *PROXIES),
+    only_writer_removed=(False, [(TWO, TWO), (CRON, None)]),
+)
+@on_virtual_time
+async def test_only_a_direct_cause_of_empty_volumes_holds_a_commit(expected, given):
+    assert bool((await forecast_of(*given)).empty_copies) == expected
 
 
 @pytest.mark.parametrize(("files", "warns"), [(1, False), (2, True), (None, True)])
