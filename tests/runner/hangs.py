@@ -34,12 +34,14 @@ class Activity(NamedTuple):
 
 
 def _activity() -> Activity | None:
-    """Return None if the kernel lacks a counter, or a thread has just ended."""
+    """Return None if the kernel lacks a counter, or a thread has just ended or waits for a disk."""
     try:
         threads = list(Path("/proc/self/task").iterdir())
         # The first two numbers are the nanoseconds on a processor and in its queue.
         runnable = sum(int(number) for thread in threads for number in (thread / "schedstat").read_text().split()[:2])
         has_children = any((thread / "children").read_text() for thread in threads)
+        if any("State:\tD" in (thread / "status").read_text() for thread in threads):
+            return None
         io = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
     except OSError:
         return None
