@@ -27,6 +27,8 @@ _RECOVERY_TIME = 8.0
 # A replica that answers within these seconds is coming back soon.
 _SOON = 25.0
 _DNS_TTL = 2.0
+# Seconds after which a wait for ports may end with a warning.
+_SHORTEST_PORT_WAIT = 60.0
 # Seconds by which a task's time of creation may be rounded down.
 _ROUNDING = 0.001
 # Seconds after which a program may exit by design.
@@ -169,7 +171,8 @@ def failed_tasks_fail_the_update(record: Record) -> Violations:
     for claim in _transitions(record, "completed"):
         began, usual = _last_change(record, claim.start, *_SPEC_CHANGES[:6]), _usual_crashes(record, claim.start)
         # As in Swarm, any change of the service, also a `scale`, begins a paused update anew.
-        began = max([began, *(pause.start for pause in _transitions(record, "paused") if pause.start < claim.start)])
+        scaled = _last_change(record, claim.start, "scale", "configure")
+        began = max([began, *(pause.start for pause in _transitions(record, "paused") if pause.start < scaled)])
         new = (run for run in record.runs if run.image == claim.image and run.created >= began)
         failed = {run.slot: run for run in new if run.failed < claim.start - _LATENCY and run not in usual}
         known = [run for run in failed.values() if not _is_disturbed(record, run.failed)]
@@ -438,7 +441,9 @@ def _can_know_readiness(record: Record, run: Run) -> bool:
     if run.answers_from == inf and not record.is_exposed:
         # Nothing says that the new version of an internal service has to listen.
         return False
-    if run.answers_from == inf and record.claim_at(run.started).update_state.startswith("rollback"):
+    has_waited = all(routing.start >= run.started + _SHORTEST_PORT_WAIT for routing in record.routings_to(run))
+    hangs = run.answers_from == inf and has_waited
+    if hangs and record.claim_at(run.started).update_state.startswith("rollback"):
         # Closed ports never fail a rollback, not even a second one that returns to a version that hangs.
         return False
     time = run.created
@@ -454,10 +459,11 @@ def _can_know_readiness(record: Record, run: Run) -> bool:
     # So does one that was stopped before it listened, until its slot has served: a guess must not fail the update.
     last_routed = {other.slot: other for other in record.runs if other.started < time and record.routings_to(other)}
     seems_passive = any(other.signalled < min(time, other.answers_from) for other in last_routed.values())
-    if seems_passive and run.answers_from == inf:
+    if seems_passive and hangs:
         return False
     lost = (other for other in last_routed.values() if other.signalled == other.failed == inf)
-    if any(other.ended < min(time, other.answers_from) and not other.behaviour.other_port for other in lost):
+    portless = (other for other in lost if not other.behaviour.other_port)
+    if any(other.started + MONITOR_TIME <= other.ended < min(time, other.answers_from) for other in portless):
         # It ended with its machine, without any port.
         return False
     return bool(replicas) and have_listened and not record.during(time - _LATENCY, time + _ROUNDING, "start")
