@@ -78,8 +78,9 @@ def make(pattern: Pattern, home: int, number: int) -> Made:
     for directory in (bundle / "rootfs", bundle / "network", upper, upper.with_name("work")):
         directory.mkdir(parents=True)
     mounts.mount("overlay", bundle / "rootfs", "overlay", 0, own(pattern.root))
-    for name in ("hosts", "hostname", "resolv.conf"):
-        (bundle / "network" / name).write_text("127.0.0.1 localhost\n")
+    for source in map(Path, re.findall(f'"({bundle}/network/[^"]+)"', own(pattern.config))):
+        source.parent.mkdir(parents=True, exist_ok=True)
+        source.write_text("127.0.0.1 localhost\n")
     (bundle / "config.json").write_text(own(pattern.config))
     connect(id, number, home)
 
