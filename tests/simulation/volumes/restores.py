@@ -59,7 +59,7 @@ class Promises(promises.Promises):
 
     def note_restore(self):
         self._destroyed = self._written.keys() - self.on_disks()
-        self._homes.clear()
+        self._homes = {home.id: home for home in self._world.store.volume_homes}
 
     def check_nothing_is_destroyed(self):
         if lost := self._written.keys() - self._destroyed - self.on_disks():
@@ -141,12 +141,12 @@ class SnapshotWorld(disasters.BackupWorld):
             for user in machine.volumes.directory.glob("*/users/*"):
                 user.unlink()
             machine.boot()
-        self.promises.note_restore()
         if managers:
             self.ledger.restore(*state)
             for machine in self.machines:
                 machine.volumes.changed()
             self.start_leader()
+        self.promises.note_restore()
 
     async def choices(self, name):
         """Return the commands that the problem of a home that is behind prints, or else those of a waiting task."""
