@@ -4,6 +4,7 @@ A manager must be demoted before it is removed. A demotion is refused if the rem
 Semantics: SwarmKit's manager/controlapi/node.go.
 """
 
+import math
 import re
 from collections.abc import Iterable
 from typing import Any
@@ -17,13 +18,13 @@ from flota.manager.findings import nodes as node_findings
 from flota.manager.operations.lookup import find, matching, name_of
 from flota.manager.operations.operation import check_version
 from flota.manager.operations.rules import check_annotations
-from flota.manager.orchestrator.lost_nodes.replacing import may_have_started
+from flota.manager.orchestrator.lost_nodes.replacing import lost_after, may_have_started
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.findings import to_message
 from flota.specs.volumes.copies import lease_of
-from flota.specs.volumes.writers import written_storage
+from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes
 from flota.v1 import features
 from flota.v1.control_pb2 import (
     GetNodeRequest,
@@ -35,7 +36,7 @@ from flota.v1.control_pb2 import (
     UpdateNodeRequest,
     UpdateNodeResponse,
 )
-from flota.v1.objects_pb2 import ManagerStatus, Node, Service, Task
+from flota.v1.objects_pb2 import Cluster, ManagerStatus, Node, Service, Task
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 
@@ -122,9 +123,9 @@ class Nodes(ControlBase):
                 return None
             node = find(tx.nodes, "node", request.node_id)
             check_removal(node, self._members(), request.force)
-            if not request.force:
-                _check_no_second_writer(node, tasks_on(node, tx))
             cluster = next(iter(tx.clusters), None)
+            if not request.force:
+                _check_no_second_writer(node, tasks_on(node, tx), cluster)
             if cluster is not None:
                 tx.update(refusing(cluster, node, self._clock.now()))
             tx.remove(node)
@@ -190,12 +191,15 @@ def check_removal(node: Node, members: list[MemberStatus], force: bool) -> None:
         raise FailedPrecondition(f"node {name_of(node) or node.id} is {state}, not down: {_SAFE_REMOVAL}")
 
 
-def _check_no_second_writer(node: Node, tasks: Iterable[tuple[Service, Task]]) -> None:
+def _check_no_second_writer(node: Node, tasks: Iterable[tuple[Service, Task]], cluster: Cluster | None) -> None:
     """Raise FailedPrecondition if a stopped daemon has left a task running that must not run twice."""
     if not (is_restarting(node) or runs_without_daemon(node)):
         return
     for service, task in tasks:
-        is_unique = service.spec.lost_after.never or bool(written_storage(service.spec))
+        mounts = service.spec.task.container.mounts
+        storage = (*lasting_volumes(mounts), *data_binds(mounts))
+        writes_alone = any(is_only_writer(service.spec, mount) for mount in storage)
+        is_unique = writes_alone or lost_after(service, cluster) == math.inf
         if task.slot and may_have_started(task) and is_unique and not lease_of(task.spec.container.mounts):
             raise FailedPrecondition(
                 f"node {name_of(node) or node.id} is stopped, not down: task {short_name(task)} runs on without flota, "

@@ -161,16 +161,34 @@ async def test_removal_requires_a_worker_that_is_down_or_force(cluster: ControlP
         await cluster.control.RemoveNode(RemoveNodeRequest(node_id="w1", force=True), None)
 
 
-@pytest.mark.parametrize(("options", "is_refused"), [("", True), (",readonly", False), (",lease=20s", False)])
+@pytest.mark.parametrize(
+    ("mount", "replicas", "swarm_waits", "is_refused"),
+    [
+        ("source=data", 1, False, True),
+        ("source=data,readonly", 1, False, False),
+        ("source=data,readonly", 2, True, True),
+        ("source=data,lease=20s", 1, False, False),
+        ("source=data{{.Task.Slot}}", 2, False, True),
+        ("source=uploads", 2, False, False),
+        ("type=bind,source=/srv/data", 1, False, True),
+        ("type=bind,source=/etc/localtime", 1, False, False),
+    ],
+)
 @pytest.mark.parametrize(
     "status",
     [{"state": "NODE_STATE_DISCONNECTED", "back_by": {}}, {"state": DOWN, "daemon_stopped": True, "may_serve": True}],
 )
-async def test_a_stopped_daemon_is_not_removed_beside_its_running_writer(cluster, status, options, is_refused) -> None:
-    spec = {"container": {"mounts": [parse_mount(f"source=data,target=/data{options}")]}}
+async def test_a_stopped_daemon_is_not_removed_beside_its_running_writer(
+    cluster, status, mount, replicas, swarm_waits, is_refused
+) -> None:
+    swarm = copy(cluster.store.cluster)
+    swarm.spec.lost_after.never = swarm_waits
+    await cluster.put(swarm)
+    spec = {"container": {"mounts": [parse_mount(f"{mount},target=/data")]}}
     task = Task(id="t", service_id="db", slot=1, node_id="w1", spec=spec, desired_state="TASK_STATE_RUNNING")
     task.status.state = task.desired_state
-    objects = Node(id="w1", status=status), Service(id="db", spec={"annotations": {"name": "db"}, "task": spec}), task
+    service = Service(id="db", spec={"annotations": {"name": "db"}, "task": spec, "replicated": {"replicas": replicas}})
+    objects = Node(id="w1", status=status), service, task
     await cluster.store.update(lambda tx: list(map(tx.create, objects)))
     if is_refused:
         with pytest.raises(FailedPrecondition, match=r"would run twice.*drain it.*force"):
