@@ -1,11 +1,6 @@
-"""The phrases in a task's status that serve as codes, and the functions that read them. Pure.
+"""Reads the causes of a task's status: from its codes, or from the phrases of a release before 0.6.0. Pure.
 
-As in Docker, a status has no code for its cause. Nodes and clients of other releases, and a worker that reads an
-earlier one's journal, recognize these phrases, so they never change. The text around them may.
-
-The status's fields cannot replace the phrases: an eviction has an exit code like a program's own exit, and a reboot
-sets `lost` like an expired lease. A new code for the scheduler's reasons would go stale, because a leader of an earlier
-release rewrites the error and keeps unknown fields.
+Nodes and clients of those releases recognize only the phrases, so they never change. The text around them may.
 """
 
 from __future__ import annotations
@@ -14,6 +9,8 @@ import re
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from flota.v1.types_pb2 import TaskStatus
 
 # Docker's phrases.
@@ -31,19 +28,20 @@ AWAITS_HEALTH = "waiting for the first successful health check"
 AWAITS_PORTS = "waiting until it listens on "
 
 
-def is_own_exit(status: TaskStatus) -> bool:
-    """Whether the program ended by itself with an error, and was not killed by its node."""
-    return status.error.startswith(NON_ZERO_EXIT) and not status.container.oom_killed
-
-
-def oom_cause(status: TaskStatus) -> str:
-    """Return which memory limit the task has hit, or "" for none."""
-    return next((phrase for phrase in (OOM_AT_LIMIT, OOM_ON_NODE) if phrase in status.error), "")
-
-
-def has_lost_lease(status: TaskStatus) -> bool:
-    """Whether the task was ended because its lease expired."""
-    return status.error.startswith((LEASE_KILL_ERROR, LEASE_LOSS_ERROR))
+def causes_of(status: TaskStatus) -> Collection[TaskStatus.Cause.ValueType]:
+    """Return the codes of the status's error, also if it came without them."""
+    if status.causes or not status.error:
+        return status.causes
+    error = status.error
+    matches = {
+        status.CAUSE_OWN_EXIT: error.startswith(NON_ZERO_EXIT) and not status.container.oom_killed,
+        status.CAUSE_OOM_AT_LIMIT: OOM_AT_LIMIT in error,
+        status.CAUSE_OOM_ON_NODE: OOM_ON_NODE in error,
+        status.CAUSE_LEASE_EXPIRED: error.startswith((LEASE_KILL_ERROR, LEASE_LOSS_ERROR)),
+        status.CAUSE_UNMET_CONSTRAINTS: UNMET_CONSTRAINTS in error,
+        status.CAUSE_INSUFFICIENT_RESOURCES: INSUFFICIENT_RESOURCES in error,
+    }
+    return [cause for cause, is_match in matches.items() if is_match]
 
 
 def awaits_readiness(status: TaskStatus) -> bool:
@@ -58,16 +56,6 @@ def awaits_volume_move(status: TaskStatus) -> bool:
     return MOVES_TO in status.error
 
 
-def has_unmet_constraints(status: TaskStatus) -> bool:
-    """Whether the scheduler has excluded a node by the task's constraints."""
-    return UNMET_CONSTRAINTS in status.error
-
-
-def lacks_resources(status: TaskStatus) -> bool:
-    """Whether the scheduler has excluded a node by the task's reservations."""
-    return INSUFFICIENT_RESOURCES in status.error
-
-
 def placement_failures(text: str) -> list[str]:
-    """Return the scheduler's explanations that a text quotes."""
+    """Return the scheduler's explanations that a text quotes, so that a command prints each only once."""
     return re.findall(rf"{NO_SUITABLE_NODE} \([^()]*\)", text)

@@ -149,6 +149,7 @@ class Assigner:
                 self._join(groups[key], task)
         placed = self._placement.place(groups.values(), now)
         outcome.placed += placed.placed
+        outcome.causes |= placed.causes
         by_id = {task.id: task for task in tasks}
         for task_id, why in placed.unplaced:
             task = by_id[task_id]

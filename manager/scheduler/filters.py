@@ -11,7 +11,7 @@ node affinity, not CSI volumes. The filters after it exist only in flota.
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
 
 from flota.manager.availability import awaits_reboot
 from flota.manager.scheduler.demand import Binding, Demand
@@ -25,7 +25,7 @@ from flota.v1 import features
 from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Task
 from flota.v1.platforms import platform_fits
-from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeState
+from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeState, TaskStatus
 from flota.v1.volume_moves import MOVES_TO
 
 _DEFAULT_MAXIMUM = f"{DEFAULT_REPLICAS_PER_NODE} of its replicas, the default of --replicas-max-per-node"
@@ -38,6 +38,7 @@ _SHORT = {
 
 
 Need = TypeVar("Need")
+Causes: TypeAlias = "tuple[TaskStatus.Cause.ValueType, ...]"
 
 
 @dataclass(frozen=True, eq=False)
@@ -59,6 +60,8 @@ class Filter(Generic[Need]):
     is_lasting: bool = True
     # The words that make `reason` understandable without the filter's name.
     introduction: str = ""
+    # The code of a refusal in the task's status, if clients need one.
+    cause: "TaskStatus.Cause.ValueType | None" = None
 
     def sentence(self, demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
         return self.introduction + self.reason(demand, info, nodes)
@@ -225,6 +228,7 @@ FILTERS: tuple[Filter[Any], ...] = (
         INSUFFICIENT_RESOURCES + " on {n} nodes",
         _missing_resources,
         is_dynamic=True,
+        cause=TaskStatus.CAUSE_INSUFFICIENT_RESOURCES,
     ),
     Filter(
         "constraints",
@@ -234,6 +238,7 @@ FILTERS: tuple[Filter[Any], ...] = (
         UNMET_CONSTRAINTS + " on {n} nodes",
         _broken_constraints,
         introduction="it does not fulfil ",
+        cause=TaskStatus.CAUSE_UNMET_CONSTRAINTS,
     ),
     Filter(
         "platform",
@@ -397,8 +402,13 @@ def explain(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> str:
 
     Empty while the nodes are checked for bind sources.
     """
+    return explain_with_causes(demand, infos, nodes)[0]
+
+
+def explain_with_causes(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> tuple[str, Causes]:
+    """Return the text of `explain`, and the codes of the refusals that it names."""
     if any(home.is_unchecked for home in demand.homes):
-        return ""
+        return "", ()
     infos = list(infos)
     refused = Counter(refusal.name for info in infos if (refusal := first_refusal(demand, info, nodes)) is not None)
     words = {one.name: one for one in FILTERS}
@@ -411,8 +421,9 @@ def explain(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> str:
     reasons += _pressures(demand, infos, nodes)
     message = f"{NO_SUITABLE_NODE} ({'; '.join(reasons)})" if reasons else NO_SUITABLE_NODE
     if moving := next((home for home in demand.homes if home.moves_to), None):
-        return f"waits for volume {moving.volume}, {MOVES_TO} {moving.moves_to}"
-    return f"{_awaited_home(demand, nodes)}; {message}" if demand.homes else message
+        return f"waits for volume {moving.volume}, {MOVES_TO} {moving.moves_to}", ()
+    causes = tuple(filter.cause for filter in FILTERS if filter.cause is not None and filter.name in refused)
+    return f"{_awaited_home(demand, nodes)}; {message}" if demand.homes else message, causes
 
 
 def _pressures(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> Iterator[str]:

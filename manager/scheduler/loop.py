@@ -39,6 +39,7 @@ from flota.specs.node_names import node_name
 from flota.specs.ownership import queue_owner
 from flota.specs.rollout.lifecycle import was_assigned
 from flota.specs.sort_keys import creation_order
+from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeState, TaskState
@@ -266,7 +267,7 @@ class Scheduler(WatchLoop):
         in_order = asyncio.Semaphore(_TRANSACTIONS_AT_ONCE)
         async with TaskGroup() as group:
             commits = [group.create_task(self._commit(pack, tasks, versions, in_order)) for pack in packs]
-            commits.append(group.create_task(self._explain(outcome.unplaced, tasks, in_order)))
+            commits.append(group.create_task(self._explain(outcome, tasks, in_order)))
         return 0.0 if all(commit.result() for commit in commits) else RETRY_DELAY
 
     def decide(self, tasks: Iterable[Task], now: float) -> Outcome:
@@ -384,16 +385,18 @@ class Scheduler(WatchLoop):
             self._note_task(stored)
         self._kept.note(stored or tasks[task_id])
 
-    async def _explain(self, unplaced: list[tuple[str, str]], tasks: dict[str, Task], turn: asyncio.Semaphore) -> bool:
+    async def _explain(self, outcome: Outcome, tasks: dict[str, Task], turn: asyncio.Semaphore) -> bool:
         """Store in each unplaced task why it waits. An unchanged message is not written again."""
-        DECISIONS.labels("no_node").inc(len(unplaced))
+        DECISIONS.labels("no_node").inc(len(outcome.unplaced))
         changes = []
-        for task_id, why in sorted(unplaced, key=lambda one: not tasks[one[0]].room_after):
+        for task_id, why in sorted(outcome.unplaced, key=lambda one: not tasks[one[0]].room_after):
             task = tasks[task_id]
             after, why = self._successions.outlook(task, why, self._assigner.demand_of)
             if after != task.room_after or task.status.error != why:
                 changes.append((task_id, task.status.state, why, after))
 
+        # A leader of an earlier release would rewrite the error, and keep its codes.
+        causes = outcome.causes if features.supports(self._store.cluster, features.PLACEMENT_CAUSES) else {}
         for start in range(0, len(changes), _TASKS_PER_TRANSACTION):
             pack = changes[start : start + _TASKS_PER_TRANSACTION]
 
@@ -404,6 +407,7 @@ class Scheduler(WatchLoop):
                         continue
                     explained = copy.deepcopy(stored)
                     explained.status.error = why
+                    explained.status.causes[:] = causes.get(task_id, ())
                     if state == TaskState.TASK_STATE_PENDING:
                         explained.status.message = why
                     explained.room_after = after
@@ -448,6 +452,7 @@ def _assign(task: Task, placed: Placed, now: Timestamp) -> None:
     status.applied_at.CopyFrom(now)
     status.message = "scheduler assigned task to node"
     status.error = ""
+    status.ClearField("causes")
     task.decisions.add(at=now, by="scheduler", text=explanation)
 
 

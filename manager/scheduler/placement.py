@@ -13,7 +13,7 @@ from typing import Any
 
 from flota.manager.scheduler.candidates import CandidateCache, Zone
 from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.filters import dynamic_checks, explain, first_refusal, passing
+from flota.manager.scheduler.filters import Causes, dynamic_checks, explain_with_causes, first_refusal, passing
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.manager.scheduler.score import Scorer
 from flota.specs.limits import DEFAULT_REPLICAS_PER_NODE
@@ -49,6 +49,8 @@ class Outcome:
 
     placed: list[Placed] = field(default_factory=list)
     unplaced: list[tuple[str, str]] = field(default_factory=list)
+    # By task id: the codes of these reasons.
+    causes: dict[str, Causes] = field(default_factory=dict)
 
 
 class Placement:
@@ -73,8 +75,10 @@ class Placement:
             placed = self._place_group(group, now)
             outcome.placed += placed
             if len(placed) < len(group.task_ids):
-                why = explain(group.demand, self._nodes.nodes.values(), self._nodes)
-                outcome.unplaced += [(id, why) for id in group.task_ids if not self._nodes.holds(id)]
+                why, causes = explain_with_causes(group.demand, self._nodes.nodes.values(), self._nodes)
+                unplaced = [id for id in group.task_ids if not self._nodes.holds(id)]
+                outcome.unplaced += [(id, why) for id in unplaced]
+                outcome.causes |= dict.fromkeys(unplaced, causes)
         return outcome
 
     def place_on(self, task_id: str, demand: Demand, node_id: str, outcome: Outcome) -> None:
@@ -83,7 +87,8 @@ class Placement:
         if info is None:
             outcome.unplaced.append((task_id, "no suitable node (its node is gone)"))
         elif first_refusal(demand, info, self._nodes) is not None:
-            outcome.unplaced.append((task_id, explain(demand, [info], self._nodes)))
+            why, outcome.causes[task_id] = explain_with_causes(demand, [info], self._nodes)
+            outcome.unplaced.append((task_id, why))
         else:
             outcome.placed.append(self._assume(task_id, info, demand, 1))
 

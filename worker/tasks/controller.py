@@ -66,6 +66,7 @@ from flota.worker.tasks.state_machine import (
     SHUTDOWN,
     STARTING,
     TRANSITIONS,
+    Cause,
     Outcome,
     State,
     Step,
@@ -261,7 +262,9 @@ class Controller:
                     self.clients.stuck.set()
             with self._parts.endings.one():
                 await self._teardown.leave_networks()
-                self._observe(outcome.state, outcome.message, outcome.error, outcome.exit, lost=outcome.lost)
+                self._observe(
+                    outcome.state, outcome.message, outcome.error, outcome.exit, lost=outcome.lost, cause=outcome.cause
+                )
         else:
             await self._teardown.leave_networks()
         await self._until_recorded()
@@ -287,7 +290,7 @@ class Controller:
             if leases is not None:
                 leases.release(self.id)
         if leases is not None and outcome.state == FAILED and leases.has_run_out(self.id):
-            return replace(outcome, error=LEASE_KILL_ERROR, lost=True)
+            return replace(outcome, error=LEASE_KILL_ERROR, lost=True, cause=TaskStatus.CAUSE_LEASE_EXPIRED)
         return outcome
 
     async def _run_steps(self) -> Outcome:
@@ -329,7 +332,8 @@ class Controller:
             if await self._parts.managers_take_over(self.id, self.status, 0.0):
                 break
             # Report it as not ready, so that returning managers do not prefer this task to a working replacement.
-            self._observe(RUNNING, "ended while no manager answers: waiting to restart", outcome.error, unready=True)
+            message = "ended while no manager answers: waiting to restart"
+            self._observe(RUNNING, message, outcome.error, unready=True, cause=outcome.cause)
             if await self._parts.managers_take_over(self.id, self.status, due - now()):
                 break
             _log.warning("no manager answers: restarting a task", task=self.id, reason=outcome.error)
@@ -359,7 +363,8 @@ class Controller:
                 await self._changed.wait()
             outcome = await self._attempt(step)
             if outcome is not None:
-                return replace(outcome, error=self.eviction) if self.eviction and outcome.state == FAILED else outcome
+                is_evicted = self.eviction and outcome.state == FAILED
+                return replace(outcome, error=self.eviction, cause=None) if is_evicted else outcome
             stage = step.leads_to
             # Keep the status that the step reported itself: running, but not ready.
             if stage != self.status.state or not self.status.unready:
@@ -517,6 +522,7 @@ class Controller:
         unhealthy: bool = False,
         unready: bool = False,
         lost: bool = False,
+        cause: "Cause | None" = None,
     ) -> None:
         known = self.status
         same = (state, message, error, unready) == (known.state, known.message, known.error, known.unready)
@@ -526,6 +532,8 @@ class Controller:
         self.status = status = TaskStatus(state=state, message=message, error=error, unready=unready)
         status.lost = lost or (exit is not None and exit.by_reboot)
         status.stuck = self._teardown.is_stuck
+        if cause is not None:
+            status.causes.append(cause)
         status.timestamp.seconds, status.timestamp.nanos = divmod(now, 1_000_000_000)
         if self._launched:
             status.container.container_id = container_id(self.id)

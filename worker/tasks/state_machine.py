@@ -14,10 +14,11 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TypeAlias
 
-from flota.v1.types_pb2 import TaskState
+from flota.v1.types_pb2 import TaskState, TaskStatus
 from flota.worker.runtime.container import Exit
 
 State: TypeAlias = "TaskState.ValueType"
+Cause: TypeAlias = "TaskStatus.Cause.ValueType"
 
 ASSIGNED, ACCEPTED, PREPARING = (
     TaskState.TASK_STATE_ASSIGNED, TaskState.TASK_STATE_ACCEPTED, TaskState.TASK_STATE_PREPARING,
@@ -82,12 +83,23 @@ class Outcome:
     exit: Exit | None = None
     # See TaskStatus.lost.
     lost: bool = False
+    cause: Cause | None = None
 
 
 def outcome_of(exit: Exit) -> Outcome:
     """The outcome of a program that ended by itself."""
     error = exit.describe()
-    return Outcome(FAILED, "failed", error, exit) if error else Outcome(COMPLETE, "finished", "", exit)
+    if not error:
+        return Outcome(COMPLETE, "finished", "", exit)
+    return Outcome(FAILED, "failed", error, exit, cause=_cause_of(exit))
+
+
+def _cause_of(exit: Exit) -> Cause | None:
+    if exit.code is None:
+        return None
+    if not exit.oom_killed:
+        return TaskStatus.CAUSE_OWN_EXIT
+    return TaskStatus.CAUSE_OOM_ON_NODE if exit.node_was_full else TaskStatus.CAUSE_OOM_AT_LIMIT
 
 
 def resume(state: State, *, container: bool, started: bool) -> State | None:

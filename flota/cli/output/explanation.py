@@ -162,7 +162,8 @@ def _task(task: Task, names: Mapping[str, str]) -> str:
     if awaits_restart(task):
         state = "restarting"
     waits = status.state in (TaskState.TASK_STATE_PENDING, TaskState.TASK_STATE_STARTING)
-    text = status.error or (status.message if waits and status.message != "starting" else "")
+    repeats_state = status.message == short_name(status.state).lower()
+    text = status.error or (status.message if waits and not repeats_state else "")
     return f"{_task_name(task, names)}  {task.id[:12]}  {state}{where}" + (f": {text}" if text else "")
 
 

@@ -19,7 +19,7 @@ from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.service_tasks import awaits_restart, is_to_restart
 from flota.specs.sort_keys import creation_order
-from flota.specs.status_phrases import oom_cause
+from flota.specs.status_phrases import OOM_AT_LIMIT, OOM_ON_NODE, causes_of
 from flota.specs.wording import brief
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import short_name
@@ -115,7 +115,10 @@ def print_tasks(
 
 def _short_error(task: Task) -> str:
     """Shorten an error. For an OOM kill, keep the part that says which memory limit was hit."""
-    return oom_cause(task.status) or ellipsis(task.status.error, _MAX_ERROR)
+    status, causes = task.status, causes_of(task.status)
+    if status.CAUSE_OOM_AT_LIMIT in causes:
+        return OOM_AT_LIMIT
+    return OOM_ON_NODE if status.CAUSE_OOM_ON_NODE in causes else ellipsis(status.error, _MAX_ERROR)
 
 
 def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:

@@ -15,7 +15,7 @@ from flota.client.errors import Refused, Unavailable
 from flota.client.reconnect import until_true
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
-from flota.specs.status_phrases import is_own_exit
+from flota.specs.status_phrases import causes_of
 from flota.v1 import features
 from flota.v1.control_pb2 import GetClusterRequest, ProcessOptions
 from flota.v1.objects_pb2 import Task
@@ -112,7 +112,8 @@ def exit_status(task: Task) -> int:
 def kill_reason(task: Task) -> str:
     """Return why the node killed the program (out of memory, full disk or expired lease), or "" if it did not."""
     status = task.status
-    return status.error if status.state == TaskState.TASK_STATE_FAILED and not is_own_exit(status) else ""
+    was_killed = status.state == TaskState.TASK_STATE_FAILED and status.CAUSE_OWN_EXIT not in causes_of(status)
+    return status.error if was_killed else ""
 
 
 def _is_over(task: Task) -> bool:

@@ -9,7 +9,7 @@ from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.slots import Nodes, Slot, name_of
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
-from flota.specs.status_phrases import has_unmet_constraints, lacks_resources
+from flota.specs.status_phrases import causes_of
 from flota.specs.syntax.units import NANO, format_size
 from flota.specs.wording import PLACEMENT_HINT
 from flota.v1 import features
@@ -99,8 +99,9 @@ def _named(tasks: Sequence[Task], nodes: Nodes) -> str:
 def about_placement(service: Service, task: Task) -> str:
     """Name the constraints and reservations for which the scheduler's error only counts the nodes."""
     name, reserved = service.spec.annotations.name, task.spec.resources.reservations
-    needs = list(task.spec.placement.constraints) if has_unmet_constraints(task.status) else []
-    if lacks_resources(task.status):
+    causes = causes_of(task.status)
+    needs = list(task.spec.placement.constraints) if task.status.CAUSE_UNMET_CONSTRAINTS in causes else []
+    if task.status.CAUSE_INSUFFICIENT_RESOURCES in causes:
         if reserved.nano_cpus:
             needs.append(f"{reserved.nano_cpus / NANO:g} unreserved CPUs")
         if reserved.memory_bytes:

@@ -4,7 +4,7 @@ from flota.manager.clock import seconds
 from flota.manager.problems.model import SWARM, WARNING, Code, Findings, View, each_service, utc, whole_swarm
 from flota.manager.problems.rules.nodes import DOWN
 from flota.specs.node_names import node_name
-from flota.specs.status_phrases import has_lost_lease
+from flota.specs.status_phrases import causes_of
 from flota.specs.volumes.copies import lease_of
 from flota.v1.objects_pb2 import Service
 
@@ -63,7 +63,7 @@ def expired_leases(view: View, service: Service) -> Findings:
     name = service.spec.annotations.name
     for task in view.store.tasks.by("service", service.id):
         is_recent = abs(view.now - seconds(task.status.applied_at)) < LISTED_FOR
-        if is_recent and task.holds_lease and has_lost_lease(task.status):
+        if is_recent and task.holds_lease and task.status.CAUSE_LEASE_EXPIRED in causes_of(task.status):
             node = view.store.nodes.get(task.node_id)
             where = node_name(node) if node is not None else "its node"
             text = f"a task of service {name} was killed: {where} could not renew its lease"

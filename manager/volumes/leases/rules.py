@@ -62,13 +62,14 @@ def acquire(tx: Transaction, task_id: str) -> None:
 
 
 def end(tx: Transaction, task_id: str, why: str, now: float) -> None:
-    """Mark a task as lost, because its node cannot report its end. `now` is wall time."""
+    """Mark a task as lost with its lease, because its node cannot report its end. `now` is wall time."""
     task = tx.tasks.get(task_id)
     if task is None or is_terminal(task):
         return
     ended = copy.deepcopy(task)
     status = ended.status
     status.state, status.message, status.error, status.lost = TaskState.TASK_STATE_FAILED, "failed", why, True
+    status.causes[:] = [status.CAUSE_LEASE_EXPIRED]
     status.timestamp.CopyFrom(timestamp(now))
     status.applied_at.CopyFrom(timestamp(now))
     tx.update(ended)

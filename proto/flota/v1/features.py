@@ -119,6 +119,7 @@ BIND_PLACEMENT = Feature(7, "placing a task on a node that has its bind sources"
 ENV_FILE_CHOICE = Feature(7, "choosing the variables of `env_file: .env`")
 ADDRESS_SPACE_LIMIT = Feature(8, "the ulimit as")
 CONTAINER_TAGS = Feature(8, "a log tag with .Hostname, .Command or a .Container field")
+PLACEMENT_CAUSES = Feature(8, "the codes of a pending task's error")
 
 
 def supports(subject: Cluster | Node | None, feature: Feature) -> bool:

@@ -2274,6 +2274,35 @@ Global___PortStatus: _TypeAlias = PortStatus  # noqa: Y015
 class TaskStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Cause:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[TaskStatus._Cause.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        CAUSE_UNSPECIFIED: TaskStatus._Cause.ValueType  # 0
+        CAUSE_OWN_EXIT: TaskStatus._Cause.ValueType  # 1
+        """The program has ended by itself, with a code other than 0."""
+        CAUSE_OOM_AT_LIMIT: TaskStatus._Cause.ValueType  # 2
+        """The kernel has killed the program at its container's memory limit, or because its node had no memory left."""
+        CAUSE_OOM_ON_NODE: TaskStatus._Cause.ValueType  # 3
+        CAUSE_LEASE_EXPIRED: TaskStatus._Cause.ValueType  # 4
+        CAUSE_UNMET_CONSTRAINTS: TaskStatus._Cause.ValueType  # 5
+        """The scheduler has excluded a node by the task's constraints, or by its reservations."""
+        CAUSE_INSUFFICIENT_RESOURCES: TaskStatus._Cause.ValueType  # 6
+
+    class Cause(_Cause, metaclass=_CauseEnumTypeWrapper): ...
+    CAUSE_UNSPECIFIED: TaskStatus.Cause.ValueType  # 0
+    CAUSE_OWN_EXIT: TaskStatus.Cause.ValueType  # 1
+    """The program has ended by itself, with a code other than 0."""
+    CAUSE_OOM_AT_LIMIT: TaskStatus.Cause.ValueType  # 2
+    """The kernel has killed the program at its container's memory limit, or because its node had no memory left."""
+    CAUSE_OOM_ON_NODE: TaskStatus.Cause.ValueType  # 3
+    CAUSE_LEASE_EXPIRED: TaskStatus.Cause.ValueType  # 4
+    CAUSE_UNMET_CONSTRAINTS: TaskStatus.Cause.ValueType  # 5
+    """The scheduler has excluded a node by the task's constraints, or by its reservations."""
+    CAUSE_INSUFFICIENT_RESOURCES: TaskStatus.Cause.ValueType  # 6
+
     TIMESTAMP_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
@@ -2287,6 +2316,7 @@ class TaskStatus(_message.Message):
     CONFIRMED_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
     STUCK_FIELD_NUMBER: _builtins.int
+    CAUSES_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     message: _builtins.str
     """A human-readable description of the state."""
@@ -2317,6 +2347,10 @@ class TaskStatus(_message.Message):
     def applied_at(self) -> _timestamp_pb2.Timestamp:
         """When the status was stored (by the manager's clock), and by which manager."""
 
+    @_builtins.property
+    def causes(self) -> _containers.RepeatedScalarFieldContainer[Global___TaskStatus.Cause.ValueType]:
+        """Codes for `error`; most errors have none. Releases before 0.6.0 set none, nor does a scheduler below feature level 8."""
+
     def __init__(
         self,
         *,
@@ -2333,10 +2367,11 @@ class TaskStatus(_message.Message):
         confirmed: _builtins.bool = ...,
         lost: _builtins.bool = ...,
         stuck: _builtins.bool = ...,
+        causes: _abc.Iterable[Global___TaskStatus.Cause.ValueType] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "container", b"container", "ports", b"ports", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "boot_id", b"boot_id", "confirmed", b"confirmed", "container", b"container", "error", b"error", "lost", b"lost", "message", b"message", "ports", b"ports", "state", b"state", "stuck", b"stuck", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "boot_id", b"boot_id", "causes", b"causes", "confirmed", b"confirmed", "container", b"container", "error", b"error", "lost", b"lost", "message", b"message", "ports", b"ports", "state", b"state", "stuck", b"stuck", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

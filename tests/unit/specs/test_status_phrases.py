@@ -6,24 +6,33 @@ from flota.specs import status_phrases as phrases
 from flota.v1.types_pb2 import TaskStatus
 
 RELEASED = [
-    (phrases.is_own_exit, TaskStatus(error="task: non-zero exit (1)")),
-    (
-        phrases.oom_cause,
-        TaskStatus(error="task: non-zero exit (137): out of memory: its own limit", container={"oom_killed": True}),
-    ),
-    (phrases.has_lost_lease, TaskStatus(error="killed: its node could not renew its lease")),
-    (phrases.has_lost_lease, TaskStatus(error="stopped: its node did not renew its lease of 20 s")),
-    (phrases.awaits_readiness, TaskStatus(message="waiting for the first successful health check")),
-    (phrases.awaits_readiness, TaskStatus(message="waiting until it listens on port 80")),
-    (phrases.awaits_volume_move, TaskStatus(error="waits for volume data, which is being moved to w2")),
-    (
-        phrases.has_unmet_constraints,
-        TaskStatus(error="no suitable node (scheduling constraints not satisfied on 1 node)"),
-    ),
-    (phrases.lacks_resources, TaskStatus(error="no suitable node (insufficient resources on 2 nodes)")),
+    (TaskStatus.CAUSE_OWN_EXIT, "task: non-zero exit (1)"),
+    (TaskStatus.CAUSE_OOM_AT_LIMIT, "task: non-zero exit (137): out of memory: its own limit"),
+    (TaskStatus.CAUSE_OOM_ON_NODE, "task: non-zero exit (137): out of memory: the node was full"),
+    (TaskStatus.CAUSE_LEASE_EXPIRED, "killed: its node could not renew its lease"),
+    (TaskStatus.CAUSE_LEASE_EXPIRED, "stopped: its node did not renew its lease of 20 s"),
+    (TaskStatus.CAUSE_UNMET_CONSTRAINTS, "no suitable node (scheduling constraints not satisfied on 1 node)"),
+    (TaskStatus.CAUSE_INSUFFICIENT_RESOURCES, "no suitable node (insufficient resources on 2 nodes)"),
 ]
 
 
-@pytest.mark.parametrize(("expected", "status"), RELEASED)
-def test_a_released_status_has_exactly_its_meaning(expected, status):
-    assert {reader for reader, _ in RELEASED if reader(status)} == {expected}
+@pytest.mark.parametrize(("cause", "error"), RELEASED)
+def test_a_released_error_has_exactly_its_cause(cause, error):
+    assert phrases.causes_of(TaskStatus(error=error, container={"oom_killed": "memory" in error})) == [cause]
+
+
+def test_the_text_is_ignored_beside_a_code():
+    causes = [TaskStatus.CAUSE_LEASE_EXPIRED]
+    assert phrases.causes_of(TaskStatus(error="task: non-zero exit (1)", causes=causes)) == causes
+
+
+@pytest.mark.parametrize(
+    ("status", "waits"),
+    [
+        (TaskStatus(message="waiting for the first successful health check"), (True, False)),
+        (TaskStatus(message="waiting until it listens on port 80"), (True, False)),
+        (TaskStatus(error="waits for volume data, which is being moved to w2"), (False, True)),
+    ],
+)
+def test_a_released_wait_is_recognized(status, waits):
+    assert (phrases.awaits_readiness(status), phrases.awaits_volume_move(status)) == waits

@@ -23,18 +23,13 @@ async def test_only_a_long_time_without_a_leader_is_an_alarm_which_later_leaders
     assert not list(leader_outage.check(View(store, NOW + 601, facts)))
 
 
-@pytest.mark.parametrize(
-    ("error", "count"),
-    [
-        ("killed: its node could not renew its lease", 2),
-        ("stopped: its node did not renew its lease of 20 s", 2),
-        ("exit code 1", 0),
-    ],
-)
-async def test_each_task_that_a_lease_killed_is_listed_for_ten_minutes(error, count):
+async def test_each_task_that_a_lease_killed_is_listed_for_ten_minutes():
     swarm = await Volumes().fill("copies=3,lease=20s")
     tasks = [await swarm.add_task("a", holds_lease=True) for _ in range(2)]
-    await swarm.store.update(lambda tx: [rules.end(tx, task.id, error, NOW) for task in tasks])
+    await swarm.store.update(lambda tx: [rules.end(tx, task.id, "any text", NOW) for task in tasks])
+    crashed = await swarm.add_task("a", holds_lease=True)
+    crash = {"state": "TASK_STATE_FAILED", "error": "exit code 1", "applied_at": {"seconds": int(NOW)}}
+    await swarm.change(swarm.store.tasks.get(crashed.id), status=crash)
     service = swarm.store.services.get(tasks[0].service_id)
-    assert len({problem.id for problem in expired_leases.check(View(swarm.store, NOW), service)}) == count
+    assert len({problem.id for problem in expired_leases.check(View(swarm.store, NOW), service)}) == 2
     assert not list(expired_leases.check(View(swarm.store, NOW + 601), service))

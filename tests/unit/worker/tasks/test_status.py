@@ -59,6 +59,7 @@ async def test_a_status_describes_the_container_at_each_stage():
     assert running.container == ContainerStatus(pid=4711, healthy=True, **always)
     assert "the registry is down" in running.error
     assert life.states[-3:] == ["RUNNING", "RUNNING", "FAILED"]
+    assert life.controller.status.causes == [running.CAUSE_OOM_ON_NODE]
     ended = life.controller.status.container
     ended.ClearField("first_ended_at")
     assert ended == ContainerStatus(
@@ -153,7 +154,22 @@ async def test_a_leased_task_starts_with_its_lease_and_is_never_restarted_in_pla
         is_lost,
         is_lost,
     )
+    cause = status.CAUSE_LEASE_EXPIRED if is_lost else status.CAUSE_OWN_EXIT
+    assert status.causes == ([cause] if code else [])
     assert leases.mock_calls == [call.release(ID)]
+
+
+@pytest.mark.parametrize("is_evicted", [False, True])
+@virtual
+async def test_an_eviction_replaces_the_cause_of_an_exit(is_evicted):
+    node = node_with()
+    life = Life(node, task_with({}))
+    await life.until("RUNNING")
+    life.controller.eviction = "the disk is full" if is_evicted else ""
+    node.exits[ID].set_result(Exit(137, oom_killed=True))
+    await life.until("FAILED")
+    status = life.controller.status
+    assert status.causes == ([] if is_evicted else [status.CAUSE_OOM_AT_LIMIT])
 
 
 @pytest.mark.parametrize(("lease", "service_id", "is_adopted"), [(0, "s1", False), (7, "", False), (7, "s1", True)])
