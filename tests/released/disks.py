@@ -13,20 +13,10 @@ from typing import NamedTuple
 from flota.lab import Lab, busybox
 from tests.cluster.labs import fork_commands
 from tests.needs import lacking
+from tests.released.versions import COMMITS
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-# The commit of each release. The initial one has no feature level, and also calls itself 0.1.0.
-COMMITS = {
-    "0.1.0-initial": "a050446",
-    "0.1.0": "8374647",
-    "0.2.0": "4063426",
-    "0.3.0": "04227a8",
-    "0.4.0": "b2f4fab",
-    "0.5.0": "80e6eb0",
-}
-# The release that an upgrade to the current code usually starts from.
-PREVIOUS = list(COMMITS)[-1]
 # tar options that keep overlayfs's extended attributes and the numeric owners.
 KEEPING = ["--xattrs", "--xattrs-include=*", "--numeric-owner"]
 # The busybox binary in image layers and the build cache. It is empty in the archives.
@@ -40,23 +30,24 @@ class Stored(NamedTuple):
     managers: int
     workers: int
     subnet: str
+    # The name under which the lab ran. It is its folder in the archive, and part of its state directories' paths.
+    name: str
 
 
-# A lab's name is also its folder in the release's archive.
 LABS = {
-    "rel": Stored("0.1.0-initial", 3, 1, "198.19.200.0/24"),
-    "locked": Stored("0.1.0-initial", 1, 0, "198.19.201.0/24"),
-    "rel2": Stored("0.1.0", 3, 1, "198.19.202.0/24"),
-    "rel3": Stored("0.2.0", 3, 1, "198.19.203.0/24"),
-    "rel4": Stored("0.3.0", 3, 1, "198.19.204.0/24"),
-    "rel5": Stored("0.4.0", 3, 1, "198.19.205.0/24"),
-    "rel6": Stored("0.5.0", 3, 1, "198.19.206.0/24"),
+    "0.1.0-initial": Stored("0.1.0-initial", 3, 1, "198.19.200.0/24", "rel"),
+    "0.1.0-locked": Stored("0.1.0-initial", 1, 0, "198.19.201.0/24", "locked"),
+    "0.1.0": Stored("0.1.0", 3, 1, "198.19.202.0/24", "rel2"),
+    "0.2.0": Stored("0.2.0", 3, 1, "198.19.203.0/24", "rel3"),
+    "0.3.0": Stored("0.3.0", 3, 1, "198.19.204.0/24", "rel4"),
+    "0.4.0": Stored("0.4.0", 3, 1, "198.19.205.0/24", "rel5"),
+    "0.5.0": Stored("0.5.0", 3, 1, "198.19.206.0/24", "rel6"),
 }
 
 
-def boot(name: str) -> Lab:
+def boot(key: str) -> Lab:
     """Boot one of LABS with the current flota."""
-    version, managers, workers, subnet = LABS[name]
+    version, managers, workers, subnet, name = LABS[key]
 
     def furnish(disks: Path) -> None:
         archive = HERE / version / "disks.tar.xz"

@@ -35,10 +35,10 @@ FLOATING = "198.19.202.9"
 
 
 @pytest.fixture(scope="module")
-def rel2() -> Iterator[Lab]:
+def upgraded() -> Iterator[Lab]:
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
-        with disks.boot("rel2") as lab:
+        with disks.boot("0.1.0") as lab:
             with LabSwarm(lab) as swarm:
                 wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes READY", 120, step=0.2)
                 for name, count in (("site", 2), ("keeper", 1), ("shop_page", 1)):
@@ -46,7 +46,7 @@ def rel2() -> Iterator[Lab]:
             yield lab
 
 
-def test_services_and_the_built_image_are_kept(rel2: Lab) -> None:
+def test_services_and_the_built_image_are_kept(upgraded: Lab) -> None:
     expected = {
         "halted": "0/0 (stopped)",
         "keeper": "1/1",
@@ -55,20 +55,20 @@ def test_services_and_the_built_image_are_kept(rel2: Lab) -> None:
         "shop_page": "1/1",
         "site": "2/2",
     }
-    wait_until(lambda: services(rel2.nodes["m1"]) == expected, "all services as they were", step=1)
-    for node in rel2.nodes.values():
+    wait_until(lambda: services(upgraded.nodes["m1"]) == expected, "all services as they were", step=1)
+    for node in upgraded.nodes.values():
         wait_for_page(node.address, PAGE)
 
 
-def test_routes_answer_at_the_floating_address_with_the_same_root(rel2: Lab) -> None:
+def test_routes_answer_at_the_floating_address_with_the_same_root(upgraded: Lab) -> None:
     wait_until(
         lambda: routed(FLOATING, "site.lan", str(FILES / "internal-root.pem")) == PAGE, "site.lan by HTTPS", step=0.5
     )
     wait_until(lambda: routed(FLOATING, "nap.lan") == PAGE, "nap.lan wakes its service", step=0.5)
 
 
-def test_volumes_history_users_and_audit_log_are_kept(rel2: Lab) -> None:
-    m1, m2, w1 = (rel2.nodes[name] for name in ("m1", "m2", "w1"))
+def test_volumes_history_users_and_audit_log_are_kept(upgraded: Lab) -> None:
+    m1, m2, w1 = (upgraded.nodes[name] for name in ("m1", "m2", "w1"))
     assert json.loads(m1.flota("node", "inspect", "w1", "--format", "{{json .Spec.Labels}}")) == {"disk": "ssd"}
     volumes = set(rows(m1, "volume", "ls", "--format", "{{.Node}} {{.Name}}"))
     assert {"w1 precious", "m2 shop_pages", "m2 alonedata"} <= volumes
@@ -82,8 +82,8 @@ def test_volumes_history_users_and_audit_log_are_kept(rel2: Lab) -> None:
     assert "deployer" in m1.flota("audit")
 
 
-def test_status_names_the_protection_that_is_off(rel2: Lab) -> None:
-    m1 = rel2.nodes["m1"]
+def test_status_names_the_protection_that_is_off(upgraded: Lab) -> None:
+    m1 = upgraded.nodes["m1"]
 
     def listed() -> list[dict[str, str]]:
         problems = json.loads(m1.flota("status", "--format", "json"))["Attention"]
@@ -96,27 +96,27 @@ def test_status_names_the_protection_that_is_off(rel2: Lab) -> None:
     assert problem["Advice"].endswith("is upgraded: flota swarm update --volume-on-loss wait")
 
 
-def test_a_manager_downgrades_and_upgrades_without_losing_a_request(rel2: Lab, tmp_path: Path) -> None:
+def test_a_manager_downgrades_and_upgrades_without_losing_a_request(upgraded: Lab, tmp_path: Path) -> None:
     old = disks.release(tmp_path, "0.1.0")
     # A busy machine may be slow to start a daemon.
-    rel2.nodes["m1"].flota("swarm", "update", "--dispatcher-heartbeat", "10s")
-    wait_until(lambda: services(rel2.nodes["m1"])["nap"] == "0/0 (asleep)", "nap sleeps", step=1)
-    wait_until(lambda: sum(map(len, containers(rel2).values())) == 2, "only site has servers", step=0.5)
-    before = containers(rel2)
-    with Visitor(rel2, PAGE) as visitor:
-        roll(rel2, ["m2"], old)
-        assert rows(rel2.nodes["m2"], "stack", "history", "-q", "shop") == ["1", "2"]
-        roll(rel2, ["m2"], Path(sys.prefix))
+    upgraded.nodes["m1"].flota("swarm", "update", "--dispatcher-heartbeat", "10s")
+    wait_until(lambda: services(upgraded.nodes["m1"])["nap"] == "0/0 (asleep)", "nap sleeps", step=1)
+    wait_until(lambda: sum(map(len, containers(upgraded).values())) == 2, "only site has servers", step=0.5)
+    before = containers(upgraded)
+    with Visitor(upgraded, PAGE) as visitor:
+        roll(upgraded, ["m2"], old)
+        assert rows(upgraded.nodes["m2"], "stack", "history", "-q", "shop") == ["1", "2"]
+        roll(upgraded, ["m2"], Path(sys.prefix))
     assert visitor.lost == []
     assert visitor.answered > 10
-    assert containers(rel2) == before
+    assert containers(upgraded) == before
 
 
-def test_the_releases_backup_is_restored(rel2: Lab) -> None:
+def test_the_releases_backup_is_restored(upgraded: Lab) -> None:
     """Must run last: m1 leaves the swarm."""
-    m1 = rel2.nodes["m1"]
+    m1 = upgraded.nodes["m1"]
     for name in ("m2", "m3", "w1"):
-        rel2.kill(name)
+        upgraded.kill(name)
     m1.flota("swarm", "leave", "--force")
     m1.flota("backup", "restore", str(FILES / "swarm.backup"))
     assert set(services(m1)) == {"halted", "keeper", "nap", "once", "shop_page", "site"}

@@ -29,8 +29,8 @@ FILES = disks.HERE / "0.1.0-initial"
 
 
 @pytest.fixture(scope="module")
-def rel() -> Iterator[Lab]:
-    with disks.boot("rel") as lab:
+def upgraded() -> Iterator[Lab]:
+    with disks.boot("0.1.0-initial") as lab:
         with LabSwarm(lab) as swarm:
             wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes READY", 120, step=0.2)
         yield lab
@@ -38,12 +38,12 @@ def rel() -> Iterator[Lab]:
 
 @pytest.fixture(scope="module")
 def locked() -> Iterator[Lab]:
-    with disks.boot("locked") as lab:
+    with disks.boot("0.1.0-locked") as lab:
         yield lab
 
 
-def test_services_run_again_on_the_stored_nodes(rel: Lab) -> None:
-    m1, expected = rel.nodes["m1"], {
+def test_services_run_again_on_the_stored_nodes(upgraded: Lab) -> None:
+    m1, expected = upgraded.nodes["m1"], {
         "agent": "4/4",
         "everywhere": "0/0 (4/4 completed)",
         "keeper": "1/1",
@@ -51,7 +51,7 @@ def test_services_run_again_on_the_stored_nodes(rel: Lab) -> None:
         "shop_page": "2/2",
         "web": "4/4",
     }  # fmt: skip
-    with LabSwarm(rel) as swarm:
+    with LabSwarm(upgraded) as swarm:
         for name, count in (("web", 4), ("agent", 4), ("shop_page", 2), ("keeper", 1)):
             wait_until(
                 lambda name=name, count=count: swarm.runs(name, count),  # type: ignore[misc]
@@ -66,13 +66,13 @@ def test_services_run_again_on_the_stored_nodes(rel: Lab) -> None:
     wait_until(lambda: sorted(m1.flota(*listing).split()) == statuses, "all managers are reachable")
     labels = m1.flota("node", "inspect", "w1", "m2", "--format", "{{json .Spec.Labels}}").splitlines()
     assert [json.loads(line) for line in labels] == [{"disk": "ssd", "zone": "a"}, {"zone": "b"}]
-    for node in rel.nodes.values():
+    for node in upgraded.nodes.values():
         wait_for_page(node.address, "colour = green\n")
 
 
-def test_objects_and_history_are_kept(rel: Lab) -> None:
-    m1 = rel.nodes["m1"]
-    with LabSwarm(rel) as swarm:
+def test_objects_and_history_are_kept(upgraded: Lab) -> None:
+    m1 = upgraded.nodes["m1"]
+    with LabSwarm(upgraded) as swarm:
         control = swarm.control()
         networks = {one.spec.annotations.name: one for one in control.ListNetworks(ListNetworksRequest()).networks}
         [secret] = control.ListSecrets(ListSecretsRequest()).secrets
@@ -84,8 +84,8 @@ def test_objects_and_history_are_kept(rel: Lab) -> None:
     assert [line.split()[0] for line in m1.flota("service", "history", "web").splitlines()] == ["REVISION", "2", "1"]
 
 
-def test_volumes_and_standalone_containers_are_kept(rel: Lab) -> None:
-    m1, m2, w1 = (rel.nodes[name] for name in ("m1", "m2", "w1"))
+def test_volumes_and_standalone_containers_are_kept(upgraded: Lab) -> None:
+    m1, m2, w1 = (upgraded.nodes[name] for name in ("m1", "m2", "w1"))
     there = rows(m1, "volume", "ls", "--format", "{{.Node}} {{.Name}}")
     assert {"w1 precious", "w1 bound", "m2 alonedata"} <= set(there)
     assert sum(line.endswith(" shop_pages") for line in there) >= 2
@@ -126,13 +126,13 @@ def roll_down_and_up(lab: Lab, nodes: Sequence[str], old: Path) -> None:
     w1.flota("volume", "rm", "made-today")
 
 
-def test_two_nodes_downgrade_and_upgrade_without_losing_a_request(rel: Lab, tmp_path: Path) -> None:
-    roll_down_and_up(rel, ["m2", "w1"], disks.release(tmp_path, "0.1.0-initial"))
+def test_two_nodes_downgrade_and_upgrade_without_losing_a_request(upgraded: Lab, tmp_path: Path) -> None:
+    roll_down_and_up(upgraded, ["m2", "w1"], disks.release(tmp_path, "0.1.0-initial"))
 
 
 @pytest.mark.slow
-def test_all_nodes_downgrade_and_upgrade_without_losing_a_request(rel: Lab, tmp_path: Path) -> None:
-    roll_down_and_up(rel, ["m2", "m3", "m1", "w1"], disks.release(tmp_path, "0.1.0-initial"))
+def test_all_nodes_downgrade_and_upgrade_without_losing_a_request(upgraded: Lab, tmp_path: Path) -> None:
+    roll_down_and_up(upgraded, ["m2", "m3", "m1", "w1"], disks.release(tmp_path, "0.1.0-initial"))
 
 
 def test_a_locked_manager_unlocks_and_a_backup_restores(locked: Lab) -> None:

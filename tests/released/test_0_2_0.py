@@ -27,10 +27,10 @@ NAS = Path("/var/tmp/rel3-nas")
 
 
 @pytest.fixture(scope="module")
-def rel3():
+def upgraded():
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
-        with disks.boot("rel3") as lab, LabSwarm(lab) as swarm:
+        with disks.boot("0.2.0") as lab, LabSwarm(lab) as swarm:
             subprocess.run(["tar", "-C", NAS.parent, "-xJf", FILES / "nas.tar.xz"], check=True)
             try:
                 wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes are ready", 120, step=0.2)
@@ -45,14 +45,14 @@ def serves_site(node):
     return routed(node.address, "site.lan", str(FILES / "internal-root.pem")) == PAGE
 
 
-def test_the_route_serves_the_built_image_under_the_same_root(rel3):
-    wait_until(lambda: serves_site(rel3.nodes["w1"]), "site.lan answers over HTTPS", step=0.5)
+def test_the_route_serves_the_built_image_under_the_same_root(upgraded):
+    wait_until(lambda: serves_site(upgraded.nodes["w1"]), "site.lan answers over HTTPS", step=0.5)
 
 
-def test_settings_schedule_stack_notifier_and_user_are_kept(rel3):
-    m1 = rel3.nodes["m1"]
+def test_settings_schedule_stack_notifier_and_user_are_kept(upgraded):
+    m1 = upgraded.nodes["m1"]
     assert json.loads(m1.flota("node", "inspect", "w1", "--format", "{{json .Spec.Labels}}")) == {"disk": "ssd"}
-    with LabSwarm(rel3) as swarm:
+    with LabSwarm(upgraded) as swarm:
         listed = swarm.control().ListServices(ListServicesRequest(), timeout=30).services
         cluster = swarm.control().GetCluster(GetClusterRequest(), timeout=30).cluster
     specs = {service.spec.annotations.name: service.spec for service in listed}
@@ -66,30 +66,32 @@ def test_settings_schedule_stack_notifier_and_user_are_kept(rel3):
     assert {"deployer", "operator", "shop"} <= set(m1.flota("user", "ls").split())
 
 
-def test_the_volume_has_its_data_its_copy_and_a_backup_that_restores(rel3):
-    m1 = rel3.nodes["m1"]
-    assert (rel3.nodes["w1"].disk / "flota/volumes/dbdata/_data/row").read_text() == ROW
-    copies = [file for name in ("m1", "m2", "m3") for file in rel3.nodes[name].disk.glob("flota/volumes/*/_data/row")]
+def test_the_volume_has_its_data_its_copy_and_a_backup_that_restores(upgraded):
+    m1 = upgraded.nodes["m1"]
+    assert (upgraded.nodes["w1"].disk / "flota/volumes/dbdata/_data/row").read_text() == ROW
+    copies = [
+        file for name in ("m1", "m2", "m3") for file in upgraded.nodes[name].disk.glob("flota/volumes/*/_data/row")
+    ]
     assert [file.read_text() for file in copies] == [ROW]
     m1.flota("volume", "backup", "restore", "--from", "nas", "--node", "m1", "dbdata", "restored")
     assert (m1.disk / "flota/volumes/restored/_data/row").read_text() == ROW
 
 
-def test_a_manager_and_a_worker_go_back_to_the_release_and_forward_again(rel3, tmp_path):
+def test_a_manager_and_a_worker_go_back_to_the_release_and_forward_again(upgraded, tmp_path):
     old = disks.release(tmp_path, "0.2.0")
-    before = containers(rel3)
-    roll(rel3, ["m2", "w1"], old)
-    assert rows(rel3.nodes["m2"], "stack", "history", "-q", "shop") == ["1", "2"]
-    wait_until(lambda: serves_site(rel3.nodes["w1"]), "the release's worker serves site.lan", step=0.5)
-    roll(rel3, ["m2", "w1"], Path(sys.prefix))
-    assert containers(rel3) == before
+    before = containers(upgraded)
+    roll(upgraded, ["m2", "w1"], old)
+    assert rows(upgraded.nodes["m2"], "stack", "history", "-q", "shop") == ["1", "2"]
+    wait_until(lambda: serves_site(upgraded.nodes["w1"]), "the release's worker serves site.lan", step=0.5)
+    roll(upgraded, ["m2", "w1"], Path(sys.prefix))
+    assert containers(upgraded) == before
 
 
-def test_the_swarms_backup_is_restored(rel3):
+def test_the_swarms_backup_is_restored(upgraded):
     """Must run last: m1 leaves the swarm."""
-    m1 = rel3.nodes["m1"]
+    m1 = upgraded.nodes["m1"]
     for name in ("m2", "m3", "w1"):
-        rel3.kill(name)
+        upgraded.kill(name)
     m1.flota("swarm", "leave", "--force")
     m1.flota("backup", "restore", str(FILES / "swarm.backup"))
     assert set(services(m1)) == {"db", "shop_page", "site", "yearly"}

@@ -15,8 +15,8 @@ RUNNING = {"peers": 3, "shop_db": 1, "shop_web": 2}
 
 
 @pytest.fixture(scope="module")
-def rel5():
-    with disks.boot("rel5") as lab, LabSwarm(lab) as swarm:
+def upgraded():
+    with disks.boot("0.4.0") as lab, LabSwarm(lab) as swarm:
         wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes are ready", 120, step=0.2)
         # The store still lists the tasks from before the shutdown as running, so count the processes first.
         wait_until(lambda: sum(map(len, containers(lab).values())) == 2, "the web servers run", 120, step=1)
@@ -30,42 +30,42 @@ def lines(lab, task, path):
 
 
 @pytest.mark.parametrize("slot", [1, 2, 3])
-def test_a_slot_starts_on_its_own_volume(rel5, slot):
+def test_a_slot_starts_on_its_own_volume(upgraded, slot):
     expected = [f"start-{slot}"] * 2
-    wait_until(lambda: lines(rel5, f"peers.{slot}", "/d/starts")[:2] == expected, "both starts are there", step=1)
+    wait_until(lambda: lines(upgraded, f"peers.{slot}", "/d/starts")[:2] == expected, "both starts are there", step=1)
 
 
-def test_failed_and_blocked_rollouts_are_kept(rel5):
-    m1 = rel5.nodes["m1"]
+def test_failed_and_blocked_rollouts_are_kept(upgraded):
+    m1 = upgraded.nodes["m1"]
     assert m1.flota("service", "inspect", "half", "--format", "{{.UpdateStatus.State}}").strip() == "paused"
     m1.flota("service", "rollback", "--quiet", "half")
     assert {"half": "3/3", "nowhere": "0/1"}.items() <= services(m1).items()
 
 
-def test_a_rollback_restores_the_shipped_files_and_runs_no_job_again(rel5):
-    m1 = rel5.nodes["m1"]
+def test_a_rollback_restores_the_shipped_files_and_runs_no_job_again(upgraded):
+    m1 = upgraded.nodes["m1"]
     wait_for_page(m1.address, "second\n")
     m1.flota("stack", "rollback", "shop")
-    assert {page(node.address) for node in rel5.nodes.values()} == {"first\n"}
-    assert lines(rel5, "shop_db", "/data/log") == ["migrated-by-b2f4fab"]
+    assert {page(node.address) for node in upgraded.nodes.values()} == {"first\n"}
+    assert lines(upgraded, "shop_db", "/data/log") == ["migrated-by-b2f4fab"]
 
 
-def test_a_manager_goes_back_to_the_release_and_forward_again(rel5, tmp_path):
+def test_a_manager_goes_back_to_the_release_and_forward_again(upgraded, tmp_path):
     old = disks.release(tmp_path, "0.4.0")
     disks.give_own_version(tmp_path)
-    wait_until(lambda: sum(map(len, containers(rel5).values())) == 2, "the replaced tasks have stopped", step=1)
-    before, revisions = containers(rel5), rows(rel5.nodes["m1"], "stack", "history", "-q", "shop")
-    roll(rel5, ["m2"], old)
-    assert rows(rel5.nodes["m2"], "stack", "history", "-q", "shop") == revisions
-    roll(rel5, ["m2"], Path(sys.prefix))
-    assert containers(rel5) == before
+    wait_until(lambda: sum(map(len, containers(upgraded).values())) == 2, "the replaced tasks have stopped", step=1)
+    before, revisions = containers(upgraded), rows(upgraded.nodes["m1"], "stack", "history", "-q", "shop")
+    roll(upgraded, ["m2"], old)
+    assert rows(upgraded.nodes["m2"], "stack", "history", "-q", "shop") == revisions
+    roll(upgraded, ["m2"], Path(sys.prefix))
+    assert containers(upgraded) == before
 
 
-def test_the_swarms_backup_is_restored(rel5):
+def test_the_swarms_backup_is_restored(upgraded):
     """Must run last: m1 leaves the swarm."""
-    m1 = rel5.nodes["m1"]
+    m1 = upgraded.nodes["m1"]
     for name in ("m2", "m3", "w1"):
-        rel5.kill(name)
+        upgraded.kill(name)
     m1.flota("swarm", "leave", "--force")
     m1.flota("backup", "restore", str(disks.HERE / "0.4.0" / "swarm.backup"))
     assert set(services(m1)) == {*RUNNING, "half", "nowhere", "shop_migrate"}

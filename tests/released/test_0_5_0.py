@@ -15,8 +15,8 @@ ROW = "row-of-80e6eb0 8173\n"
 
 
 @pytest.fixture(scope="module")
-def rel6():
-    with disks.boot("rel6") as lab, LabSwarm(lab) as swarm:
+def upgraded():
+    with disks.boot("0.5.0") as lab, LabSwarm(lab) as swarm:
         wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes are ready", 120, step=0.2)
         yield lab
 
@@ -33,34 +33,34 @@ def wait_for_row(lab, node):
     wait_until(lambda: fetched() == [ROW * 2], f"the task on {node} gets the row", 120, step=2)
 
 
-def test_the_leased_volume_is_served_on_the_encrypted_network(rel6):
-    for node in rel6.nodes:
-        wait_for_row(rel6, node)
+def test_the_leased_volume_is_served_on_the_encrypted_network(upgraded):
+    for node in upgraded.nodes:
+        wait_for_row(upgraded, node)
 
 
-def test_a_rollback_skips_the_failed_versions(rel6):
-    m1 = rel6.nodes["m1"]
+def test_a_rollback_skips_the_failed_versions(upgraded):
+    m1 = upgraded.nodes["m1"]
     assert m1.flota("service", "inspect", "web", "--format", "{{.UpdateStatus.State}}").strip() == "paused"
     m1.flota("service", "rollback", "--quiet", "web")
     assert services(m1)["web"] == "3/3"
     wait_for_page(m1.address, "v1\n")
 
 
-def test_a_manager_goes_back_to_the_release_and_forward_again(rel6, tmp_path):
+def test_a_manager_goes_back_to_the_release_and_forward_again(upgraded, tmp_path):
     old = disks.release(tmp_path, "0.5.0")
     disks.give_own_version(tmp_path)
-    wait_for_row(rel6, "m2")
-    roll(rel6, ["m2"], old)
-    wait_for_row(rel6, "m2")
-    roll(rel6, ["m2"], Path(sys.prefix))
-    wait_for_row(rel6, "m2")
+    wait_for_row(upgraded, "m2")
+    roll(upgraded, ["m2"], old)
+    wait_for_row(upgraded, "m2")
+    roll(upgraded, ["m2"], Path(sys.prefix))
+    wait_for_row(upgraded, "m2")
 
 
-def test_the_swarms_backup_is_restored(rel6):
+def test_the_swarms_backup_is_restored(upgraded):
     """Must run last: m1 leaves the swarm."""
-    m1 = rel6.nodes["m1"]
+    m1 = upgraded.nodes["m1"]
     for name in ("m2", "m3", "w1"):
-        rel6.kill(name)
+        upgraded.kill(name)
     m1.flota("swarm", "leave", "--force")
     m1.flota("backup", "restore", str(disks.HERE / "0.5.0" / "swarm.backup"))
     assert set(services(m1)) == {"shop_app", "shop_db", "web"}

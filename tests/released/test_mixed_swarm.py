@@ -21,6 +21,7 @@ from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 from tests.released import disks
 from tests.released.checks import DOCKER, Visitor, routed
+from tests.released.versions import PREVIOUS
 
 pytestmark = [
     pytest.mark.xdist_group("released-mixed"),
@@ -31,7 +32,7 @@ CURRENT = Path(sys.prefix)
 # By release: the modules of its Docker API server and its password checker.
 RELEASES = {
     "0.3.0": ("flota.gateway", "flota.door.password_checker"),
-    disks.PREVIOUS: ("flota.docker_api", "flota.reverse_proxy.password_checker"),
+    PREVIOUS: ("flota.docker_api", "flota.reverse_proxy.password_checker"),
 }
 PAGE = "steady\n"
 # The hash of the password "sesame".

@@ -5,9 +5,10 @@ import importlib.util
 import pytest
 
 from tests.released import disks
+from tests.released.versions import COMMITS
 
 
-@pytest.mark.parametrize("version", [version for version in disks.COMMITS if version >= "0.3.0"])
+@pytest.mark.parametrize("version", [version for version in COMMITS if version >= "0.3.0"])
 def test_every_module_name_of_an_earlier_release_resolves(tmp_path, version):
     disks.release(tmp_path, version)
     source = tmp_path / "source"

@@ -6,6 +6,7 @@ from pathlib import Path
 from flota.lab import Lab
 from tests.cluster.swarm import LabSwarm
 from tests.released import disks
+from tests.released.versions import PREVIOUS
 from tests.storm import faults
 from tests.storm.storm import Storm
 
@@ -15,7 +16,7 @@ FAULTS = (faults.cut, faults.cut_leader, faults.stall, faults.crash, faults.drai
 
 def previous_python(directory):
     """Install the previous release in `directory`, and return its interpreter."""
-    environment = disks.release(directory, disks.PREVIOUS)
+    environment = disks.release(directory, PREVIOUS)
     disks.give_own_version(directory)
     return environment / "bin/python"
 

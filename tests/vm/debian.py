@@ -14,6 +14,8 @@ import tomllib
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
+from tests.released.versions import COMMITS
+
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = Path("/var/cache/flota-tests")
 CACHE.mkdir(parents=True, exist_ok=True)
@@ -27,8 +29,6 @@ LAPTOP = ("systemd", "systemd-sysv", "dbus", "python3", "openssh-client", "git",
 MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 16, -1)), "2014")
 # Number of cached packages, for the latest versions of the sources.
 KEPT = 6
-# The releases from which machines are upgraded. The first was installed with pip, the others as Debian packages.
-FIRST, SECOND, LATEST = "a050446", "8374647", "80e6eb0"
 # The version to which machines are upgraded.
 NEXT = "0.6.0+next"
 
@@ -227,12 +227,13 @@ def wheels() -> Path:
 
 
 def released() -> tuple[Path, Path]:
-    """The first release: its sources, and wheels of it and its dependencies."""
-    uv, folder = ROOT / ".cache/uv/bin/uv", CACHE / f"released-{FIRST}"
+    """The release that was installed with pip: its sources, and wheels of it and its dependencies."""
+    commit = COMMITS["0.1.0-initial"]
+    uv, folder = ROOT / ".cache/uv/bin/uv", CACHE / f"released-{commit}"
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
             (Path(scratch) / "source").mkdir()
-            run("sh", "-c", f"git -C '{ROOT}' archive {FIRST} | tar -C '{scratch}/source' -xf -")
+            run("sh", "-c", f"git -C '{ROOT}' archive {commit} | tar -C '{scratch}/source' -xf -")
             needed(Path(scratch, "source"), Path(scratch, "wheels"))
             # Build from a copy, because a build leaves files in its source tree.
             shutil.copytree(f"{scratch}/source", f"{scratch}/built")
@@ -242,15 +243,16 @@ def released() -> tuple[Path, Path]:
     return folder / "source", folder / "wheels"
 
 
-def released_package(commit: str = SECOND) -> Path:
+def released_package(version: str = "0.1.0") -> Path:
     """Return a release's package, built by that release's own script and cached."""
+    commit = COMMITS[version]
     folder = CACHE / f"released-{commit}"
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as source:
             run("sh", "-c", f"git -C '{ROOT}' archive {commit} | tar -C '{source}' -xf -")
             Path(source, ".cache").mkdir()
             Path(source, ".cache/uv").symlink_to(ROOT / ".cache/uv")
-            run(f"{source}/deb/build" if commit == SECOND else f"{source}/tools/deb/build")
+            run(f"{source}/deb/build" if version == "0.1.0" else f"{source}/tools/deb/build")
             Path(source, "build").rename(folder)
     [made] = folder.glob("*.deb")
     return made

@@ -3,8 +3,9 @@
 from collections import Counter
 from pathlib import Path
 
+from tests.released.versions import PREVIOUS
 from tests.vm.adding import expect
-from tests.vm.debian import LATEST, Wrong, need, package, released_package, run, wait
+from tests.vm.debian import Wrong, need, package, released_package, run, wait
 from tests.vm.machines import Client, Machine, Machines, Typing
 from tests.vm.one_machine import stock_machine
 from tests.vm.stock_machines import LIMIT
@@ -50,7 +51,7 @@ def lookups(typed: Typing, machines: Machines) -> None:
     (programs := machines.where / "clients").mkdir()
     for library, compiler in (("glibc", "gcc"), ("musl", "musl-gcc")):
         run(compiler, "-static", "-o", f"{programs}/{library}", str(Path(__file__).with_suffix(".c")))
-    binds = {programs: "/clients", released_package(LATEST): "/old.deb", package(): "/new.deb"}
+    binds = {programs: "/clients", released_package(PREVIOUS): "/old.deb", package(): "/new.deb"}
     machine = stock_machine(machines, "m1", binds)
     typed(machine, "DEBIAN_FRONTEND=noninteractive apt-get install -qy --no-install-recommends /old.deb >/dev/null")
     typed(machine, "flota swarm init >/dev/null && flota network create app && flota --version")

@@ -122,7 +122,7 @@ def swarm(typed: Typing, machines: Machines) -> None:
         raise Wrong("containers outlived flota")
 
 
-def upgrade_from_first(typed: Typing, machines: Machines) -> None:
+def upgrade_from_0_1_0_initial(typed: Typing, machines: Machines) -> None:
     """Upgrade three machines from the first release to the package, one after the other."""
     source, built = released()
     binds = {source: "/released", built: "/wheels"}
@@ -160,7 +160,7 @@ def upgrade_from_first(typed: Typing, machines: Machines) -> None:
     typed(first, "flota service ls")
 
 
-def upgrade_from_second(typed: Typing, machines: Machines) -> None:
+def upgrade_from_0_1_0(typed: Typing, machines: Machines) -> None:
     """Upgrade three machines from the second release to this one, with that release's `flota upgrade`."""
     all_ = [machines.boot(f"s{number}", debian_tree("bookworm")) for number in (1, 2, 3)]
     first, *others = all_
@@ -268,7 +268,7 @@ STORIES = {
     "tutorial": [(tutorial.tutorial, None)],
     "vagrant": [(adding.vagrant, None)],
     "swarm": [(swarm, package)],
-    "upgrade": [(upgrade_from_first, package), (upgrade_from_second, released_package)],
+    "upgrade": [(upgrade_from_0_1_0_initial, package), (upgrade_from_0_1_0, released_package)],
     "lookups": [(lookups.lookups, None)],
     "pip": [(pip, package)],
 }

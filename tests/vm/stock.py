@@ -8,10 +8,11 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from tests.released.versions import PREVIOUS
 from tests.vm import stock_checks as checks
 from tests.vm import stock_shares
 from tests.vm.adding import bare_laptop, expect, install_commands
-from tests.vm.debian import LATEST, ROOT, Transcript, Wrong, need, package, package_index, released_package, run
+from tests.vm.debian import ROOT, Transcript, Wrong, need, package, package_index, released_package, run
 from tests.vm.machines import NODES, Machines, Typing
 from tests.vm.selections import selections
 from tests.vm.stock_checks import StockSwarm, fetch, same, until
@@ -72,7 +73,7 @@ def debian_12(transcript: Transcript) -> None:
 
 def upgrade(transcript: Transcript) -> None:
     """Machines that ran the latest release keep their tasks, and get this release's protections."""
-    with swarm_of_two(transcript, "trixie", partial(released_package, LATEST)) as swarm:
+    with swarm_of_two(transcript, "trixie", partial(released_package, PREVIOUS)) as swarm:
         perform(swarm, [checks.upgrade, checks.confinement, checks.limits, checks.route_changes, checks.node_memory])
 
 

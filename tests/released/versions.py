@@ -1,0 +1,13 @@
+"""The releases. This module imports nothing, because tests/vm runs without flota's environment."""
+
+# The commit of each release. The initial one has no feature level, and also calls itself 0.1.0.
+COMMITS = {
+    "0.1.0-initial": "a050446",
+    "0.1.0": "8374647",
+    "0.2.0": "4063426",
+    "0.3.0": "04227a8",
+    "0.4.0": "b2f4fab",
+    "0.5.0": "80e6eb0",
+}
+# The release that an upgrade to the current code usually starts from.
+PREVIOUS = list(COMMITS)[-1]
