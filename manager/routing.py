@@ -94,9 +94,9 @@ class LeaderRouter:
             self._channel_version = self._identity.version
         return self._channel
 
-    def trouble(self) -> FlotaError | None:
+    def commit_error(self) -> FlotaError | None:
         """Return the reason why Raft cannot commit at the moment, or None if none is known."""
-        return self._raft.trouble if self._raft is not None else None
+        return self._raft.commit_error if self._raft is not None else None
 
     async def run(self) -> None:
         """Close the channels to former leaders, until cancelled."""

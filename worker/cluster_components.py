@@ -239,7 +239,7 @@ class ClusterComponents:
             encryption.implementation,
             self._gauge.pressures,
             self._shutting_down(),
-            self._reverse_proxy.trouble,
+            self._reverse_proxy.problem,
             self._addresses.subnets,
             disks.devices,
             self._network.listeners.closed_routed,

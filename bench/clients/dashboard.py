@@ -65,7 +65,7 @@ def main() -> None:
         text = template.render(
             summary=summarize(services, nodes, []), services=services, nodes=nodes, waiting=[], events=[], charts=[],
             small=overview.needs_compact_layout(nodes),
-            bars=overview.bars, far=False, path="/", csrf="", theme="", trouble="",
+            bars=overview.bars, far=False, path="/", csrf="", theme="", stale_reason="",
             heard=0, missing=[], whole=False, live=True, own=[], may=Rights(), problems=ProblemList([], [], 0),
         )  # fmt: skip
         return time.perf_counter() - begun, text

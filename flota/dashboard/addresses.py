@@ -50,7 +50,7 @@ class Addresses:
     async def refresh(self) -> None:
         """Fetch the listing again if it is stale and any service has a route."""
         cluster = self._cluster
-        if time.monotonic() - self._asked < _FRESH_SECONDS or cluster.trouble:
+        if time.monotonic() - self._asked < _FRESH_SECONDS or cluster.stale_reason:
             return
         if any(service.spec.routes for service in cluster.tables.services.values()):
             self._asked = time.monotonic()

@@ -133,7 +133,7 @@ class Watched:
         self.problems: list[Problem] = []
         self.events: list[SwarmEvent] = []
         # Why the cached state may be stale; empty while it is current.
-        self.trouble = "the cluster has not answered yet"
+        self.stale_reason = "the cluster has not answered yet"
         # Time of the last message from the cluster (seconds since 1970).
         self.heard = 0.0
         self.version = 0
@@ -223,7 +223,7 @@ class Watched:
                     for node in self.tables.nodes.values():
                         if node.id in fresh.nodes:
                             _merge_response_data(node, fresh.nodes[node.id])
-                    self.tables, self.trouble, self._streaming = fresh, "", True
+                    self.tables, self.stale_reason, self._streaming = fresh, "", True
                     self.touch()
                 else:
                     for change in message.batch or [message]:
@@ -249,7 +249,7 @@ class Watched:
 
     async def _lost(self, error: grpc.aio.AioRpcError) -> None:
         """Record why the Watch stream broke. If the cache is still empty, fill it with stale reads."""
-        self.trouble = str(failure_of(error, self.session.host)).removeprefix("Error response from daemon: ")
+        self.stale_reason = str(failure_of(error, self.session.host)).removeprefix("Error response from daemon: ")
         self.touch()
         if not self.known:
             with suppress(grpc.aio.AioRpcError):
@@ -280,9 +280,9 @@ class Watched:
             answer = await call
             old = stale_reason(await call.trailing_metadata())
             if old:
-                self.trouble = old
+                self.stale_reason = old
             elif self._streaming:
-                self.heard, self.trouble = wall_time(), ""
+                self.heard, self.stale_reason = wall_time(), ""
             changed = bool(old)
             for received in answer.nodes:
                 known = self.tables.nodes.get(received.id)

@@ -79,7 +79,7 @@ def server_context(tls: Path, identity: Identity, cluster: Watched) -> ssl.SSLCo
             if not cluster.known:
                 # The route and the nodes are not known yet. Fail, so that the proxy tries the next manager.
                 return ssl.ALERT_DESCRIPTION_HANDSHAKE_FAILURE
-            connection.context = outdated if cluster.trouble else current
+            connection.context = outdated if cluster.stale_reason else current
         return None
 
     context.sni_callback = choose

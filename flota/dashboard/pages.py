@@ -187,7 +187,7 @@ def _frame(request: web.Request) -> dict[str, Any]:
         "may": browser_session_of(request).rights,
         "may_leave": bool(browser_session_of(request).token or not browser_session_of(request).name),
         "theme": theme if theme in THEMES else "",
-        "trouble": cluster.trouble,
+        "stale_reason": cluster.stale_reason,
         "heard": cluster.heard,
         "missing": cluster.missing(),
     }

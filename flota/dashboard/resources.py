@@ -61,7 +61,7 @@ async def resources(request: web.Request) -> web.StreamResponse:
     content = await _content(request) if kind == "configs" else None
 
     async def make() -> Mapping[str, Any]:
-        rows = things(kind, cluster, await uses.of([obj.id for obj in _objects(kind, cluster)]))
+        rows = resource_rows(kind, cluster, await uses.of([obj.id for obj in _objects(kind, cluster)]))
         listing = Listing(
             request.query,
             browser_session_of(request).rights.own_first(rows, lambda row: row.stack),
@@ -130,7 +130,7 @@ def _services_to_rotate(services: Iterable[Service], kind: str) -> defaultdict[s
     return users
 
 
-def things(kind: str, cluster: Watched, uses: UsesById) -> list[Resource]:
+def resource_rows(kind: str, cluster: Watched, uses: UsesById) -> list[Resource]:
     """Return the rows of one kind, sorted by name."""
     if kind == "networks":
         rows = [_row(network, uses)._replace(note=_network_details(network)) for network in _objects(kind, cluster)]

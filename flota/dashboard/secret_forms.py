@@ -12,7 +12,7 @@ from flota.client.errors import ClientError
 from flota.client.retry import retry_on_conflict
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.pages import CLUSTER, session_of
-from flota.dashboard.resources import things
+from flota.dashboard.resources import resource_rows
 from flota.dashboard.uses import Uses
 from flota.specs.ownership import FINGERPRINT, STACK
 from flota.stacks import versions
@@ -82,7 +82,7 @@ async def rotate(request: web.Request) -> web.StreamResponse:
     kind, old, session = request.match_info["kind"], _find(request), session_of(request)
     tables, former = request.app[CLUSTER].tables, old.spec.annotations.name
     uses = await Uses(request, kind).of([old.id])
-    row = next((one for one in things(kind, request.app[CLUSTER], uses) if one.id == old.id), None)
+    row = next((one for one in resource_rows(kind, request.app[CLUSTER], uses) if one.id == old.id), None)
     if row is None or row.fixed_by:
         why = row.fixed_by if row is not None else "a record of the managers"
         raise ClientError(f"{former} cannot be rotated here: it is {why}")

@@ -174,13 +174,13 @@ async def _work(app: web.Application) -> AsyncIterator[None]:
         while True:
             await asyncio.sleep(_FORGET_SECONDS)
             tables = cluster.tables
-            if not cluster.trouble:
+            if not cluster.stale_reason:
                 figures.forget({*tables.tasks, *tables.services, *tables.nodes})
 
     async def count() -> None:
         while True:
             await asyncio.sleep(STEP - wall_time() % STEP)
-            if not cluster.trouble:
+            if not cluster.stale_reason:
                 for service in app[VIEWS].services(cluster.tables):
                     figures.take_replicas(service.id, service.running, bool(service.routes), wall_time())
 
@@ -288,7 +288,7 @@ def _failed(request: web.Request, status: int, title: str, text: str, form: Mapp
 
 def _nothing_known(request: web.Request) -> web.Response:
     """Return an error page. Without the cluster's state, other pages would show a healthy cluster with no services."""
-    response = _failed(request, 503, "The cluster does not answer", capital(request.app[CLUSTER].trouble))
+    response = _failed(request, 503, "The cluster does not answer", capital(request.app[CLUSTER].stale_reason))
     if request.method == "GET":
         response.headers["Refresh"] = f"2; url={own_path(request.rel_url.raw_path_qs)}"
     return response

@@ -82,7 +82,7 @@ class ReverseProxy:
         identity: Path = Path(),
         managers: Callable[[], Sequence[str]] = list,
     ) -> None:
-        """`on_change` is called when the `trouble` attribute changes. `logs` is the location of the access logs.
+        """`on_change` is called when the `problem` attribute changes. `logs` is the location of the access logs.
 
         `identity` and `managers` are for the dashboard's route (dashboard_relay.py).
         """
@@ -119,7 +119,7 @@ class ReverseProxy:
         self._reconciling = False
         self._iteration_ended = asyncio.Condition()
         # A user-facing reason why this node cannot serve requests, set even while there is no route.
-        self.trouble = "" if installed() else MISSING
+        self.problem = "" if installed() else MISSING
         self._logged = ""
         self._has_routes = False
 
@@ -154,7 +154,7 @@ class ReverseProxy:
 
     async def retry(self) -> None:
         """Make another attempt now if the last one has failed, and wait for it."""
-        if self.trouble and self._has_routes:
+        if self.problem and self._has_routes:
             self._wake.set()
             await self.applied()
 
@@ -182,18 +182,18 @@ class ReverseProxy:
         return state.targets
 
     def _serving_process(self) -> int:
-        return self._proxy.pid if self._has_routes and self._proxy.pid and not self.trouble else 0
+        return self._proxy.pid if self._has_routes and self._proxy.pid and not self.problem else 0
 
     async def _reconcile_always(self) -> None:
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(
-                    _CHECK_SECONDS if self._is_open else _INSTALL_CHECK_SECONDS if self.trouble else None
+                    _CHECK_SECONDS if self._is_open else _INSTALL_CHECK_SECONDS if self.problem else None
                 ):
                     await self._wake.wait()
             self._reconciling = True
             self._wake.clear()
-            problem = "" if self._has_complete_set else self.trouble
+            problem = "" if self._has_complete_set else self.problem
             try:
                 await self._reconcile()
             except (HAProxyError, OSError) as error:
@@ -321,8 +321,8 @@ class ReverseProxy:
         self._log_is_clear = not logged
 
     def _report(self, problem: str) -> None:
-        if problem != self.trouble:
-            self.trouble = problem
+        if problem != self.problem:
+            self.problem = problem
             self._on_change()
         # Log the problem only if there is a route. Managers report it when a route is created.
         logged = problem if self._has_routes else ""

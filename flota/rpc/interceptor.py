@@ -51,7 +51,7 @@ class Router(Protocol):
     async def leader_channel(self) -> grpc.aio.Channel | None:
         """Return a channel to the leader, or None if this process leads. Raises Unavailable without a leader."""
 
-    def trouble(self) -> FlotaError | None:
+    def commit_error(self) -> FlotaError | None:
         """Return the error that currently prevents changes, or None if none is known."""
 
 
@@ -160,7 +160,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
                 except LeaderLost as error:
                     undecided = undecided or not (error.never_sent or method.only_reads)
                     if time.monotonic() > limit or not (error.never_sent or repeatable):
-                        return await refuse(grpc.StatusCode.UNAVAILABLE, str(router.trouble() or error), ANSWERED)
+                        return await refuse(grpc.StatusCode.UNAVAILABLE, str(router.commit_error() or error), ANSWERED)
                 except TurnedAway as error:
                     # Retry during a leadership transfer. A stopping manager fails at once, so that the caller tries
                     # another one.

@@ -144,7 +144,7 @@ async def request_certificate(
             continue
         async with join_channel(root_pem, certificate_pem, key_pem, address) as channel:
             # The manager has just answered, so wait for the connection: a busy manager may drop a handshake.
-            return await _issue(NodeCaStub(channel), root_pem, availability, address_ranges, patient=True)
+            return await _issue(NodeCaStub(channel), root_pem, availability, address_ranges, wait_for_ready=True)
     raise failure
 
 
@@ -166,7 +166,7 @@ async def _issue(
     availability: "NodeAvailability.ValueType",
     address_ranges: Sequence[str] = (),
     *,
-    patient: bool = False,
+    wait_for_ready: bool = False,
 ) -> IssuedIdentity:
     request_pem, key_pem = create_request()
     try:
@@ -174,8 +174,8 @@ async def _issue(
             IssueNodeCertificateRequest(
                 csr=request_pem, availability=availability, address_ranges=address_ranges, reads_usage_period=True
             ),
-            timeout=_ISSUE_TIMEOUT if patient else _TIMEOUT,
-            wait_for_ready=patient,
+            timeout=_ISSUE_TIMEOUT if wait_for_ready else _TIMEOUT,
+            wait_for_ready=wait_for_ready,
         )
     except grpc.RpcError as error:
         raise error_from(error) from None

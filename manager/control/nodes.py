@@ -219,7 +219,7 @@ def with_member(node: Node, members: Iterable[MemberStatus]) -> Node:
         status.leader, status.reachability = False, ManagerStatus.REACHABILITY_UNKNOWN
         return copy
     status.raft_id, status.address, status.leader = member.raft_id, member.address, member.leader
-    status.trouble, status.behind = member.trouble, member.behind
+    status.trouble, status.behind = member.disk_problem, member.behind
     status.reachability = (
         ManagerStatus.REACHABILITY_REACHABLE
         if member.reachable or member.leader

@@ -112,7 +112,7 @@ class RaftConfig:
     # MAX_LEASE. With 0, every read is confirmed by a quorum and no clock is trusted.
     lease: float = 0.0
     # A proposal or read fails with NoQuorum after waiting this long, plus an allowance for slow disks.
-    patience: float = deadlines.COMMAND_TIMEOUT
+    request_timeout: float = deadlines.COMMAND_TIMEOUT
     # A proposal or read fails at once if neither a quorum nor the leader has sent anything for this long, plus an
     # allowance for slow processors.
     silence: float = deadlines.QUORUM_CONTACT_TIMEOUT
@@ -139,7 +139,7 @@ class MemberStatus:
     leader: bool
     reachable: bool
     # Why the member cannot participate although it responds (a disk error); empty otherwise.
-    trouble: str = ""
+    disk_problem: str = ""
     # The number of committed entries that the member has not acknowledged. Only the leader knows this for others.
     behind: int = 0
     # The index of the last entry that the member has acknowledged.

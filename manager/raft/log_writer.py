@@ -1,6 +1,6 @@
 """Persists the log and the hard state before a member votes or acknowledges, and retries if the disk fails.
 
-One thread performs all these writes, in order. When a write fails, `trouble` holds the reason, waiting callers get an
+One thread performs all these writes, in order. When a write fails, `problem` holds the reason, waiting callers get an
 error, and the write is retried until it succeeds. Until then, no message that depends on it is sent.
 """
 
@@ -42,14 +42,14 @@ class LogWriter:
     ) -> None:
         """`hard_state` is the state already on disk.
 
-        `changed` is called when the `trouble` attribute changes, and `refused` when a write fails.
+        `changed` is called when the `problem` attribute changes, and `refused` when a write fails.
         """
         self._storage, self._persisted, self._metrics = storage, hard_state, metrics
         self._changed, self._refused = changed, refused
         self.thread = BlockingThread("raft-log")
         # Why the disk cannot be written; empty when it can.
-        self.trouble = ""
-        # Whether a failed write is retried. A failed snapshot is not, so its `trouble` lasts until the next write.
+        self.problem = ""
+        # Whether a failed write is retried. A failed snapshot is not, so its `problem` lasts until the next write.
         self.is_retrying = False
         # The start time of the write that the core is waiting for; None if there is no such write.
         self.busy_since: float | None = None
@@ -107,9 +107,9 @@ class LogWriter:
                 await asyncio.sleep(_PAUSE)
                 continue
             self.busy_since, self.is_retrying = None, False
-            if self.trouble:
+            if self.problem:
                 _log.info("the disk can be written again")
-                self.trouble = ""
+                self.problem = ""
                 self._changed()
             self._record(seconds)
             return seconds
@@ -131,9 +131,9 @@ class LogWriter:
     def report_failure(self, error: OSError) -> None:
         """Report a failed write."""
         self._metrics.sync_failures.inc()
-        if not self.trouble:
+        if not self.problem:
             _log.error("the disk cannot be written: not taking part until it can", reason=str(error))
-        self.trouble = str(error)
+        self.problem = str(error)
         self._changed()
 
 

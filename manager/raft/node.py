@@ -265,7 +265,7 @@ class RaftNode:
     @property
     def is_leader(self) -> bool:
         """Whether this member leads, has applied everything before its term, and can write to its disk."""
-        return self.raft.leads and not self._disk.trouble and not self._stopping and not self.exclusion
+        return self.raft.leads and not self._disk.problem and not self._stopping and not self.exclusion
 
     @property
     def exclusion(self) -> str:
@@ -312,7 +312,7 @@ class RaftNode:
     @property
     def disk_problem(self) -> str:
         """Why this member cannot write to its disk, and so cannot participate; empty if it can."""
-        return self._disk.trouble
+        return self._disk.problem
 
     @property
     def is_on_reserve(self) -> bool:
@@ -320,7 +320,7 @@ class RaftNode:
         return self._storage.is_on_reserve
 
     @property
-    def trouble(self) -> RaftError | None:
+    def commit_error(self) -> RaftError | None:
         """The error that currently prevents commits; None if a commit may succeed soon."""
         return self.quorum.error() if self.quorum.cannot_commit else None
 
@@ -352,7 +352,7 @@ class RaftNode:
 
     def problems(self) -> AsyncIterator[str]:
         """Yield the current `exclusion` or `disk_problem`, and then each change of it, until the node stops."""
-        return self._follow(lambda: self.exclusion or self._disk.trouble)
+        return self._follow(lambda: self.exclusion or self._disk.problem)
 
     async def _follow(self, poll: Callable[[], _T]) -> AsyncIterator[_T]:
         seen: list[_T] = []
@@ -427,7 +427,7 @@ class RaftNode:
         await self._until(lambda: self.raft.leader or None)
         if self._main is not None and self._main.done():
             raise Stopping("this manager has stopped")
-        if self.raft.role is not Role.LEADER or self._disk.trouble:
+        if self.raft.role is not Role.LEADER or self._disk.problem:
             raise NotLeader("" if self.raft.role is Role.LEADER else self.leader_address)
         id, applied = self._proposals.expect()
         try:
@@ -632,7 +632,7 @@ class RaftNode:
 
     def _send_urgent(self) -> None:
         """Send urgent messages during a disk write. A leader with a failed disk sends none, and is replaced."""
-        if self._disk.busy_since is not None and not self._disk.trouble:
+        if self._disk.busy_since is not None and not self._disk.problem:
             self._sender.send(self.raft.urgent())
 
     def _wake_up(self) -> None:
@@ -642,7 +642,7 @@ class RaftNode:
 
     def _is_write_slow(self) -> bool:
         since = self._disk.busy_since
-        return since is not None and not self._disk.trouble and time.monotonic() - since >= self.config.tick
+        return since is not None and not self._disk.problem and time.monotonic() - since >= self.config.tick
 
     def _fail_stalled_proposals(self) -> None:
         """Fail proposals that have waited too long, or that cannot be committed."""

@@ -1,7 +1,7 @@
 """Tracks which members are reachable, how slow they are, and whether there is a quorum.
 
 Theory of operation. Members exchange messages several times a second (heartbeats, or the transport's keepalives). While
-a quorum or the leader has sent something within the last `silence` seconds, callers wait up to `patience` for an
+a quorum or the leader has sent something within the last `silence` seconds, callers wait `request_timeout` for an
 election or a slow disk. Otherwise nothing can be committed, and callers at once get an error that names the missing
 members. Both times grow with the delays that the members report (timings.py). A slow member counts only if it leads or
 a quorum needs it.
@@ -59,7 +59,7 @@ class QuorumWatch:
     @property
     def timeout(self) -> float:
         """The seconds for which a proposal or read waits while a quorum is reachable."""
-        return deadlines.allowing_for(self._config.patience, self.write_time)
+        return deadlines.allowing_for(self._config.request_timeout, self.write_time)
 
     def measure(self) -> None:
         """Update `write_time` and `lag` from the members' reports."""
@@ -139,7 +139,7 @@ class QuorumWatch:
             voter=membership.may_vote(raft.conf, id),
             leader=id == raft.leader,
             reachable=self.takes_part(id),
-            trouble=self._problem_of(id),
+            disk_problem=self._problem_of(id),
             behind=max(0, raft.log.committed - match),
             match=match,
             write_time=self._report_of(id).write_ms / 1000,
@@ -167,7 +167,7 @@ class QuorumWatch:
         return any(self._last_contact(raft_id) >= since for raft_id in matching)
 
     def _problem_of(self, raft_id: int) -> str:
-        return self._disk.trouble if raft_id == self._raft.id else self._transport.problem_of(raft_id)
+        return self._disk.problem if raft_id == self._raft.id else self._transport.problem_of(raft_id)
 
     def _last_contact(self, raft_id: int) -> float:
         if raft_id == self._raft.id:
@@ -191,7 +191,7 @@ class QuorumWatch:
             self.valid_until = max(self._last_quorum_contact(), led) + self.silence
         if now >= self.valid_until or self.conflict:
             return True
-        return bool(self._disk.trouble) and (raft.role is Role.LEADER or not self.leader_address)
+        return bool(self._disk.problem) and (raft.role is Role.LEADER or not self.leader_address)
 
     def next_check_in(self, began: float) -> float:
         """Return the seconds until a caller that waits since `began` checks again. Raises NoQuorum if it must stop."""
@@ -204,8 +204,8 @@ class QuorumWatch:
         """Return an error that explains why nothing can be committed."""
         if exclusion := self.removal or self.conflict:
             return RaftError(exclusion)
-        if self._disk.trouble:
-            return NoQuorum(f"this manager cannot write to its disk: {self._disk.trouble}")
+        if self._disk.problem:
+            return NoQuorum(f"this manager cannot write to its disk: {self._disk.problem}")
         # Add a margin, so that rounding cannot count a member as reachable that has just timed out.
         since = time.monotonic() - self.silence + 0.001
         members = self.members
@@ -233,6 +233,6 @@ class QuorumWatch:
         return error
 
     def _describe(self, status: MemberStatus) -> str:
-        problem = f", its disk refuses: {status.trouble}" if status.trouble else ""
+        problem = f", its disk refuses: {status.disk_problem}" if status.disk_problem else ""
         problem += ", its history differs" if status.diverged else ""
         return f"{self.name_of(status.node_id)} ({status.address}{problem})"

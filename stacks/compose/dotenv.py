@@ -79,9 +79,9 @@ class _Reader:
         self._at = 0
         self._values: dict[str, str | None] = {}
         # This file's variables that have a value. Only these can be referenced.
-        self._said: dict[str, str] = {}
+        self._assigned: dict[str, str] = {}
         defined = {name: value for name, value in before.items() if value is not None}
-        self._known = ChainMap(dict(environment), self._said, defined)
+        self._known = ChainMap(dict(environment), self._assigned, defined)
         self._variables = Variables(self._known, is_confidential=isinstance(text, Confidential))
         self._unset = unset
 
@@ -156,7 +156,7 @@ class _Reader:
     def _put(self, key: str, value: str | None) -> None:
         self._values[key] = None
         if value is not None:
-            self._values[key] = self._said[key] = derived(value, self._text)
+            self._values[key] = self._assigned[key] = derived(value, self._text)
 
     def _quoted(self, quote: str, line: int) -> str:
         """A quoted value; after it only a comment may follow."""

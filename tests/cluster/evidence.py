@@ -37,11 +37,11 @@ def gathered(directory: Path | None) -> Iterator[tuple[str, str]]:
     for lab in _labs():
         yield f"lab {lab.name}", "\n".join(_states(lab))
         for log in _logs_of(lab):
-            if said := _said(log):
-                yield f"lab {lab.name}: {log.parent.name} said", said
+            if excerpt := _excerpt(log):
+                yield f"lab {lab.name}: {log.parent.name} said", excerpt
     for log in sorted({*directory.glob("**/log"), *directory.glob("**/*.log")}) if directory else ():
-        if log.is_file() and "raft" not in log.parts and (said := _said(log)):
-            yield f"{log.relative_to(directory) if directory else log} says", said
+        if log.is_file() and "raft" not in log.parts and (excerpt := _excerpt(log)):
+            yield f"{log.relative_to(directory) if directory else log} says", excerpt
     yield (
         "the machine",
         f"{datetime.now(UTC):%H:%M:%S} UTC, load {' '.join(f'{load:.1f}' for load in os.getloadavg())}\n{_busiest()}",
@@ -56,7 +56,7 @@ def _logs_of(lab: Lab) -> list[Path]:
     return [log for node in lab.nodes.values() if (log := node.disk / "log").exists()]
 
 
-def _said(log: Path) -> str:
+def _excerpt(log: Path) -> str:
     try:
         with log.open("rb") as file:
             file.seek(_began.get(log, 0))

@@ -127,8 +127,8 @@ class Storm:
     def _describe_services(self, what):
         """Save evidence for debugging a finding, because the services are gone after the storm."""
         script = "flota status; flota service ls; flota service ps --no-trunc $(flota service ls -q)"
-        said = self.lab.nodes[self.manager()].exec(["sh", "-c", script], check=False)
-        self.record.files[f"timeout-{self.record.clock(now())}"] = f"{what}\n{said.stdout}{said.stderr}"
+        diagnosis = self.lab.nodes[self.manager()].exec(["sh", "-c", script], check=False)
+        self.record.files[f"timeout-{self.record.clock(now())}"] = f"{what}\n{diagnosis.stdout}{diagnosis.stderr}"
 
     def wait_until_back(self, nodes):
         def is_back(name):

@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.vm.debian import CACHE, ROOT, Transcript, Wrong, need, run
 
 APPLETS = ("cat", "echo", "grep", "head", "kill", "ln", "mkdir", "mount", "poweroff", "sed", "sh", "sleep")
-FIRST = """#!/bin/sh
+INIT = """#!/bin/sh
 export PATH=/bin:/sbin
 mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t securityfs sec /sys/kernel/security
 mount -t devtmpfs dev /dev; mkdir -p /dev/pts /dev/shm; mount -t devpts pts /dev/pts; mount -t tmpfs run /run
@@ -51,11 +51,11 @@ def apparmor(transcript: Transcript) -> None:
             "-kernel", str(_kernel()), "-initrd", str(initial), "-append", line,
         ]  # fmt: skip
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=LIMIT)
-    told = re.findall(r"STORY (.*?)\r?$", done.stdout, re.MULTILINE)
-    for words in told:
+    reported = re.findall(r"STORY (.*?)\r?$", done.stdout, re.MULTILINE)
+    for words in reported:
         transcript.say(f"  {words}")
     wanted = ["loaded", *(f"{'may' if may else 'may not'}: {what}" for what, may in TRIED)]
-    if missing := [words for words in wanted if words not in told]:
+    if missing := [words for words in wanted if words not in reported]:
         raise Wrong(f"not so: {'; '.join(missing)}\n{done.stdout[-2000:]}")
 
 
@@ -91,7 +91,7 @@ def _make(root: Path, target: Path) -> None:
             shutil.copy(library, root / library[1:])
     own = [str(ROOT / ".venv/bin/python"), "-c", "from flota.worker.runtime.apparmor import profile; print(profile())"]
     (root / "profile").write_text(run(*own))
-    (root / "init").write_text(FIRST)
+    (root / "init").write_text(INIT)
     (root / "init").chmod(0o755)
     run("sh", "-c", f"cd '{root}/bundle' && crun spec")
     tried = "".join(

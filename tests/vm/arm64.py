@@ -186,27 +186,27 @@ def inside(here: MixedArchitectures) -> None:
     here.typed.say("\n# In the task on arm1: secrets, DNS, the virtual address, IPv6, large packets and seccomp.")
     task = here.quietly("flota service ps -q --filter node=arm1 --filter desired-state=running web").strip()
 
-    def there(line: str) -> str:
+    def in_task(line: str) -> str:
         return here.ann(f"flota exec {task} sh -c '{line}'")
 
-    expect(there("uname -m; cat /run/secrets/*"), "aarch64", "12345678")
-    addresses = set(re.findall(r"^Address: (\S+)$", there("nslookup -type=a tasks.web."), re.MULTILINE))
+    expect(in_task("uname -m; cat /run/secrets/*"), "aarch64", "12345678")
+    addresses = set(re.findall(r"^Address: (\S+)$", in_task("nslookup -type=a tasks.web."), re.MULTILINE))
     if len(addresses) != len(EVERYWHERE):
         raise Wrong("tasks.web was to have an address for each task")
-    if lines(there("for n in $(seq 30); do wget -qO- web; done | busybox sort -u")) != EVERYWHERE:
+    if lines(in_task("for n in $(seq 30); do wget -qO- web; done | busybox sort -u")) != EVERYWHERE:
         raise Wrong("the virtual address was to lead to every task")
-    addresses6 = re.findall(r"^Address: (\S+)$", there("nslookup -type=aaaa tasks.web."), re.MULTILINE)
-    if lines(there(f"for one in {' '.join(addresses6)}; do wget -qO- http://[$one]/; done")) != EVERYWHERE:
+    addresses6 = re.findall(r"^Address: (\S+)$", in_task("nslookup -type=aaaa tasks.web."), re.MULTILINE)
+    if lines(in_task(f"for one in {' '.join(addresses6)}; do wget -qO- http://[$one]/; done")) != EVERYWHERE:
         raise Wrong("each task was to answer over IPv6")
     sizes = {str((here.where / architecture / "bin/busybox").stat().st_size) for architecture in PROCESSORS}
     if (
-        lines(there(f"for one in {' '.join(sorted(addresses))}; do wget -qO- $one/busybox | busybox wc -c; done"))
+        lines(in_task(f"for one in {' '.join(sorted(addresses))}; do wget -qO- $one/busybox | busybox wc -c; done"))
         != sizes
     ):
         raise Wrong("each task was to send its whole program")
     # The kernel lets any user create a user namespace, so a refusal in the task must come from the seccomp filter.
     here.ann(f"ssh root@{ARM} setpriv --reuid=65534 unshare --user true")
-    expect(there("grep Seccomp: /proc/self/status; ! unshare -U true"), "Seccomp:\t2", "Operation not permitted")
+    expect(in_task("grep Seccomp: /proc/self/status; ! unshare -U true"), "Seccomp:\t2", "Operation not permitted")
 
 
 def tools(here: MixedArchitectures) -> None:

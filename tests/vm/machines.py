@@ -257,9 +257,9 @@ class Client:
             try:
                 yield
             finally:
-                said = process.communicate(timeout=30 * slowness)[0]
-                transcript.say("  requests meanwhile: " + said.strip().replace("\n", "\n  "))
-        if " 0 failures" not in said or said.startswith("0 "):
+                summary = process.communicate(timeout=30 * slowness)[0]
+                transcript.say("  requests meanwhile: " + summary.strip().replace("\n", "\n  "))
+        if " 0 failures" not in summary or summary.startswith("0 "):
             raise Wrong("requests failed")
 
 

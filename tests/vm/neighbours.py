@@ -86,8 +86,8 @@ def furnish(typed: Typing, machines: Machines, machine: Machine) -> None:
 def obey_the_doctor(typed: Typing, machine: Machine, *expected: str) -> None:
     """Run the commands that `flota doctor` advises for firewalls. Raises Wrong if the advice is not as `expected`."""
     typed.say("\n# What is in the way, and what to do.")
-    told = typed(machine, "flota doctor | grep -A1 firewall").splitlines()
-    remedies = [line.partition("→ ")[2] for line in told if "→ " in line]
+    findings = typed(machine, "flota doctor | grep -A1 firewall").splitlines()
+    remedies = [line.partition("→ ")[2] for line in findings if "→ " in line]
     for needed in expected:
         if not any(remedy.startswith(needed) for remedy in remedies):
             raise Wrong(f"flota doctor does not say: {needed}")

@@ -127,7 +127,7 @@ class _Push:
     ) -> None:
         self._images = images
         self._threads = threads
-        self._there = destination
+        self._destination = destination
         self._place = place
         self._transfer = Transfer("Pushing", report)
         self._gone = threading.Event()
@@ -154,28 +154,30 @@ class _Push:
 
     async def configuration(self, image: SavedImage) -> None:
         """Upload the configuration if the registry lacks it."""
-        if not await self._there.has(image.id):
+        if not await self._destination.has(image.id):
             blob = _blob(image.id, len(image.configuration), image.configuration)
-            await self._there.send(blob, lambda size, words: None)
+            await self._destination.send(blob, lambda size, words: None)
 
     async def _layer(self, layer: LayerRecord, known: Sequence[_Stored], sources: Collection[str]) -> _Stored:
         say = partial(self._transfer.say, layer.diff_id)
         for one in known:
-            if await self._there.has(one.digest):
+            if await self._destination.has(one.digest):
                 say("Layer already exists")
                 return one
             for path in one.paths & set(sources):
-                if await self._there.mount(one.digest, path):
+                if await self._destination.mount(one.digest, path):
                     say(f"Mounted from {path}")
                     return one
         say("Preparing")
         made = await self._packed(layer)
         file = self._place / layer.directory
-        if await self._there.has(made.digest):
+        if await self._destination.has(made.digest):
             say("Layer already exists")
         else:
             self._transfer.sizes[layer.diff_id] = made.size
-            await self._there.send(_blob(made.digest, made.size, file), partial(self._transfer.note, layer.diff_id))
+            await self._destination.send(
+                _blob(made.digest, made.size, file), partial(self._transfer.note, layer.diff_id)
+            )
             say("Pushed")
         await asyncio.to_thread(file.unlink)
         return made

@@ -382,8 +382,8 @@ def _with_pipes(command: Sequence[str], stdin: bool, quiet: bool) -> Command:
         if one is not None:
             one.close()
     process.stdin = process.stdout = process.stderr = None
-    given, said, complained = ends
-    outputs = {end: kind for end, kind in ((said, STDOUT), (complained, STDERR)) if end is not None}
+    given, output_end, error_end = ends
+    outputs = {end: kind for end, kind in ((output_end, STDOUT), (error_end, STDERR)) if end is not None}
     for descriptor in ends:
         if descriptor is not None:
             os.set_blocking(descriptor, False)

@@ -59,9 +59,9 @@ def _of(name: str, status: os.stat_result, above: int, below: int | None, path: 
 
 
 def _inside(name: str, above: int, below: int | None, path: str) -> Iterator[Change]:
-    with _opened(name, above) as here, _opened(name, below) as there:
-        if here is not None:
-            yield from _within(here, there, path)
+    with _opened(name, above) as upper, _opened(name, below) as lower:
+        if upper is not None:
+            yield from _within(upper, lower, path)
 
 
 def _status(name: str, directory: int | None) -> os.stat_result | None:

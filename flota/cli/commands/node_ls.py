@@ -53,7 +53,7 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
     from flota.specs.docker_api.responses import role
     from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 
-    answer, here, there = await session.gather(
+    answer, info, inspected = await session.gather(
         session.control.ListNodes(ListNodesRequest()),
         session.info(),
         session.control.GetCluster(GetClusterRequest()),
@@ -68,11 +68,11 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
         and wanted.equals("role", role(node.role))
     ]
     nodes.sort(key=lambda node: natural(node.description.hostname))
-    rows = [_row(node, here.node_id, there.cluster) for node in nodes]
+    rows = [_row(node, info.node_id, inspected.cluster) for node in nodes]
     if form in (None, "", "table") and not quiet:
         for row in rows:
             row["ID"] = f"{row['ID']} {'*' if row['Self'] else ' '}"
-    optional = {_FLOATING: bool(there.cluster.floating_addresses), _REBOOT: any(row["Reboot"] for row in rows)}
+    optional = {_FLOATING: bool(inspected.cluster.floating_addresses), _REBOOT: any(row["Reboot"] for row in rows)}
     shown = [column for column, is_used in optional.items() if is_used and form in (None, "", "table")]
     hidden = {column.field: column.header for column in optional if column not in shown}
     print_rows((*_COLUMNS, *shown), rows, form, quiet, _MORE | hidden)
@@ -82,7 +82,7 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
 
         for conflict in conflicts(nodes, wall_time()):
             session.warn(f"{conflict.text}; {conflict.fix}")
-        for finding in cut_off(nodes, there.cluster.spec.node_tunnels):
+        for finding in cut_off(nodes, inspected.cluster.spec.node_tunnels):
             session.warn(f"{finding.what}; {finding.advice}")
 
 

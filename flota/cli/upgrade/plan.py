@@ -39,7 +39,7 @@ class Snapshot:
     # Autolock: managers need the unlock key after each start.
     autolock: bool = False
     # The error, if the snapshot is empty because no manager responded.
-    trouble: str = ""
+    error: str = ""
 
 
 class Do(Enum):
@@ -154,7 +154,7 @@ class UpgradePlan:
     def step(self, snapshot: Snapshot, now: float) -> Step:
         """Decide the next step."""
         nodes = {node.id: node for node in snapshot.nodes}
-        if not snapshot.trouble:
+        if not snapshot.error:
             self._choose(nodes, now)
             if not self.current:
                 return Step(Do.DONE)
@@ -165,16 +165,14 @@ class UpgradePlan:
             self.begun(now)
         if self._begun and (failure := self._failure(release)):
             return Step(Do.STOP, node, failure)
-        why = snapshot.trouble or (
-            self._missing(node, release, snapshot) if self._begun else self._obstacle(node, nodes)
-        )
+        why = snapshot.error or (self._missing(node, release, snapshot) if self._begun else self._obstacle(node, nodes))
         if why:
             self._healthy_since = None
         elif self._begun:
             return self._settle(node, now)
         if now - self._since > self._limit:
             return Step(Do.STOP, node, f"{why or self._refusal} (for {now - self._since:.0f} s)")
-        if snapshot.trouble and self._takes_quorum(node):
+        if snapshot.error and self._takes_quorum(node):
             # Replace the managers' error, which would advise forcing a new cluster.
             unlock = f"; {_UNLOCK}" if self._before.autolock else ""
             why = f"it is one of two managers, so the swarm has no quorum until it is back{unlock}"

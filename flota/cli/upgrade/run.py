@@ -81,12 +81,12 @@ class RealSwarm:
                         releases[node_id] = release
                 return await self._snapshot(releases)
         except TimeoutError:
-            return Snapshot(trouble=f"the managers have not answered for {_POLL_TIMEOUT:.0f} s")
+            return Snapshot(error=f"the managers have not answered for {_POLL_TIMEOUT:.0f} s")
         except grpc.aio.AioRpcError as error:
             is_away = error.code() == grpc.StatusCode.UNAVAILABLE and not self._session.remote
             if is_away and unreachable(self._session.host, error.details() or "") is not None:
-                return Snapshot(trouble="the daemon of this machine has not started again yet")
-            return Snapshot(trouble=str(failure_of(error, self._session.host)))
+                return Snapshot(error="the daemon of this machine has not started again yet")
+            return Snapshot(error=str(failure_of(error, self._session.host)))
 
     async def _snapshot(self, releases: Mapping[str, NodeRelease]) -> Snapshot:
         control = self._session.control

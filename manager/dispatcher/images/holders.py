@@ -34,7 +34,7 @@ class ImageHolders:
         self._rng = rng
         self._address = address
         self._processor = processor
-        self._told: dict[str, HeldImages] = {}
+        self._reports: dict[str, HeldImages] = {}
         # `_by_id` maps an image id to the nodes that have the image. `_by_name` maps name or digest → image id → nodes.
         self._by_id: dict[str, set[str]] = {}
         self._by_name: dict[str, dict[str, set[str]]] = {}
@@ -66,7 +66,7 @@ class ImageHolders:
         """Replace the node's list of images."""
         del held.images[MAX_IMAGES:]
         self._forget(node_id)
-        self._told[node_id] = held
+        self._reports[node_id] = held
         self.changes += 1
         for image in held.images:
             self._images[image.id] = image
@@ -157,7 +157,7 @@ class ImageHolders:
     def is_lost(self, image_id: str, node_ids: Iterable[str]) -> bool:
         """Whether none of these nodes has the image. False until each of them has reported all its images."""
         for node_id in node_ids:
-            reported = self._told.get(node_id)
+            reported = self._reports.get(node_id)
             if reported is None or not reported.port or len(reported.images) >= MAX_IMAGES:
                 return False
             if node_id in self._by_id.get(image_id, ()):
@@ -212,11 +212,11 @@ class ImageHolders:
 
     def has_reported(self, node_id: str) -> bool:
         """Whether the node has reported its images to this leader."""
-        return node_id in self._told
+        return node_id in self._reports
 
     def serves(self, node_id: str) -> bool:
         """Whether the node may be able to serve images to other nodes."""
-        return node_id not in self._told or bool(self._told[node_id].port)
+        return node_id not in self._reports or bool(self._reports[node_id].port)
 
     def _holders(self, nodes: Iterable[str]) -> list[Holder]:
         # Sort first, so that the shuffle is deterministic for a given seed.
@@ -227,7 +227,7 @@ class ImageHolders:
     def _reachable(self, nodes: Iterable[str]) -> Iterator[Holder]:
         seen = set()
         for node_id in nodes:
-            reported, host = self._told.get(node_id), self._address(node_id)
+            reported, host = self._reports.get(node_id), self._address(node_id)
             if reported is not None and reported.port and host and node_id not in seen:
                 seen.add(node_id)
                 yield Holder(
@@ -239,7 +239,7 @@ class ImageHolders:
         yield from ((self._by_pulled_name, name) for name in image.pulled_tags)
 
     def _forget(self, node_id: str) -> None:
-        before = self._told.pop(node_id, None)
+        before = self._reports.pop(node_id, None)
         for image in before.images if before is not None else ():
             for index, name in self._names(image):
                 if named := index.get(name):

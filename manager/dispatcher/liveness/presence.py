@@ -142,7 +142,7 @@ class Presence:
         # Nodes that became unreachable together with most others, and the state of the periodic checks on them.
         self._doubted: dict[str, _Node] = {}
         self._doubted_returned, self._checked_doubted_at = False, -math.inf
-        self._counted, self._most_are_unreachable = -math.inf, False
+        self._counted, self._was_majority_unreachable = -math.inf, False
 
     @property
     def period(self) -> float:
@@ -424,7 +424,7 @@ class Presence:
         seen_to_fail = is_new and node_id in self._unreachable()
         if is_new:
             replace_after = node.expected + (UNKNOWN_GRACE * self.asked_period if seen_to_fail else LEADER_FOUND_WITHIN)
-        if not node.restarts and not seen_to_fail and self._are_most_unreachable(now):
+        if not node.restarts and not seen_to_fail and self._is_majority_unreachable(now):
             if node.turn is None:
                 node.turn = self._suspicion.next_turn(now, len(self._nodes))
             self._doubted[node_id] = node
@@ -439,7 +439,7 @@ class Presence:
         node.loss, node.deadline = Loss(max(node.heard, node.quiet, node.expected), replace_after, counts), now
         self._down(node_id, node, reason)
 
-    def _are_most_unreachable(self, now: float) -> bool:
+    def _is_majority_unreachable(self, now: float) -> bool:
         """Whether most nodes are unreachable.
 
         Overdue nodes count too, so that the first node to time out is treated like the last.
@@ -455,8 +455,8 @@ class Presence:
                     unreachable += 1
                 else:
                     answering += 1
-            self._counted, self._most_are_unreachable = now, is_most(unreachable, answering)
-        return self._most_are_unreachable
+            self._counted, self._was_majority_unreachable = now, is_most(unreachable, answering)
+        return self._was_majority_unreachable
 
     def _expect_doubted(self, now: float) -> None:
         """Handle a worker that reconnected without a restart. Nodes that became unreachable with it may follow shortly.

@@ -90,8 +90,8 @@ def unavailable_managers(view: View) -> Findings:
         if member.diverged:
             text = f"manager {name} has another state than the other managers"
             yield DIVERGED.problem(node, text, f"flota node demote {name}; promote it again once it is a worker")
-        elif member.trouble:
-            text = f"manager {name} takes no part, its disk refuses: {member.trouble}{risk}"
+        elif member.disk_problem:
+            text = f"manager {name} takes no part, its disk refuses: {member.disk_problem}{risk}"
             yield UNREACHABLE.problem(node, text, f"on {name}: flota doctor; free or replace that disk")
         elif not (member.reachable or member.leader):
             fix = f"flota doctor; start flota on {name}, and open 2377/tcp between the managers"

@@ -165,7 +165,7 @@ class Node:
             return {}
         async with self.runtime.roots.image_of(f"look-{secrets.token_hex(4)}", layers) as root:
             found = {f"/{path.relative_to(root)}": _described(path) for path in _walk(root)}
-        changed = {name: said for name, said in found.items() if self._base.get(name) != said}
+        changed = {name: description for name, description in found.items() if self._base.get(name) != description}
         is_on_base = "/bin/busybox" in found
         return changed | {name: "deleted" for name in self._base.keys() - found.keys() if is_on_base}
 

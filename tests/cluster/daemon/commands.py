@@ -36,5 +36,5 @@ async def flota(daemon: Daemon, *argv: str) -> Ran:
     """Run the CLI against the daemon's local socket."""
     done = await asyncio.to_thread(forking.flota, "-H", f"unix://{daemon.run}/flota.sock", *argv)
     # These daemons share the machine's hostname, and `node ls` warns of that.
-    said = [line for line in done.stderr.splitlines(keepends=True) if not line.startswith("Warning: the hostname ")]
-    return Ran(done.returncode, done.stdout, "".join(said))
+    errors = [line for line in done.stderr.splitlines(keepends=True) if not line.startswith("Warning: the hostname ")]
+    return Ran(done.returncode, done.stdout, "".join(errors))

@@ -125,9 +125,9 @@ def new_page(browser: Browser, base: str, *, theme: Theme = "light", width: int 
     errors: list[str] = []
     page.errors = errors  # type: ignore[attr-defined]
 
-    def note(said: ConsoleMessage) -> None:
-        if said.type in ("error", "warning"):
-            errors.append(f"{said.text} ({said.location['url']})")
+    def note(message: ConsoleMessage) -> None:
+        if message.type in ("error", "warning"):
+            errors.append(f"{message.text} ({message.location['url']})")
 
     page.on("console", note)
     page.on("pageerror", lambda error: errors.append(str(error)))

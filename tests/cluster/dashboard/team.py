@@ -81,9 +81,9 @@ def resolving(lab: Lab, node: str = "w1") -> list[str]:
 
 def invite(lab: Lab, name: str, *rights: str) -> str:
     """Invite a user and return the link."""
-    said = lab.nodes["m1"].exec(["flota", "user", "invite", name, *rights]).stderr
-    link = re.search(r"https://\S+", said)
-    assert link is not None, said
+    printed = lab.nodes["m1"].exec(["flota", "user", "invite", name, *rights]).stderr
+    link = re.search(r"https://\S+", printed)
+    assert link is not None, printed
     return link[0]
 
 
@@ -146,9 +146,9 @@ runpy.run_module("flota.cli", run_name="__main__")"""
     command = [sys.executable, "-c", script, "context", "add", "prod", "--sso", f"https://{HOST}"]
     with subprocess.Popen(command, env=laptop(folder), stderr=subprocess.PIPE, text=True) as process:
         try:
-            said = "".join(process.stderr.readline() for _ in range(3))
-            found = re.search(r"(https://\S+)\n.* the code (\S+)\.", said)
-            assert found is not None, said
+            printed = "".join(process.stderr.readline() for _ in range(3))
+            found = re.search(r"(https://\S+)\n.* the code (\S+)\.", printed)
+            assert found is not None, printed
             yield process, found[1], found[2]
         finally:
             process.kill()

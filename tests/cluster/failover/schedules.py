@@ -32,8 +32,8 @@ def dead_leader_is_reported_once_and_no_run_is_duplicated(swarm, folder):
         assert {run.state for run in runs} == {JobRun.STATE_SUCCEEDED}
         scheduled_times = [run.planned_at.seconds for run in runs]
         assert scheduled_times == list(range(scheduled_times[0], scheduled_times[-1] + 1, 10))
-        said = m2.flota("service", "logs", "--raw", "tick").split()
-        assert len(runs) <= len(said) == len(set(said))
+        logged = m2.flota("service", "logs", "--raw", "tick").split()
+        assert len(runs) <= len(logged) == len(set(logged))
         for command in (("notify", "ls"), ("audit",), ("secret", "inspect", "notify-hook")):
             assert "t0ken" not in m2.flota(*command)
         assert not any("t0ken" in (node.disk / "log").read_text() for node in lab.nodes.values())

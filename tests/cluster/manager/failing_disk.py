@@ -107,7 +107,7 @@ class FailingSyncs:
         self._tell(pid, "disable name=posix/io/sync/*")
 
     def _tell(self, pid: int, command: str) -> None:
-        with open(f"{self._control}-{pid}.in", "w") as there:
-            there.write(f"{command}\n")
+        with open(f"{self._control}-{pid}.in", "w") as pipe:
+            pipe.write(f"{command}\n")
         with open(f"{self._control}-{pid}.out") as back:
             assert back.readline().strip() == "0", command

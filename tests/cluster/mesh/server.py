@@ -40,9 +40,9 @@ async def main(port: int) -> None:
             task.add_done_callback(work.discard)
 
     loop.add_reader(listener, accept)
-    told = asyncio.Event()
-    loop.add_signal_handler(signal.SIGTERM, told.set)
-    await told.wait()
+    terminated = asyncio.Event()
+    loop.add_signal_handler(signal.SIGTERM, terminated.set)
+    await terminated.wait()
     loop.remove_reader(listener)
     accept()
     listener.close()

@@ -52,15 +52,15 @@ class Running:
         )  # fmt: skip
         assert process.stdin is not None
         assert process.stdout is not None
-        told, says = process.stdin, process.stdout
+        requests, replies = process.stdin, process.stdout
 
         def say(line: str) -> str:
-            told.write(f"{line}\n")
-            told.flush()
-            return says.readline().strip()
+            requests.write(f"{line}\n")
+            requests.flush()
+            return replies.readline().strip()
 
         try:
-            assert says.readline()
+            assert replies.readline()
             yield say
         finally:
             process.kill()

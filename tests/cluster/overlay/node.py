@@ -97,8 +97,8 @@ async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
         case "enforces_policy":
             return {"enforces": network.enforces_policy}
         case "keys":
-            told = [key.SerializeToString().hex() for key in network.encryption.public_keys]
-            return {"keys": told, "sending": network.encryption.sending}
+            encoded = [key.SerializeToString().hex() for key in network.encryption.public_keys]
+            return {"keys": encoded, "sending": network.encryption.sending}
         case "reach":
             return {"reach": network.wan.reach(request["managers"]).SerializeToString().hex()}
         case "known":

@@ -35,7 +35,7 @@ def connect(machines: Machines, *, are_open: bool) -> list[AssignmentChange]:
     relay.crash()
     relay.start(linger=60)
     relay.call("adopt", tasks=[])
-    told = [
+    wan_nodes = [
         WanNode(
             id=node.node_id,
             vtep=node.address,
@@ -48,7 +48,7 @@ def connect(machines: Machines, *, are_open: bool) -> list[AssignmentChange]:
         )
         for node in machines.nodes
     ]
-    nodes = [AssignmentChange(wan_node=one) for one in told]
+    nodes = [AssignmentChange(wan_node=one) for one in wan_nodes]
     peers = [peer(one, node, place) for one, node in ((A, here), (B, there)) for place in (PLAIN, SECRET)]
     relay.apply(*nodes, complete=True)
     for node, one in ((here, A), (there, B)):

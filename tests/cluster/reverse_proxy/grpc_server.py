@@ -20,9 +20,9 @@ async def main(port: int) -> None:
     server = grpc.aio.server(handlers=[Anything()])
     server.add_insecure_port(f"0.0.0.0:{port}")
     await server.start()
-    told = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, told.set)
-    await told.wait()
+    terminated = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminated.set)
+    await terminated.wait()
     await server.stop(grace=10)
 
 

@@ -113,8 +113,8 @@ def state_of(services: Iterable[Service], file: bytes = b"", trusted: Iterable[s
     catalog, changes = Catalog.of([cluster], services, [config]), []
     for one in services:
         keys = {"network_id": "ingress", "service_id": one.id}
-        told = NetworkService(**keys, service_name=one.id, routes=resolve(one, catalog), trusted_proxies=trusted)
-        changes.append(AssignmentChange(service=told))
+        assigned = NetworkService(**keys, service_name=one.id, routes=resolve(one, catalog), trusted_proxies=trusted)
+        changes.append(AssignmentChange(service=assigned))
         for number in range(1, tasks + 1):
             peer = NetworkPeer(**keys, task_id=f"{one.id}.{number}", addresses=[f"127.0.0.{number}/8"], ready=True)
             changes.append(AssignmentChange(peer=peer))
@@ -160,9 +160,9 @@ class Visitor:
         kept = None if over else self._connections.pop(key, None)
         connection = kept or http.client.HTTPConnection("127.0.0.1")
         connection.sock = connection.sock or over or self.connect(key[0], source, tls=tls)
-        said = {"host": host} | {name.replace("_", "-"): value for name, value in headers.items()}
+        all_headers = {"host": host} | {name.replace("_", "-"): value for name, value in headers.items()}
         try:
-            connection.request(method, f"/{path}", headers=said)
+            connection.request(method, f"/{path}", headers=all_headers)
             response = connection.getresponse()
         except (ConnectionError, ssl.SSLError):
             connection.close()

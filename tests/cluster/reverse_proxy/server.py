@@ -24,8 +24,8 @@ async def main(port: int) -> None:
                 if "upgrade" in headers:
                     # After the upgrade, the connection carries raw bytes, like a WebSocket.
                     writer.write(b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n")
-                    while said := await reader.read(100):
-                        writer.write(said)
+                    while chunk := await reader.read(100):
+                        writer.write(chunk)
                     return
                 await reader.readexactly(int(headers.get("content-length", "0")))
                 method, path, _ = first.split()

@@ -31,9 +31,9 @@ async def main(port: int) -> None:
     runner = web.AppRunner(application)
     await runner.setup()
     await web.TCPSite(runner, "0.0.0.0", port).start()
-    told = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, told.set)
-    await told.wait()
+    terminated = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminated.set)
+    await terminated.wait()
     await asyncio.gather(*(websocket.close(code=WSCloseCode.GOING_AWAY) for websocket in opened))
     await runner.cleanup()
 

@@ -15,7 +15,7 @@ from flota.worker.images.config import ImageConfig
 from flota.worker.runtime import machine
 from flota.worker.runtime.container import BadContainer, ContainerError, NotStarted, PlacedFile
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import RuntimeHost, eventually, running, said
+from tests.cluster.runtime.world import RuntimeHost, eventually, output_of, running
 
 MEMORY = "/sys/fs/cgroup/memory"
 
@@ -38,11 +38,11 @@ def descriptors(process: Path) -> set[str]:
 async def test_hostname_hosts_and_resolv_conf(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("hostname; cat /etc/hostname /etc/hosts /etc/resolv.conf")
     hosts = ["127.0.0.1\tlocalhost", "10.0.0.2\tbox"]
-    assert await said(world, runtime, container) == ["box", "box", *hosts, "nameserver 127.0.0.11"]
+    assert await output_of(world, runtime, container) == ["box", "box", *hosts, "nameserver 127.0.0.11"]
 
 
 async def test_a_container_has_its_own_network_and_pid_namespaces(world: RuntimeHost, runtime: Runtime) -> None:
-    assert await said(world, runtime, world.container("ls /sys/class/net; echo $$")) == ["lo", "1"]
+    assert await output_of(world, runtime, world.container("ls /sys/class/net; echo $$")) == ["lo", "1"]
 
 
 async def test_file_modes_do_not_depend_on_the_daemons_umask(world: RuntimeHost, tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ async def test_file_modes_do_not_depend_on_the_daemons_umask(world: RuntimeHost,
         await runtime.start()
         line = "stat -c '%a %u' / /etc/hosts /new /new/place /conf /data; cat /etc/resolv.conf /conf/file"
         container = world.container(line, user="app", dir="/new/place", files=files, mounts=[mount])
-        lines = await said(world, runtime, container)
+        lines = await output_of(world, runtime, container)
         await runtime.remove(container.id)
         await runtime.stop()
     finally:
@@ -69,7 +69,7 @@ async def test_an_empty_image_runs_only_a_mounted_program(world: RuntimeHost, ru
         await runtime.create(container)
     mounts = [Mount(source=str(world.layers / "base/bin"), target="/bin", read_only=True)]
     container = dataclasses.replace(world.container("/bin/busybox", "ls", "/", mounts=mounts), layers=())
-    assert await said(world, runtime, container) == ["bin", "dev", "etc", "proc", "sys"]
+    assert await output_of(world, runtime, container) == ["bin", "dev", "etc", "proc", "sys"]
 
 
 async def test_limits_can_be_read_inside(world: RuntimeHost, runtime: Runtime) -> None:
@@ -80,14 +80,14 @@ async def test_limits_can_be_read_inside(world: RuntimeHost, runtime: Runtime) -
         " mkdir mine memory/mine 2>/dev/null || echo refused"
     )
     container = world.container(line, resources=resources)
-    assert await said(world, runtime, container) == [str(64 << 20), "refused"]
+    assert await output_of(world, runtime, container) == [str(64 << 20), "refused"]
 
 
 async def test_no_new_privileges_and_system_calls(world: RuntimeHost, runtime: Runtime) -> None:
     line = "grep -E 'NoNewPrivs|Seccomp:' /proc/self/status"
-    assert await said(world, runtime, world.container(line)) == ["NoNewPrivs:\t0", "Seccomp:\t2"]
+    assert await output_of(world, runtime, world.container(line)) == ["NoNewPrivs:\t0", "Seccomp:\t2"]
     container = world.container(line, no_new_privileges=True, seccomp_unconfined=True)
-    assert await said(world, runtime, container) == ["NoNewPrivs:\t1", "Seccomp:\t0"]
+    assert await output_of(world, runtime, container) == ["NoNewPrivs:\t1", "Seccomp:\t0"]
     # The same restriction applies to exec.
     container = await running(runtime, world.container("sleep", "1000", no_new_privileges=True))
     done = await runtime.execute(container.id, ["/bin/grep", "NoNewPrivs", "/proc/self/status"], limit=30)
@@ -98,7 +98,7 @@ async def test_labels_do_not_become_runtime_annotations(world: RuntimeHost, runt
     """crun acts on annotations named run.oci.*, so labels must not be passed as annotations."""
     image = ImageConfig(labels={"run.oci.pidfd_receiver": "/a/socket/of/the/node"})
     container = world.container("echo said", image=image, labels={"run.oci.seccomp.receiver": "/another"})
-    assert await said(world, runtime, container) == ["said"]
+    assert await output_of(world, runtime, container) == ["said"]
 
 
 async def test_an_unknown_user_is_refused(world: RuntimeHost, runtime: Runtime) -> None:
@@ -133,10 +133,10 @@ for call in [(clone, 0x10000011, 0, 0, 0, 0), (unshare, 0x20000), (clone3, 0, 0)
     # The second container uses the cached filter of the first.
     for _ in range(2):
         container = world.container("/usr/bin/python3", "-c", script, mounts=mounts)
-        assert await said(world, runtime, container) == ["1 1 38 1 1 1 0 "]
+        assert await output_of(world, runtime, container) == ["1 1 38 1 1 1 0 "]
     admin = world.container("/usr/bin/python3", "-c", script, mounts=mounts, capability_add=["SYS_ADMIN"])
     # clone3 without arguments is EINVAL, not refused.
-    assert await said(world, runtime, admin) == ["0 0 22 1 1 1 0 "]
+    assert await output_of(world, runtime, admin) == ["0 0 22 1 1 1 0 "]
 
 
 async def test_limits_reach_the_control_group(world: RuntimeHost, runtime: Runtime) -> None:
@@ -229,23 +229,23 @@ async def test_configuration_errors_name_their_cause(
 
 async def test_only_namespaced_sysctls_can_be_set(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("cat /proc/sys/net/ipv4/ip_default_ttl", sysctls={"net.ipv4.ip_default_ttl": "33"})
-    assert await said(world, runtime, container) == ["33"]
+    assert await output_of(world, runtime, container) == ["33"]
     with pytest.raises(BadContainer, match=r"sysctl .kernel\.panic. is not namespaced"):
         await runtime.create(world.container("true", sysctls={"kernel.panic": "1"}))
 
 
 async def test_init_runs_as_pid_1(world: RuntimeHost, runtime: Runtime) -> None:
-    lines = await said(world, runtime, world.container("ps -o pid,args; exit 0", init=True))
+    lines = await output_of(world, runtime, world.container("ps -o pid,args; exit 0", init=True))
     assert lines[1].split()[:2] == ["1", "/dev/init"]
 
 
 async def test_tty_allocates_a_terminal(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("test -t 1 && test -t 0 && echo terminal; echo $TERM", tty=True, open_stdin=True)
-    assert [line.rstrip("\r") for line in await said(world, runtime, container)] == ["terminal", "xterm"]
+    assert [line.rstrip("\r") for line in await output_of(world, runtime, container)] == ["terminal", "xterm"]
 
 
 async def test_standard_input(world: RuntimeHost, runtime: Runtime) -> None:
-    assert await said(world, runtime, world.container("/bin/cat")) == []
+    assert await output_of(world, runtime, world.container("/bin/cat")) == []
     waits = await running(runtime, world.container("echo ready; cat; echo over", open_stdin=True))
     await eventually(lambda: world.output(waits) == ["ready"])
     (state,) = [line for line in world.processes() if "conmon" in line and waits.id in line]

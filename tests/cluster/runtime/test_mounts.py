@@ -12,7 +12,7 @@ from flota.worker.runtime.container import BadContainer, ContainerError, Exit, P
 from flota.worker.runtime.mounts import below, bind_at, delete, mount, unmount, unmount_below, unmount_directories
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.volumes.store import VolumeInUse, VolumeNotFound
-from tests.cluster.runtime.world import RuntimeHost, eventually, running, said
+from tests.cluster.runtime.world import RuntimeHost, eventually, output_of, running
 
 
 async def test_secrets_and_configs(world: RuntimeHost, runtime: Runtime) -> None:
@@ -22,7 +22,7 @@ async def test_secrets_and_configs(world: RuntimeHost, runtime: Runtime) -> None
     )
     line = "cat /run/secrets/key /app.conf; stat -c '%u %g %a' /run/secrets/key /app.conf; "
     line += "grep -q ' /run/secrets/key tmpfs ro' /proc/mounts && echo memory"
-    lines = await said(world, runtime, world.container(line, user="app", files=files))
+    lines = await output_of(world, runtime, world.container(line, user="app", files=files))
     assert lines == ["secret", "config", "1000 1000 400", "0 0 444", "memory"]
     container = world.container("echo x > /app.conf", files=files)
     await running(runtime, container)
@@ -35,7 +35,7 @@ async def test_tmpfs(world: RuntimeHost, runtime: Runtime) -> None:
         Mount(type=Mount.TYPE_TMPFS, target="/run/../plain/"),
     ]
     line = "stat -c %a /cache /plain; dd if=/dev/zero of=/cache/big bs=1M count=2 2>/dev/null || echo full"
-    assert await said(world, runtime, world.container(line, mounts=mounts)) == ["750", "1777", "full"]
+    assert await output_of(world, runtime, world.container(line, mounts=mounts)) == ["750", "1777", "full"]
 
 
 async def test_binds(world: RuntimeHost, runtime: Runtime, tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ async def test_binds(world: RuntimeHost, runtime: Runtime, tmp_path: Path) -> No
     ]
     line = "echo hi > /data/file; echo hi > /made/file; cat /data/inner/fixed; "
     line += "echo x 2>/dev/null > /data/inner/fixed || echo no"
-    assert await said(world, runtime, world.container(line, mounts=mounts)) == ["fixed", "no"]
+    assert await output_of(world, runtime, world.container(line, mounts=mounts)) == ["fixed", "no"]
     assert (shared / "file").read_text() == "hi\n"
     assert (tmp_path / "made/now/file").read_text() == "hi\n"
 
@@ -64,7 +64,7 @@ async def test_read_only_mounts_refuse_writes(world: RuntimeHost, runtime: Runti
     places = ["/memory", "/srv/content", "/nameless", "/bind"]
     line = f"cat /srv/content/file; for x in {' '.join(places)}; do touch $x/no 2>/dev/null || echo $x; done"
     expected = ["from the image", *places]
-    assert await said(world, runtime, world.container(line, mounts=mounts)) == expected
+    assert await output_of(world, runtime, world.container(line, mounts=mounts)) == expected
 
 
 async def test_binds_are_recursive_unless_configured_otherwise(
@@ -79,13 +79,13 @@ async def test_binds_are_recursive_unless_configured_otherwise(
             Mount(type=Mount.TYPE_BIND, source=str(tmp_path), target="/one", bind_nonrecursive=True),
         ]
         line = "ls /all/below; echo -; ls /one/below; echo -"
-        assert await said(world, runtime, world.container(line, mounts=both)) == ["file", "-", "-"]
+        assert await output_of(world, runtime, world.container(line, mounts=both)) == ["file", "-", "-"]
         both = [
             Mount(type=Mount.TYPE_BIND, source=str(tmp_path), target="/fixed", read_only=True),
             Mount(type=Mount.TYPE_BIND, source=str(tmp_path), target="/top", read_only=True, bind_writable_below=True),
         ]
         line = "for x in /fixed /fixed/below /top /top/below; do touch $x/new 2>/dev/null && echo $x; done; true"
-        assert await said(world, runtime, world.container(line, mounts=both)) == ["/top/below"]
+        assert await output_of(world, runtime, world.container(line, mounts=both)) == ["/top/below"]
     finally:
         unmount(tmp_path / "below")
 
@@ -115,7 +115,7 @@ async def test_a_duplicate_mount_target_is_refused(world: RuntimeHost, runtime: 
 async def test_a_mount_overrides_the_generated_hosts_file(world: RuntimeHost, runtime: Runtime, tmp_path: Path) -> None:
     (tmp_path / "hosts").write_text("mine\n")
     mount = Mount(source=str(tmp_path / "hosts"), target="/etc/hosts")
-    assert await said(world, runtime, world.container("/bin/cat", "/etc/hosts", mounts=[mount])) == ["mine"]
+    assert await output_of(world, runtime, world.container("/bin/cat", "/etc/hosts", mounts=[mount])) == ["mine"]
 
 
 async def test_propagation_out_of_a_container(world: RuntimeHost, runtime: Runtime, tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ async def test_a_named_volume_is_seeded_from_the_image_and_persists(world: Runti
     mount = Mount(type=Mount.TYPE_VOLUME, source="data", target="/srv/content", volume_labels={"a": "b"})
     line = "cat file; echo more > more; stat -c '%u %a' ."
     first = world.container(line, mounts=[mount], dir="/srv/content")
-    assert await said(world, runtime, first) == ["from the image", "1000 750"]
+    assert await output_of(world, runtime, first) == ["from the image", "1000 750"]
     (volume,) = runtime.volumes.all()
     assert (volume.name, volume.labels) == ("data", {"a": "b"})
     with pytest.raises(VolumeInUse, match=f"volume data is used by {first.id}"):
@@ -146,7 +146,7 @@ async def test_a_named_volume_is_seeded_from_the_image_and_persists(world: Runti
     await runtime.remove(first.id)
     (world.layers / "base/srv/content/file").write_text("another image\n")
     second = world.container("cat file more", mounts=[mount], dir="/srv/content")
-    assert await said(world, runtime, second) == ["from the image", "more"]
+    assert await output_of(world, runtime, second) == ["from the image", "more"]
     await runtime.remove(second.id)
     await runtime.volumes.remove("data")
     assert runtime.volumes.all() == []
@@ -157,7 +157,7 @@ async def test_a_named_volume_is_seeded_from_the_image_and_persists(world: Runti
 async def test_containers_that_create_a_volume_concurrently_share_it(world: RuntimeHost, runtime: Runtime) -> None:
     mount = Mount(type=Mount.TYPE_VOLUME, source="both", target="/srv/content")
     pair = [world.container("cat file; echo x >> all", mounts=[mount], dir="/srv/content") for _ in range(4)]
-    answers = await asyncio.gather(*(said(world, runtime, one) for one in pair))
+    answers = await asyncio.gather(*(output_of(world, runtime, one) for one in pair))
     assert answers == [["from the image"]] * 4
     assert (world.state / "volumes/both/_data/all").read_text() == "x\n" * 4
 
@@ -166,7 +166,7 @@ async def test_an_interrupted_copy_from_the_image_restarts(world: RuntimeHost, r
     (world.state / "volumes/half/_data/.flota-fill-1.partial/part").mkdir(parents=True)
     (world.state / "volumes/half/filling").write_text("1")
     mount = Mount(type=Mount.TYPE_VOLUME, source="half", target="/srv/content")
-    assert await said(world, runtime, world.container("/bin/ls", "-A", "/srv/content", mounts=[mount])) == ["file"]
+    assert await output_of(world, runtime, world.container("/bin/ls", "-A", "/srv/content", mounts=[mount])) == ["file"]
 
 
 async def test_volume_subpaths(world: RuntimeHost, runtime: Runtime) -> None:
@@ -175,9 +175,9 @@ async def test_volume_subpaths(world: RuntimeHost, runtime: Runtime) -> None:
     (data / "deep/er/file").write_text("deep\n")
     (data / "outside").symlink_to("/etc")
     mount = Mount(type=Mount.TYPE_VOLUME, source="parts", target="/part", volume_subpath="deep/er")
-    assert await said(world, runtime, world.container("/bin/cat", "/part/file", mounts=[mount])) == ["deep"]
+    assert await output_of(world, runtime, world.container("/bin/cat", "/part/file", mounts=[mount])) == ["deep"]
     single = Mount(type=Mount.TYPE_VOLUME, source="parts", target="/one", volume_subpath="deep/er/file")
-    assert await said(world, runtime, world.container("/bin/cat", "/one", mounts=[single])) == ["deep"]
+    assert await output_of(world, runtime, world.container("/bin/cat", "/one", mounts=[single])) == ["deep"]
     for path in ("nothing", "outside", "../../../etc"):
         mount.volume_subpath = path
         with pytest.raises(BadContainer, match=f"invalid volume-subpath '{path}' of volume parts: No such file"):
@@ -188,7 +188,7 @@ async def test_anonymous_volumes_stay_as_long_as_the_log(world: RuntimeHost, run
     image = ImageConfig(volumes=("/srv/content", "/other"))
     line = "cat /srv/content/file; touch /other/file && echo writable"
     container = world.container(line, image=image, read_only=True)
-    assert await said(world, runtime, container) == ["from the image", "writable"]
+    assert await output_of(world, runtime, container) == ["from the image", "writable"]
     assert runtime.volumes.all() == []
     await runtime.remove(container.id, keep_log=True)
     assert len(list(runtime.anonymous_volumes(container.id).glob("*/_data/file"))) == 2
@@ -209,9 +209,9 @@ async def test_a_volume_with_driver_options_mounts_its_device(
         Mount(type=Mount.TYPE_VOLUME, source="memory", target="/memory", volume_driver=memory),
     ]
     container = world.container("cat /bound/file; stat -c %a /memory; touch /memory/file", mounts=mounts)
-    assert await said(world, runtime, container) == ["on the device", "700"]
+    assert await output_of(world, runtime, container) == ["on the device", "700"]
     second = world.container("/bin/ls", "/memory", mounts=mounts)
-    assert await said(world, runtime, second) == ["file"]
+    assert await output_of(world, runtime, second) == ["file"]
     mounts[0].volume_driver.options.clear()
     with pytest.raises(BadContainer, match="volume bound exists on this node with other driver options"):
         await runtime.create(world.container("true", mounts=mounts))
@@ -261,7 +261,7 @@ for file in hosts hostname resolv.conf; do
     echo "# small again" >/etc/$file
 done
 """
-    assert await said(world, runtime, world.container(line)) == ["# mine", "fits", "full"] * 3
+    assert await output_of(world, runtime, world.container(line)) == ["# mine", "fits", "full"] * 3
 
 
 @pytest.mark.parametrize("places", [["a", "b"], ["a", "a"], ["a", "b/deep/down"]])
@@ -290,10 +290,10 @@ async def test_a_config_behind_a_symlink_is_renewed(world: RuntimeHost, runtime:
 
 async def test_a_user_that_a_mounted_passwd_lacks_has_a_home(world: RuntimeHost, runtime: Runtime) -> None:
     passwd = PlacedFile("/etc/passwd", b"guest:x:7:7::/guest:/bin/sh\n", 0, 0, 0o444)
-    assert await said(world, runtime, world.container("echo $HOME", user="4321", files=(passwd,))) == ["/"]
+    assert await output_of(world, runtime, world.container("echo $HOME", user="4321", files=(passwd,))) == ["/"]
 
 
 async def test_a_generated_file_replaces_a_link_into_a_mount(world: RuntimeHost, runtime: Runtime) -> None:
     (world.layers / "base/etc/hostname").symlink_to("/var/lib/state/hostname")
     container = world.container("cat /etc/hostname", mounts=[Mount(type=Mount.TYPE_TMPFS, target="/var/lib/state")])
-    assert await said(world, runtime, container) == [container.hostname]
+    assert await output_of(world, runtime, container) == [container.hostname]

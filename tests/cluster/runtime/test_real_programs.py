@@ -7,7 +7,7 @@ import pytest
 
 from flota.worker.runtime.exec_spec import Execution
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import RuntimeHost, running, said
+from tests.cluster.runtime.world import RuntimeHost, output_of, running
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ async def test_checks_and_commands_get_pipes_that_any_user_may_open(world: Runti
 
 async def test_standard_output_can_be_opened_after_a_change_of_user(world: RuntimeHost, runtime: Runtime) -> None:
     container = world.container("stat -Lc %a /proc/1/fd/1 /proc/1/fd/2")
-    assert await said(world, runtime, container) == ["666", "666"]
+    assert await output_of(world, runtime, container) == ["666", "666"]
 
 
 @pytest.mark.parametrize("how", ["disconnect", "hang up", signal.SIGINT, signal.SIGTERM])

@@ -5,7 +5,7 @@ import asyncio
 from flota.base.background import cancel
 from flota.v1.types_pb2 import ResourceRequirements
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import RuntimeHost, eventually, running, said
+from tests.cluster.runtime.world import RuntimeHost, eventually, output_of, running
 
 
 def weights(world: RuntimeHost, stack: str) -> set[float]:
@@ -49,7 +49,7 @@ async def test_containers_start_while_the_last_one_of_their_stack_is_removed(
 ) -> None:
     async def come_and_go() -> None:
         for _ in range(5):
-            await said(world, runtime, one := world.container("true"))
+            await output_of(world, runtime, one := world.container("true"))
             await runtime.remove(one.id)
 
     await asyncio.gather(come_and_go(), come_and_go())

@@ -18,7 +18,7 @@ from flota.worker.calls import archives
 from flota.worker.runtime import user_namespace
 from flota.worker.runtime.container import PlacedFile
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import RuntimeHost, eventually, make_layer, running, said
+from tests.cluster.runtime.world import RuntimeHost, eventually, make_layer, output_of, running
 
 FIRST = 1_000_000
 IDS = SubordinateIds(first_user=FIRST, first_group=FIRST + 7, count=65536)
@@ -133,12 +133,12 @@ async def test_the_user_namespace_is_reused_until_the_id_range_changes(world: Ru
 async def test_volumes_have_the_owners_that_containers_see(world: RuntimeHost, runtime: Runtime) -> None:
     mount = Mount(type=Mount.TYPE_VOLUME, source="data", target="/srv/content")
     line = "stat -c %u /srv/content /srv/content/file; echo more > /srv/content/new; stat -c %u /srv/content/new"
-    assert await said(world, runtime, world.container(line, mounts=[mount], user="app")) == ["1000", "0", "1000"]
+    assert await output_of(world, runtime, world.container(line, mounts=[mount], user="app")) == ["1000", "0", "1000"]
     data = world.state / "volumes/data/_data"
     assert [owner(data / name)[0] for name in (".", "file", "new")] == [1000, 0, 1000]
     # A container with userns=host sees the same owners.
     line = "cat /proc/self/uid_map; stat -c %u /srv/content/new; touch /srv/x"
-    told = await said(world, runtime, world.container(line, mounts=[mount], userns="host"))
+    told = await output_of(world, runtime, world.container(line, mounts=[mount], userns="host"))
     assert [text.split() for text in told] == [["0", "0", "4294967295"], ["1000"]]
 
 
@@ -186,4 +186,4 @@ async def test_a_writable_image_mount_is_a_copy_of_the_containers_user(
     mount = Mount(type=Mount.TYPE_IMAGE, source="site:1", target="/site", image_writable=True)
     line = "echo two >>/site/page; touch /site/new; cat /site/page; stat -c %u /site/page /site/new"
     wanted = replace(world.container(line, mounts=[mount], user=user), mounted={"site:1": (site.name,)})
-    assert (await said(world, runtime, wanted), (site / "page").read_text()) == (["onetwo", user, user], "one")
+    assert (await output_of(world, runtime, wanted), (site / "page").read_text()) == (["onetwo", user, user], "one")

@@ -228,7 +228,7 @@ class RuntimeHost:
         return found
 
 
-async def said(world: RuntimeHost, runtime: Runtime, container: Container) -> list[str]:
+async def output_of(world: RuntimeHost, runtime: Runtime, container: Container) -> list[str]:
     """Run a container until it exits successfully, and return its output."""
     await runtime.create(container)
     await runtime.launch(container.id)

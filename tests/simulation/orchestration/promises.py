@@ -184,10 +184,10 @@ class Promises:
         self._decided_at = now
         view = World(world.store, now, Random(0), world.leader_since, found_by=world.leader_since + LEADER_FOUND_WITHIN)
         due = {
-            (thing.id, thing.meta.version.index)
+            (obj.id, obj.meta.version.index)
             for service in world.store.services
             for group in decide(service.id, view).groups
-            for thing in group.update
+            for obj in group.update
         }
         for id, _ in due & self._due:
             self._broken.append(f"the orchestrator has not written {id[:5]} for {_DECIDED_WITHIN:g} s")

@@ -140,9 +140,9 @@ class DrivenWorld:
         if before is None:
             return 1
         assert node.raft.term >= before.durable_term, f"{node.member.node_id} forgot a term that was on its disk"
-        there = node.raft.log.last_index
-        assert there >= before.durable_index, (
-            f"{node.member.node_id} forgot entries {there + 1} to {before.durable_index}"
+        recovered_index = node.raft.log.last_index
+        assert recovered_index >= before.durable_index, (
+            f"{node.member.node_id} forgot entries {recovered_index + 1} to {before.durable_index}"
         )
         return before.life + 1
 

@@ -79,6 +79,6 @@ def check(history: Iterable[Operation]) -> None:
         by_key.setdefault(one.key, []).append(one)
     for key, operations in by_key.items():
         if not is_linearizable(operations):
-            told = [one for one in operations if not one.failed]
-            lines = "\n".join(f"  {one}" for one in sorted(told, key=lambda one: one.called))
+            shown = [one for one in operations if not one.failed]
+            lines = "\n".join(f"  {one}" for one in sorted(shown, key=lambda one: one.called))
             raise AssertionError(f"no order explains what clients saw of {key}:\n{lines}")

@@ -84,8 +84,8 @@ class Invariants(Generic[M]):
             return
         assert raft.log.term(index) == raft.term, f"{member.id} counts entry {index} of an earlier term"
         for half in (raft.conf.voters, raft.conf.voters_outgoing):
-            there = [id for id in half if has_on_disk(self._members[id], index, raft.term)]
-            assert not half or 2 * len(there) > len(half), f"{member.id} commits {index}: of {half} {there} have it"
+            holders = [id for id in half if has_on_disk(self._members[id], index, raft.term)]
+            assert not half or 2 * len(holders) > len(half), f"{member.id} commits {index}: of {half} {holders} have it"
 
     def _note_leader(self, member: M) -> None:
         raft = member.core

@@ -65,15 +65,15 @@ def replaced_in_memory(patch: pytest.MonkeyPatch) -> None:
 def commit_index_taken_for_written(patch: pytest.MonkeyPatch) -> None:
     """A commit index counts as written once the core has told of it, whether or not anything was written then."""
     handle, persist = RaftNode._handle, Storage.persist
-    told: dict[Storage, bool] = {}
+    must_save: dict[Storage, bool] = {}
 
     async def notes(node: RaftNode, ready: Ready) -> None:
         regrouped = any(entry.type == Entry.TYPE_CONF_CHANGE for entry in ready.committed)
-        told[node._storage] = ready.hard_state is not None or regrouped
+        must_save[node._storage] = ready.hard_state is not None or regrouped
         await handle(node, ready)
 
     def writes(one: Storage, state: HardState | None, entries: list[Entry], restored: int = 0) -> None:
-        persist(one, state if told.get(one, True) else None, entries, restored)
+        persist(one, state if must_save.get(one, True) else None, entries, restored)
 
     patch.setattr(RaftNode, "_handle", notes)
     patch.setattr(Storage, "persist", writes)

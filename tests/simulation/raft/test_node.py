@@ -63,12 +63,12 @@ def test_the_leaderless_time_excludes_the_former_leaders_read_lease(play):
 
 def test_a_pending_proposal_fails_soon_after_the_quorum_is_lost(play):
     async def story(world, leader):
-        assert leader.trouble is None
+        assert leader.commit_error is None
         world.cut_everybody_off()
         async with asyncio.timeout(3):
             with pytest.raises(ProposalDropped, match="lost its quorum"):
                 await leader.propose(DATA)
-        assert isinstance(leader.trouble, NoQuorum)
+        assert isinstance(leader.commit_error, NoQuorum)
 
     play(story)
 

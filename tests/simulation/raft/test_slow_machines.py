@@ -192,9 +192,9 @@ def test_the_next_leader_knows_the_time_without_one_although_most_members_restar
             await world.crash(name)
         survivor = world.nodes[world.names[-1]]
         await asyncio.sleep(10)
-        assert survivor.trouble.may_be_pause
+        assert survivor.commit_error.may_be_pause
         await asyncio.sleep(30)
-        assert not survivor.trouble.may_be_pause
+        assert not survivor.commit_error.may_be_pause
         for name in world.down():
             await world.start(name)
         await world.until(world.leader, 5)

@@ -406,8 +406,8 @@ class CoreWorld:
                 steps.append(kinds.Change(type=kinds.TYPE_REMOVE, member=Member(raft_id=id)))
         if steps:
             taken = leader.change(ConfChange(changes=steps))
-            told = ", ".join(f"{kinds.Type.Name(step.type)[5:].lower()} {step.member.raft_id}" for step in steps)
-            self.trace(f"{leader.id} is asked to {told}: {'taken' if taken else 'refused'}")
+            summary = ", ".join(f"{kinds.Type.Name(step.type)[5:].lower()} {step.member.raft_id}" for step in steps)
+            self.trace(f"{leader.id} is asked to {summary}: {'taken' if taken else 'refused'}")
 
     # Clients.
 

@@ -50,7 +50,7 @@ class Site:
         async with self.client.get(self.url(f"/enter/{self.server.app[VISITORS].new_link()}")) as answer:
             assert answer.status == 200
         async for _ in self.cluster.changes(10):
-            if not self.cluster.trouble:
+            if not self.cluster.stale_reason:
                 break
         self.csrf = re.findall(r'name="csrf" value="([^"]+)"', await self.get("/"))[0]
 

@@ -52,7 +52,7 @@ async def routed(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     try:
         async with aiohttp.ClientSession(headers={"Host": HOST}, cookie_jar=aiohttp.DummyCookieJar()) as client:
             site = Site(server, daemon, client)
-            await site.until(lambda: not site.cluster.trouble)
+            await site.until(lambda: not site.cluster.stale_reason)
             yield site
     finally:
         await server.close()

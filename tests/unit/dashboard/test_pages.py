@@ -312,7 +312,7 @@ async def test_a_live_page_is_notified_when_the_managers_are_unreachable(site: S
 async def test_pages_show_the_last_known_state_when_the_managers_are_unreachable(site: Site) -> None:
     await site.create("web")
     await asyncio.to_thread(site.daemon.run, site.daemon._server.stop(0))
-    await site.until(lambda: site.cluster.trouble)
+    await site.until(lambda: site.cluster.stale_reason)
     text = await site.get("/")
     assert "This may be old" in text
     assert "2 tasks of 1 service" in text

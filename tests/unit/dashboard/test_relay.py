@@ -26,9 +26,9 @@ async def test_a_manager_with_the_quorum_is_preferred(tmp_path: Path, monkeypatc
     chain = Signer.of(cluster.root_ca).sign(request, swarm.own_id, NodeRole.NODE_ROLE_MANAGER, cluster.id)
     Identity.store(tmp_path, chain, key, cluster.root_ca.certificate)
     managers = {
-        "127.0.0.1": SimpleNamespace(known=False, trouble="it has just started"),
-        "127.0.0.2": SimpleNamespace(known=True, trouble="no quorum"),
-        "127.0.0.3": SimpleNamespace(known=True, trouble="no quorum"),
+        "127.0.0.1": SimpleNamespace(known=False, stale_reason="it has just started"),
+        "127.0.0.2": SimpleNamespace(known=True, stale_reason="no quorum"),
+        "127.0.0.3": SimpleNamespace(known=True, stale_reason="no quorum"),
     }
 
     def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -53,7 +53,7 @@ async def test_a_manager_with_the_quorum_is_preferred(tmp_path: Path, monkeypatc
         stack.callback(relay.close)
         await relay.take(port, 0)
         assert [await who_answers() for _ in range(2)] == ["127.0.0.2"] * 2
-        managers["127.0.0.3"].trouble = ""
+        managers["127.0.0.3"].stale_reason = ""
         while await who_answers() != "127.0.0.3":
             pass
         await relay.take(int(free_address().rpartition(":")[2]), 0)

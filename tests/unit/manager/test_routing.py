@@ -228,7 +228,7 @@ class Overtaken:
     def check_ready(self) -> None:
         pass
 
-    def trouble(self) -> None:
+    def commit_error(self) -> None:
         return None
 
     async def leader_channel(self) -> grpc.aio.Channel | None:

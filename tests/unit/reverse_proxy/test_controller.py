@@ -120,12 +120,12 @@ async def test_the_proxy_runs_while_there_is_a_route(tmp_path: Path, monkeypatch
     overlay.taken = {80}
     await told(service("a.example.com"))
     assert overlay.led == {443}
-    assert "port 80 of the node belongs to" in door.trouble
+    assert "port 80 of the node belongs to" in door.problem
     news.clear()
     overlay.taken = set()
     async with asyncio.timeout(10):
         await news.wait()
-    assert door.trouble == ""
+    assert door.problem == ""
     assert overlay.led == {80, 443}
     running.cancel()
 
@@ -152,10 +152,10 @@ async def test_missing_haproxy_is_always_reported_but_logged_only_if_there_are_r
         await door.applied()
 
     await told()
-    assert "apt-get install haproxy" in door.trouble
+    assert "apt-get install haproxy" in door.problem
     assert not said
     assert not news.is_set()
     await told(service("a.example.com"))
     await told(service("a.example.com"), task("t1"))
-    assert said == [door.trouble]
+    assert said == [door.problem]
     running.cancel()

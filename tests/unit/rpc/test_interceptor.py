@@ -268,7 +268,7 @@ class ToLeader:
     def check_ready(self) -> None:
         """Do nothing: this router is always ready."""
 
-    def trouble(self) -> FlotaError | None:
+    def commit_error(self) -> FlotaError | None:
         return None
 
     async def leader_channel(self) -> grpc.aio.Channel | None:

@@ -59,9 +59,9 @@ def refusal(*texts: str, **options: Any) -> str:
     """Assert that the files are refused with a one-line error, and return it."""
     with pytest.raises(ComposeError) as caught:
         translate(project(*texts, **options), "s")
-    said = str(caught.value)
-    assert "\n" not in said
-    return said
+    message = str(caught.value)
+    assert "\n" not in message
+    return message
 
 
 def write(folder: Path, **files: str) -> None:

@@ -11,7 +11,7 @@ from flota.v1.stack_pb2 import StoredRevision
 from tests.unit.stacks.helpers import stack
 
 
-def there(deployed: Stack) -> StackState:
+def state_after(deployed: Stack) -> StackState:
     """The cluster's state after deploying a stack: ids in place of names, explicit defaults, secrets without data."""
     networks = {
         spec.annotations.name: Network(id=f"id-{spec.annotations.name}", spec=spec) for spec in deployed.networks
@@ -37,7 +37,7 @@ def there(deployed: Stack) -> StackState:
 def between(old: str, new: str, **options: Any) -> DeployPlan:
     first = stack(old)
     content = next(one.revision for one in deploy_changes(plan(first, StackState()), first) if one.revision)
-    return plan(stack(new), there(first), revisions=[StoredRevision(content=content)], **options)
+    return plan(stack(new), state_after(first), revisions=[StoredRevision(content=content)], **options)
 
 
 def web(keys: str) -> str:

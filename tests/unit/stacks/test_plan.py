@@ -13,7 +13,7 @@ from flota.stacks.plan import Change, plan
 from flota.stacks.translation.stack import translate
 from tests.examples import fewer
 from tests.unit.stacks.helpers import stack
-from tests.unit.stacks.plans import between, changes, there, web
+from tests.unit.stacks.plans import between, changes, state_after, web
 from tests.unit.stacks.projects import CASES, Case
 from tests.unit.stacks.trees import DOCUMENTS
 from tests.unit.stacks.written import ENVIRONMENT, written
@@ -22,7 +22,7 @@ from tests.unit.stacks.written import ENVIRONMENT, written
 @pytest.mark.parametrize("case", CASES, ids=[case.name for case in CASES])
 def test_a_deployed_example_stack_has_an_empty_plan(case: Case) -> None:
     wanted = translate(case.load(), "shop")
-    made = plan(wanted, there(wanted))
+    made = plan(wanted, state_after(wanted))
     assert made.changes == []
     assert {step.action for step in made.steps} == {"same"}
 
@@ -37,7 +37,7 @@ def test_a_deployed_generated_stack_has_an_empty_plan(tree: Any) -> None:
         wanted = translate(load([Source("c.yml", written(tree))], "/nowhere", ENVIRONMENT, name="s"), "s")
     except ComposeError:
         assume(False)
-    assert plan(wanted, there(wanted)).changes == []
+    assert plan(wanted, state_after(wanted)).changes == []
 
 
 def test_a_first_deploy_creates_every_object() -> None:
@@ -90,7 +90,7 @@ def test_a_changed_image_restarts_the_tasks() -> None:
 
 def test_resolve_image_changed_keeps_a_pinned_image() -> None:
     wanted = stack("services: {web: {image: 'x:1'}}")
-    present = there(wanted)
+    present = state_after(wanted)
     present.services["s_web"].spec.task.container.image = "x:1@sha256:" + "a" * 64
     present.services["s_web"].spec.task.force_update = 3
     assert plan(wanted, present, resolve_image="changed").changes == []
@@ -147,7 +147,7 @@ def test_a_placement_without_effect_equals_no_placement(placement: str) -> None:
 
 @pytest.mark.parametrize("more", ["", "deploy: {replicas: 3}", "deploy: {placement: {constraints: [node.id==x]}}"])
 def test_a_plan_says_why_it_replaces_the_tasks_of_a_service_that_was_labelled_by_hand(more: str) -> None:
-    state = there(stack(web("")))
+    state = state_after(stack(web("")))
     (service,) = state.services.values()
     label = service.spec.task.container.labels.pop("com.docker.stack.namespace")
     (step,) = plan(stack(web(more)), state).changes
@@ -156,7 +156,7 @@ def test_a_plan_says_why_it_replaces_the_tasks_of_a_service_that_was_labelled_by
 
 
 def test_a_change_outside_the_compose_keys_is_shown_by_its_spec_path() -> None:
-    state = there(stack(web("")))
+    state = state_after(stack(web("")))
     (service,) = state.services.values()
     del service.spec.annotations.labels["com.docker.stack.image"]
     (step,) = plan(stack(web("")), state).changes

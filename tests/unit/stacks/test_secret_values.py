@@ -18,7 +18,7 @@ from flota.stacks.translation.stack import translate
 from flota.stacks.versions import GENERATED, OBJECT
 from flota.v1.objects_pb2 import Secret
 from tests.unit.stacks.helpers import project, refusal, stack
-from tests.unit.stacks.plans import between, there
+from tests.unit.stacks.plans import between, state_after
 
 
 def file(secret: str) -> str:
@@ -88,7 +88,7 @@ def test_an_existing_secret_is_never_regenerated():
 def test_a_generated_secret_survives_pruning_removal_and_a_newer_version():
     pruned = between(GENERATING, "services: {web: {image: x}}", prune=True)
     assert [(step.kind, step.action) for step in pruned.steps if step.kind == "secret"] == [("secret", "keep")]
-    state = there(stack(GENERATING))
+    state = state_after(stack(GENERATING))
     newer = Secret(id="2", spec={"annotations": {"name": "s_db.2", "labels": {OBJECT: "s_db"}}})
     state.secrets = {**state.secrets, "s_db.2": newer}
     removed = [one.name for one in removal_changes(state, False) if one.action == REMOVE and one.kind == "secret"]

@@ -227,14 +227,14 @@ class Life:
     def __init__(self, node: Node, task: Task, **former: object) -> None:
         self.seen: list[tuple[float, str, str]] = []
         self._loop = asyncio.get_running_loop()
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self.controller = Controller(task, node.parts(), self._observe, **former)  # type: ignore[arg-type]
         self.running = asyncio.create_task(self.controller.run())
 
     def _observe(self, controller: Controller) -> None:
         status = controller.status
         self.seen.append((round(self._loop.time(), 3), short_name(status.state), status.error))
-        self._news.set()
+        self._changed.set()
 
     @property
     def states(self) -> list[str]:
@@ -243,8 +243,8 @@ class Life:
     async def until(self, state: str) -> tuple[float, str, str]:
         """Wait until the task is in `state`, and return that observation."""
         while not self.seen or self.seen[-1][1] != state:
-            self._news.clear()
-            await self._news.wait()
+            self._changed.clear()
+            await self._changed.wait()
         return self.seen[-1]
 
     def want(self, state: "TaskState.ValueType") -> None:

@@ -134,13 +134,13 @@ def main() -> int:
     device = next(name for name in ("/dev/vdb", "/dev/ubdb") if Path(name).exists())
     for name, journal in (("plain", False), ("journal", True)):
 
-        def told(name: str = name, journal: bool = journal) -> None:
+        def check_disk(name: str = name, journal: bool = journal) -> None:
             disk = Disk(name, device, journal=journal)
             log(disk)
             asyncio.run(managers(disk, journal=journal))
             disk.remove()
 
-        tried(f"EIO, ext4 {'with' if journal else 'without'} a journal", told)
+        tried(f"EIO, ext4 {'with' if journal else 'without'} a journal", check_disk)
     return end()
 
 

@@ -56,9 +56,9 @@ class Node:
 
     def attach(self, name: str, network: Network, *addresses: str) -> None:
         task = Task(id=name, networks=[NetworkAttachment(network_id=network.id, addresses=addresses)])
-        there = {network.id: network}
-        nothing: Any = dict.fromkeys(there)
-        self._segments.attach(task, attachments.plan(task, there, self._underlay), there, nothing)
+        networks = {network.id: network}
+        nothing: Any = dict.fromkeys(networks)
+        self._segments.attach(task, attachments.plan(task, networks, self._underlay), networks, nothing)
 
     def detach(self, name: str) -> None:
         self._segments.detach(name)

@@ -110,7 +110,7 @@ async def hungry(world: RuntimeHost, runtime: Runtime) -> None:
     await runtime.remove(hog.id)
 
 
-async def told(name: str, world: RuntimeHost) -> None:
+async def check_limits(name: str, world: RuntimeHost) -> None:
     runtime = world.runtime()
     await runtime.start()
     must(f"by {name} {runtime.version}", runtime.name == name)
@@ -127,7 +127,7 @@ def main() -> int:
         try:
             with private_mounts():
                 world = RuntimeHost(Path("/var/lib/flota") / name, f"/flota-{name}")
-                tried(f"limits by {name}", lambda name=name, world=world: asyncio.run(told(name, world)))  # type: ignore[misc]
+                tried(f"limits by {name}", lambda name=name, world=world: asyncio.run(check_limits(name, world)))  # type: ignore[misc]
                 world.close()
         finally:
             if away.exists():

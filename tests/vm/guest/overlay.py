@@ -141,8 +141,8 @@ def throughput(expected: str) -> float:
             netns = f"--net={here.run_directory}/netns/{a.id}"
             best = 0.0
             for _ in range(3):
-                told = json.loads(nodes.run("nsenter", netns, "iperf3", "-J", "-t", "8", "-c", "10.90.1.3"))
-                best = max(best, told["end"]["sum_received"]["bits_per_second"] / 1e6)
+                measured = json.loads(nodes.run("nsenter", netns, "iperf3", "-J", "-t", "8", "-c", "10.90.1.3"))
+                best = max(best, measured["end"]["sum_received"]["bits_per_second"] / 1e6)
         finally:
             server.kill()
             server.wait()
@@ -178,8 +178,8 @@ def sctp() -> None:
             cluster.ready(one, cluster.b, True)
             for node in (cluster.a, cluster.b):
                 ask = ["ip", "netns", "exec", found.wire, sys.executable, "-c", ASK.format(address=node.address)]
-                said = nodes.run(*ask).strip()
-                must(f"through node {node.node_id}", said == f"{publish.CLIENT} said hello", said)
+                reply = nodes.run(*ask).strip()
+                must(f"through node {node.node_id}", reply == f"{publish.CLIENT} said hello", reply)
         finally:
             server.kill()
             server.wait()

@@ -90,7 +90,7 @@ class SimulatedSwarm:
         away = [name for name in self.names if self.away(name)]
         assert len(away) <= 1, "never two nodes at once"
         if "m1" in away:
-            return Snapshot(trouble="Cannot connect to the flota daemon")
+            return Snapshot(error="Cannot connect to the flota daemon")
         lost = any(self.faults.get(name) == "task is lost" and self.age(name) >= 5 for name in self.names)
         return Snapshot(
             nodes=[self.node(name) for name in self.names],
@@ -214,7 +214,7 @@ async def test_a_restarting_local_daemon_is_reported_as_not_started_yet(tmp_path
     """The restart is expected during the local node's upgrade, so the message must not read like an error."""
     session = Session(f"unix://{tmp_path}/flota.sock", "linearizable")
     try:
-        assert (await RealSwarm(session).poll("")).trouble == "the daemon of this machine has not started again yet"
+        assert (await RealSwarm(session).poll("")).error == "the daemon of this machine has not started again yet"
         with pytest.raises(grpc.aio.AioRpcError) as failed:
             await session.info()
         with socket.create_server(f"{tmp_path}/flota.sock", family=socket.AF_UNIX):
@@ -240,8 +240,8 @@ def test_force_new_cluster_is_not_suggested_while_one_of_two_managers_restarts(
     nodes = [Node(id=f"m{number}", role=NODE_ROLE_MANAGER) for number in range(managers)]
     for node in nodes:
         node.status.state, node.manager_status.reachability = NODE_STATE_READY, ManagerStatus.REACHABILITY_REACHABLE
-    plan, lost = UpgradePlan("2", ["m0"], LIMIT), Snapshot(trouble="run flota swarm init --force-new-cluster")
+    plan, lost = UpgradePlan("2", ["m0"], LIMIT), Snapshot(error="run flota swarm init --force-new-cluster")
     assert plan.step(Snapshot(nodes=nodes), 0).do == Do.BEGIN
     plan.begun(0)
-    assert ("one of two managers" if is_expected else lost.trouble) in plan.step(lost, 1).why
-    assert lost.trouble in plan.step(lost, LIMIT + 1).why
+    assert ("one of two managers" if is_expected else lost.error) in plan.step(lost, 1).why
+    assert lost.error in plan.step(lost, LIMIT + 1).why

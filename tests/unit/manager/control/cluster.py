@@ -140,13 +140,13 @@ class ControlPlane:
         await self.put(task)
         return task
 
-    async def put(self, thing: StoreObject) -> None:
+    async def put(self, obj: StoreObject) -> None:
         """Store an object, new or changed."""
-        table = self.store.nodes if isinstance(thing, Node) else None
+        table = self.store.nodes if isinstance(obj, Node) else None
 
         def change(tx: Transaction) -> None:
-            known = thing.meta.version.index or (table is not None and table.get(thing.id) is not None)
-            tx.update(thing) if known else tx.create(thing)
+            known = obj.meta.version.index or (table is not None and table.get(obj.id) is not None)
+            tx.update(obj) if known else tx.create(obj)
 
         await self.store.update(change)
 

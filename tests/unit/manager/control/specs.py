@@ -20,12 +20,12 @@ from tests.unit.manager.control.cluster import ControlPlane
 
 
 @contextmanager
-def refused(kind: type[FlotaError], said: str) -> Iterator[None]:
+def refused(kind: type[FlotaError], message: str) -> Iterator[None]:
     """Assert that the block raises `kind` with exactly the message `said`. A trailing … matches any suffix."""
     with pytest.raises(kind) as caught:
         yield
     words = str(caught.value)
-    assert words.startswith(said[:-1]) if said.endswith("…") else words == said, words
+    assert words.startswith(message[:-1]) if message.endswith("…") else words == message, words
 
 
 Change = Callable[[ServiceSpec], object]

@@ -81,7 +81,7 @@ class LeadsHere:
         if self.refusal is not None:
             raise self.refusal
 
-    def trouble(self) -> None:
+    def commit_error(self) -> None:
         return None
 
 

@@ -109,17 +109,17 @@ class Stream:
         # The error that ended the stream, or None if it ended normally.
         self.error: FlotaError | None = None
 
-    async def read(self, call: Any, take: Callable[[Any], None], news: asyncio.Event) -> None:
+    async def read(self, call: Any, take: Callable[[Any], None], received: asyncio.Event) -> None:
         try:
             async for message in call:
                 take(message)
-                news.set()
+                received.set()
         except grpc.aio.AioRpcError as error:
             self.error = error_from(error)
         finally:
             call.cancel()
             self.ended = True
-            news.set()
+            received.set()
 
 
 class Agent:
@@ -137,7 +137,7 @@ class Agent:
         # Whether the worker acknowledges messages that request a confirmation.
         self.confirms = True
         self._confirmations: set[asyncio.Task[None]] = set()
-        self._news = asyncio.Event()
+        self._received = asyncio.Event()
         self._readers: list[asyncio.Task[None]] = []
 
     @property
@@ -210,8 +210,8 @@ class Agent:
         """Wait until `condition` is true, checking it after every received message."""
         async with asyncio.timeout(TIMEOUT):
             while not condition():
-                self._news.clear()
-                await self._news.wait()
+                self._received.clear()
+                await self._received.wait()
 
     async def ending(self, stream: Stream) -> FlotaError | None:
         """Wait for a stream to end. Return its error, or None if it ended normally."""
@@ -244,7 +244,9 @@ class Agent:
 
     def _read(self, call: Any, take: Callable[[Any], None]) -> Stream:
         stream = Stream()
-        self._readers.append(asyncio.create_task(stream.read(call, take, self._news), name=f"{self.node_id} reader"))
+        self._readers.append(
+            asyncio.create_task(stream.read(call, take, self._received), name=f"{self.node_id} reader")
+        )
         return stream
 
 
@@ -368,10 +370,10 @@ class DispatcherSwarm:
         await self.create(node)
         return self.agent(node_id)
 
-    async def create(self, *things: StoreObject) -> None:
+    async def create(self, *objects: StoreObject) -> None:
         def change(tx: Transaction) -> None:
-            for thing in things:
-                tx.create(thing)
+            for obj in objects:
+                tx.create(obj)
 
         await self.store.update(change)
 

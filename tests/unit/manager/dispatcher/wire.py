@@ -19,9 +19,9 @@ class Wire:
             pump.cancel()
 
     async def connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there, back = await asyncio.open_connection(self._host, int(self._port))
-        self._ends += [writer, back]
-        for source, sink in ((reader, back), (there, writer)):
+        server_reader, server_writer = await asyncio.open_connection(self._host, int(self._port))
+        self._ends += [writer, server_writer]
+        for source, sink in ((reader, server_writer), (server_reader, writer)):
             self._pumps.append(asyncio.create_task(self._pump(source, sink)))
 
     async def _pump(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:

@@ -140,17 +140,17 @@ class Tables:
             for task in group.create:
                 self._stamp(task)
                 self.tasks.put(task)
-            for thing in group.update:
-                self._stamp(thing)
-                if isinstance(thing, Task):
-                    self.tasks.put(thing)
-                elif isinstance(thing, Service):
-                    self.services.put(thing)
+            for obj in group.update:
+                self._stamp(obj)
+                if isinstance(obj, Task):
+                    self.tasks.put(obj)
+                elif isinstance(obj, Service):
+                    self.services.put(obj)
         return decision
 
-    def _stamp(self, thing: object) -> None:
+    def _stamp(self, obj: object) -> None:
         self.version += 1
-        meta = thing.meta  # type: ignore[attr-defined]
+        meta = obj.meta  # type: ignore[attr-defined]
         meta.version.index = self.version
         meta.updated_at.CopyFrom(timestamp(self.now))
         if not meta.HasField("created_at"):

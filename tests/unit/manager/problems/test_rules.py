@@ -422,7 +422,7 @@ async def test_lagging_unreachable_and_failed_managers_are_reported(swarm):
         await swarm.add_node(f"m{number}", MANAGER)
     swarm.members[2] = replace(swarm.members[2], behind=7)
     swarm.members[3] = replace(swarm.members[3], reachable=False)
-    swarm.members[4] = replace(swarm.members[4], reachable=False, trouble="Input/output error")
+    swarm.members[4] = replace(swarm.members[4], reachable=False, disk_problem="Input/output error")
     risk = "3 of 5 managers reachable, no other may fail"
     assert [line.partition(" → ")[0] for line in await swarm.said()] == [
         "critical: manager m3 answers but stores nothing: it stays 7 changes behind",

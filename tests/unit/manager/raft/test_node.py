@@ -42,7 +42,7 @@ async def test_a_single_manager_keeps_its_entries_across_a_crash(machines: Machi
 
 async def test_a_single_manager_leads_at_once(tmp_path: Path) -> None:
     # The Raft clock never ticks during this test.
-    machines = Machines(tmp_path, RaftConfig(tick=600, heartbeat=600, election=1200, patience=60))
+    machines = Machines(tmp_path, RaftConfig(tick=600, heartbeat=600, election=1200, request_timeout=60))
     only = machines.make("m1")
     await machines.start(only)
     try:
@@ -52,7 +52,7 @@ async def test_a_single_manager_leads_at_once(tmp_path: Path) -> None:
 
 
 async def test_a_joiner_becomes_a_voter_without_waiting_for_a_heartbeat(tmp_path: Path) -> None:
-    machines = Machines(tmp_path, RaftConfig(tick=600, heartbeat=600, election=1200, patience=60))
+    machines = Machines(tmp_path, RaftConfig(tick=600, heartbeat=600, election=1200, request_timeout=60))
     first, second = machines.make("m1"), machines.make("m2")
     try:
         await machines.start(first)

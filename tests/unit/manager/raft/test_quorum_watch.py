@@ -19,7 +19,7 @@ class Group:
     def __init__(self, raft, patch):
         patch.setattr("flota.manager.raft.quorum_watch.time", self)
         self.now = 0
-        self.disk = SimpleNamespace(trouble="", current_write_time=0)
+        self.disk = SimpleNamespace(problem="", current_write_time=0)
         self.timings = Timings(raft, self.disk)
         self.watch = QuorumWatch(raft, self, self.disk, self.timings, CONFIG)
         self.now = 1000
@@ -56,8 +56,8 @@ def test_a_member_is_reachable_if_it_is_connected_healthy_and_recently_active(mo
     group.heard[4] -= 3
     assert [member.reachable for member in group.watch.members] == [True, False, False, False, True]
     assert len(group.watch.reports()) == 2
-    group.disk.trouble = "EROFS"
-    assert [member.trouble for member in group.watch.members] == ["EROFS", "", "EIO", "", ""]
+    group.disk.problem = "EROFS"
+    assert [member.disk_problem for member in group.watch.members] == ["EROFS", "", "EIO", "", ""]
 
 
 def test_contact_with_an_address_is_judged_by_that_member_alone(group):
@@ -83,14 +83,14 @@ def test_a_follower_needs_only_its_leader_even_with_a_failed_disk(monkeypatch):
     group.heard = {2: group.now}
     assert group.watch.cannot_commit
     receive(raft, 2, "HEARTBEAT", term=1)
-    group.disk.trouble = "EIO"
+    group.disk.problem = "EIO"
     assert not group.watch.cannot_commit
 
 
 @pytest.mark.parametrize("member", [leader, follower])
 def test_a_failed_disk_stops_a_leader_and_a_member_without_one(member, monkeypatch):
     group = Group(member(), monkeypatch)
-    group.disk.trouble = "EIO"
+    group.disk.problem = "EIO"
     with pytest.raises(NoQuorum, match="cannot write to its disk: EIO"):
         group.watch.next_check_in(group.now)
 
@@ -158,14 +158,14 @@ def test_timeouts_allow_for_the_quickest_quorum_and_for_the_leader(monkeypatch):
     group = Group(raft, monkeypatch)
     group.reports = {2: MemberTimings(write_ms=1000, lag_ms=500), 3: MemberTimings(write_ms=9000, lag_ms=2000)}
     group.watch.measure()
-    assert (group.watch.timeout, group.watch.silence) == (CONFIG.patience + 2, 2)
+    assert (group.watch.timeout, group.watch.silence) == (CONFIG.request_timeout + 2, 2)
     assert group.watch.slow_disks() == "m2 (1.0 s for a write), m3 (9.0 s for a write)"
     receive(raft, 3, "HEARTBEAT", term=1)
     group.watch.measure()
     assert group.watch.silence == 5
     group.reports = {}
     group.watch.measure()
-    assert (group.watch.timeout, group.watch.silence) == (CONFIG.patience, 1)
+    assert (group.watch.timeout, group.watch.silence) == (CONFIG.request_timeout, 1)
 
 
 @pytest.mark.parametrize(
@@ -187,7 +187,7 @@ def test_a_quorum_lasts_from_its_last_contact_or_until_the_end_of_the_startup_gr
 
 
 def test_a_caller_checks_again_at_its_deadline_and_fails_then(group):
-    began = group.now - CONFIG.patience
+    began = group.now - CONFIG.request_timeout
     assert [group.watch.next_check_in(began + left) for left in (0.5, 0.0001)] == [0.5, 0.001]
     with pytest.raises(NoQuorum):
         group.watch.next_check_in(began)
@@ -213,7 +213,7 @@ def test_a_quicker_member_needs_only_the_entry_that_the_leader_is_writing(writin
 
 
 def test_a_removal_is_reported_before_a_conflict_and_that_before_a_failed_disk(group):
-    group.disk.trouble, group.watch.conflict = "EIO", "conflict"
+    group.disk.problem, group.watch.conflict = "EIO", "conflict"
     assert str(group.watch.error()) == "conflict"
     group.watch.removal = "removed"
     assert str(group.watch.error()) == "removed"

@@ -71,7 +71,7 @@ async def test_a_conflicting_member_is_ignored_and_a_conflicting_majority_exclud
     for report, is_excluded in ((history(3), True), (MemberHistory(), False), (history(3), True)):
         node.history.compare(3, report)
         await settle()
-        assert bool(problems[-1]) == bool(node.trouble) == (not node.is_leader) == is_excluded
+        assert bool(problems[-1]) == bool(node.commit_error) == (not node.is_leader) == is_excluded
     for seconds, is_excluded in ((14, True), (1.1, False)):
         asyncio.get_running_loop().jump(seconds)
         await settle()

@@ -52,7 +52,7 @@ async def test_a_proposal_in_the_log_stays_pending_until_another_member_leads(dr
 
 @driven
 async def test_each_proposal_has_its_own_timeout(driver):
-    node = await driver.lead(config=RaftConfig(patience=1))
+    node = await driver.lead(config=RaftConfig(request_timeout=1))
     driver.peers.ignoring = {"APPEND"}
     first = await begin(node.propose(b"a"))
     await asyncio.sleep(0.9)
@@ -79,7 +79,7 @@ async def test_a_follower_repeats_its_read_request_and_accepts_a_late_answer_to_
 
 @driven
 async def test_a_read_without_a_leader_fails_on_time_and_is_not_sent_later(driver):
-    node = await driver.start(config=RaftConfig(patience=0.1))
+    node = await driver.start(config=RaftConfig(request_timeout=0.1))
     with pytest.raises(NoQuorum):
         await asyncio.wait_for(node.read_barrier(), 0.11)
     await driver.append()

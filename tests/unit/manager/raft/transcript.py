@@ -117,11 +117,11 @@ class Group:
         name, *words = line.split()
         command: Callable[..., Iterable[str] | None] = getattr(self, f"do_{name.replace('-', '_')}")
         try:
-            said = list(command(*words) or ())
+            printed = list(command(*words) or ())
         except (ProposalRefused, MembershipError) as error:
-            said = [f"refused: {type(error).__name__}{f': {error}' if str(error) else ''}"]
+            printed = [f"refused: {type(error).__name__}{f': {error}' if str(error) else ''}"]
         self._check()
-        return said
+        return printed
 
     # Commands that create members.
 
@@ -279,12 +279,12 @@ class Group:
         """Write and deliver among these members (or all) until nothing is left to do."""
         some = list(map(int, ids)) or list(self.members)
         while True:
-            said: list[str] = []
+            printed: list[str] = []
             for id in some:
                 if self.members[id].up:
-                    said += self.do_write(str(id))
-            yield from said
-            if not said and not any(message.to in some for message, _ in self.mail):
+                    printed += self.do_write(str(id))
+            yield from printed
+            if not printed and not any(message.to in some for message, _ in self.mail):
                 return
             yield from self.do_deliver(*map(str, some))
 
@@ -412,8 +412,8 @@ def rewritten(text: str, core: type[Raft] = Raft) -> str:
     skipping = False
     for line in text.splitlines():
         if line.startswith("> "):
-            said = group.run(line[2:])
-            lines += [line, *said]
+            printed = group.run(line[2:])
+            lines += [line, *printed]
             skipping = True
         elif not line or line.startswith("#"):
             lines.append(line)

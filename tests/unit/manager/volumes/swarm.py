@@ -31,21 +31,21 @@ class Volumes:
         home = VolumeHome(id="home", name="data", node_id="a", hostname="a", epoch=1, writers=["db"])
         for node, serial in (("b", 8), ("c", 7)):
             home.copies.add(node_id=node, hostname=node, epoch=1, serial=serial, taken_at=timestamp(NOW - 10))
-        for thing in (Cluster(id="swarm", feature_level=LEVEL), *nodes, service, home):
-            await self.create(thing)
+        for obj in (Cluster(id="swarm", feature_level=LEVEL), *nodes, service, home):
+            await self.create(obj)
         return self
 
     @property
     def home(self) -> VolumeHome:
         return self.store.volume_homes.get("home")
 
-    async def create(self, thing) -> None:
-        await self.store.update(lambda tx: tx.create(thing))
+    async def create(self, obj) -> None:
+        await self.store.update(lambda tx: tx.create(obj))
 
-    async def change(self, thing, **fields) -> None:
+    async def change(self, obj, **fields) -> None:
         """Merge `fields` into a stored object."""
-        changed = copy.deepcopy(thing)
-        changed.MergeFrom(type(thing)(**fields))
+        changed = copy.deepcopy(obj)
+        changed.MergeFrom(type(obj)(**fields))
         await self.store.update(lambda tx: tx.update(changed))
 
     async def set_state(self, node: str, state: int, **status) -> None:

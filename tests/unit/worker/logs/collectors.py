@@ -29,7 +29,7 @@ class Collector:
         self.port = int(free_address().rpartition(":")[2])
         self.got: list[Any] = []
         self.problems: list[str] = []
-        self._news = threading.Condition()
+        self._received = threading.Condition()
         self._end: Callable[[], None] = lambda: None
 
     def open(self) -> None:
@@ -44,15 +44,15 @@ class Collector:
     def serve(self) -> Callable[[], None]:
         raise NotImplementedError
 
-    def take(self, *things: Any) -> None:
-        with self._news:
-            self.got += things
-            self._news.notify_all()
+    def take(self, *records: Any) -> None:
+        with self._received:
+            self.got += records
+            self._received.notify_all()
 
     def until(self, count: int) -> list[Any]:
         """Wait for `count` messages and return all received messages."""
-        with self._news:
-            assert self._news.wait_for(lambda: len(self.got) >= count, 60), (len(self.got), self.problems)
+        with self._received:
+            assert self._received.wait_for(lambda: len(self.got) >= count, 60), (len(self.got), self.problems)
         assert self.problems == []
         return self.got
 
@@ -202,11 +202,11 @@ class GelfDatagrams(Datagrams):
         if data[:2] == b"\x1e\x0f":
             assert len(data) <= 8192
             name, number, count = data[2:10], data[10], data[11]
-            there = self._chunks.setdefault(name, {})
-            there[number] = data[12:]
-            if len(there) < count:
+            chunks = self._chunks.setdefault(name, {})
+            chunks[number] = data[12:]
+            if len(chunks) < count:
                 return
-            data = b"".join(there[index] for index in range(count))
+            data = b"".join(chunks[index] for index in range(count))
         if data[:2] == b"\x1f\x8b":
             data = gzip.decompress(data)
         elif data[:1] == b"\x78":

@@ -22,14 +22,14 @@ class Subscriber:
 
     def __init__(self, channel: grpc.aio.Channel, request: SubscribeLogsRequest, reads: bool) -> None:
         self.messages: list[SubscribeLogsMessage] = []
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self.call = LogsStub(channel).SubscribeLogs(request)
         self._reader = asyncio.create_task(self._read()) if reads else None
 
     async def _read(self) -> None:
         async for message in self.call:
             self.messages.append(message)
-            self._news.set()
+            self._changed.set()
 
     @property
     def lines(self) -> list[str]:
@@ -43,8 +43,8 @@ class Subscriber:
         """Wait for exactly these lines, in any order."""
         async with asyncio.timeout(TIMEOUT):
             while len(self.lines) < len(lines):
-                self._news.clear()
-                await self._news.wait()
+                self._changed.clear()
+                await self._changed.wait()
         assert sorted(self.lines) == sorted(lines)
 
     async def end(self) -> list[str]:

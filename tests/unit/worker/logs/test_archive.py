@@ -231,7 +231,7 @@ async def test_nodes_that_cannot_search_cause_a_warning(scene: PublishingWorker)
     assert "node host1 runs flota 0.2.0, which keeps no logs of removed tasks: lines may be missing" in plain.warnings
     follower = subscribe(scene, {"service_ids": ["web"]}, text="a", follow=True)
     async with asyncio.timeout(30):
-        await follower._news.wait()
+        await follower._changed.wait()
     await scene.swarm.remove("t1")
     await scene.swarm.remove("web", "services")
     assert await follower.end() == []
