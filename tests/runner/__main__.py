@@ -1,8 +1,11 @@
-"""Run tests in two queues, run failed cluster tests again, and print the totals.
+"""Run tests in queues, run failed cluster tests again, and print the totals.
 
 Each queue is a pytest session that collects only its own tests. Unit tests and simulations run first, because they
 report failures soonest. Only the one lab of the short suite runs beside them: the processes of several labs would leave
 them a few percent of a core.
+
+With `--after`, the simulations run last, in the CPU time that its command leaves idle. CI's emulated machines leave
+almost one core idle, but fail if they must compete for it. Simulations can wait, because their time is virtual.
 
 A cluster test shares the machine with other labs, which can cause a timeout. A failed one therefore runs once more,
 alone. If anything else failed, no test runs again.
@@ -28,6 +31,14 @@ from tests.suites import CLUSTER_FOLDERS, JOURNEYS, SUITES
 
 # A background command has a low priority, and ends with the runner.
 _BACKGROUND = ("setpriv", "--pdeathsig", "TERM", "nice", "-n", "5")
+# Makes a background command yield to all others. Linux may first divide CPU time among sessions: sched(7), "autogroup".
+_IDLE = ("sh", "-c", 'echo 19 2>/dev/null >/proc/self/autogroup; exec chrt --idle 0 "$@"', "sh")
+# A test at that priority may get no CPU time until the other command ends, so its timeout exceeds a whole run of CI.
+# A limit on each process's CPU seconds ends a simulation that hangs; pytest-xdist then reports that test as failed.
+_IDLE_TIMEOUT = 7200
+_CPU_LIMIT = ("prlimit", "--cpu=1500")
+_SIMULATIONS = "tests/simulation"
+_TITLES = {"cluster": "cluster tests", "unit": "unit tests and simulations", "simulation": "simulations"}
 
 
 def _parse() -> tuple[argparse.Namespace, list[str]]:
@@ -40,7 +51,7 @@ def _parse() -> tuple[argparse.Namespace, list[str]]:
     parser.add_argument("--jobs", default="6", help="the most cluster tests that run at a time")
     parser.add_argument("--unit-jobs", default="2", help="how many unit tests and simulations run at a time")
     parser.add_argument("--no-cluster", action="store_true", help="run only unit tests and simulations")
-    parser.add_argument("--after", metavar="COMMAND", help="a command that runs if all tests pass, and must succeed")
+    parser.add_argument("--after", metavar="COMMAND", help="runs after the cluster tests, and must succeed")
     return parser.parse_known_args()
 
 
@@ -61,15 +72,19 @@ def _queues(settings: argparse.Namespace, arguments: Sequence[str], output: Path
     paths = [one for one in arguments if _path(one).is_relative_to("tests") or _path(one) == Path()]
     options = [f"--suite={settings.suite}", *(one for one in arguments if one not in paths)]
     is_short = settings.suite == "short"
+    queues = {}
     if not paths or any(Path("tests").is_relative_to(_path(one)) for one in paths):
         cluster = [folder for folder in ([JOURNEYS] if is_short else CLUSTER_FOLDERS) if Path(folder).exists()]
         unit = ["tests", *(f"--ignore={folder}" for folder in CLUSTER_FOLDERS)]
+        if settings.after:
+            unit.append(f"--ignore={_SIMULATIONS}")
+            idle_options = "-n", "2", "--dist=worksteal", f"--override-timeout={_IDLE_TIMEOUT}"
+            queues["simulation"] = _pytest(output / "simulation", *idle_options, *options, _SIMULATIONS)
     else:
         cluster = [one for one in paths if _is_cluster_test(one)]
         unit = [one for one in paths if one not in cluster]
         if cluster and settings.no_cluster:
             sys.exit(f"{cluster[0]} needs root and real daemons: run it with make test")
-    queues = {}
     if unit:
         queues["unit"] = _pytest(output / "unit", "-n", settings.unit_jobs, "--dist=worksteal", *options, *unit)
     if cluster and not settings.no_cluster:
@@ -108,6 +123,12 @@ def _run_together(commands: dict[str, list[str]], output: Path) -> dict[str, int
     return statuses
 
 
+def _errors(statuses: dict[str, int], results: Sequence[Result]) -> dict[str, int]:
+    """Return the statuses that fail the run. A queue may be empty, as long as another one is not."""
+    empty = pytest.ExitCode.NO_TESTS_COLLECTED if results else None
+    return {name: status for name, status in statuses.items() if status and (status != empty or name == "after")}
+
+
 def _failed(results: Sequence[Result]) -> list[str]:
     return sorted({result.test for result in results if result.outcome == "failed"})
 
@@ -122,6 +143,7 @@ def main() -> int:
     started = time.monotonic()
     output = records.FOLDER / settings.suite
     queues = _queues(settings, arguments, output)
+    simulations = queues.pop("simulation", None)
     shutil.rmtree(output, ignore_errors=True)
     output.mkdir(parents=True)
     statuses: dict[str, int] = {}
@@ -132,9 +154,7 @@ def main() -> int:
             break
     results = records.read(*(output / f"{name}.jsonl" for name in queues))
     failed = _failed(results)
-    # One queue may be empty, as long as the other one is not.
-    empty = [name for name in queues if results and statuses.get(name) == pytest.ExitCode.NO_TESTS_COLLECTED]
-    errors = {name: status for name, status in statuses.items() if status and name not in empty}
+    errors = _errors(statuses, results)
 
     repeated = failed if errors == {"cluster": pytest.ExitCode.TESTS_FAILED} else []
     flaky = []
@@ -146,15 +166,23 @@ def main() -> int:
             errors = {}
         flaky = [result.test for result in records.read(output / "again.jsonl") if result.outcome == "passed"]
         failed = [test for test in failed if test not in flaky]
-    if settings.after and not errors and (status := subprocess.call(shlex.split(settings.after))):
-        errors = {"after": status}
+    if settings.after and not errors:
+        commands = {"after": shlex.split(settings.after)}
+        if simulations:
+            commands["simulation"] = [*_IDLE, *_CPU_LIMIT, *simulations]
+        errors = _errors(_run_together(commands, output), results)
+        simulated = records.read(output / "simulation.jsonl")
+        results += simulated
+        failed += _failed(simulated)
+    elif settings.after:
+        _print_list("Not run:", [settings.after, *([_SIMULATIONS] if simulations else [])])
 
     _print_list("CPU time:", summary.cpu_table(results))
     skipped = [(result.test, result.skip_reason) for result in results if result.outcome == "skipped"]
     _print_list("Skipped:", summary.skips(skipped))
     _print_list("FLAKY: failed, then passed alone. Each has a defect, in the test or in flota:", flaky)
-    _print_list("Failed twice:" if repeated else "Failed:", failed)
-    names = {"cluster": "cluster tests", "unit": "unit tests and simulations", "after": settings.after}
+    _print_list("Failed twice:" if set(repeated) & set(failed) else "Failed:", failed)
+    names = _TITLES | {"after": settings.after}
     _print_list("Did not succeed:", [f"{names[name]} (exit status {status})" for name, status in errors.items()])
     outcomes = Counter(result.outcome for result in results)
     minutes, cpu_minutes = (time.monotonic() - started) / 60, sum(result.cpu_seconds for result in results) / 60

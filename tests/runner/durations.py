@@ -72,7 +72,7 @@ def _print_costs(results: list[Result]) -> None:
 
 
 def main(folder: Path = records.FOLDER) -> None:
-    results = records.read(*folder.rglob("cluster.jsonl"), *folder.rglob("unit.jsonl"))
+    results = records.read(*(file for file in folder.rglob("*.jsonl") if file.stem != "again"))
     if not results:
         sys.exit(f"{folder} has no record of a test run: run the tests first")
     _save(updated(load(), results))

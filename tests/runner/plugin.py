@@ -18,6 +18,7 @@ _SLOT = pytest.StashKey[admission.Slot]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--record", type=Path, required=True, help="append a line of JSON for each test to this file")
     parser.addoption("--slots", type=Path, help="start tests only as the load allows, with lock files in this folder")
+    parser.addoption("--override-timeout", type=int, help="seconds for every test, even for one with its own timeout")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -36,6 +37,11 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
     with collector.path.open() as source:
         fcntl.flock(source, fcntl.LOCK_EX)
         return (yield)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if seconds := item.config.getoption("override_timeout"):
+        item.add_marker(pytest.mark.timeout(seconds), append=False)
 
 
 @pytest.hookimpl(trylast=True)

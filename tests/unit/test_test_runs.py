@@ -31,6 +31,14 @@ def test_it(request):
     cpu.other_sources.append(lambda: 100)
     request.addfinalizer(cpu.other_sources.clear)
 """
+WAITS_FOR_THE_COMMAND = """
+import pytest
+
+@pytest.mark.timeout(0.00001)
+def test_waits(): assert open("pipe").read()
+
+def test_fails(): assert False
+"""
 NEEDS = "import pytest\n@pytest.mark.needs('haproxy')\ndef test_proxy(): pass\n"
 
 
@@ -142,6 +150,19 @@ def test_a_failure_or_an_incomplete_run_exits_with_status_1(
 ) -> None:
     (project / "tests/cluster/test_it.py").write_text(source)
     assert run_queues(project, "tests/cluster", *arguments)[0] == 1
+
+
+def test_simulations_run_once_beside_the_last_command_and_can_fail_the_run(project: Path) -> None:
+    (project / "tests/simulation").mkdir()
+    (project / "tests/unit/test_a.py").write_text("def test_it(): pass")
+    (project / "tests/simulation/test_b.py").write_text(WAITS_FOR_THE_COMMAND)
+    # At idle priority, the simulations would starve beside the other tests of this run.
+    (project / "eager.py").write_text("from tests.runner import __main__ as m\nm._IDLE = ()\nexit(m.main())")
+    os.mkfifo(project / "pipe")
+    status, output = run(project, "eager", "--unit-jobs=0", "--no-cluster", "--after=timeout 200 sh -c 'echo >pipe'")
+    assert status == 1
+    assert "Failed:\n  tests/simulation/test_b.py::test_fails\n" in output
+    assert output.endswith("2 passed, 1 failed, 0 skipped\n")
 
 
 def test_long_files_run_first_and_the_cpu_time_of_children_is_recorded(project: Path) -> None:
