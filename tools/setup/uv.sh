@@ -6,12 +6,14 @@ cd "$(dirname "$0")/../.."
 printf '\033[2m· installing uv\033[0m\n'
 rm -rf .cache/uv
 install=(install --quiet --disable-pip-version-check)
+# Nothing is installed outside .cache, so pip's precautions for the system's packages do not apply.
+export PIP_ROOT_USER_ACTION=ignore PIP_REQUIRE_VIRTUALENV=false
 for python in /usr/bin/python3 python3; do
-  if "$python" -c 'import ensurepip' 2>/dev/null; then
+  if "$python" -c 'import pip' 2>/dev/null; then
+    exec "$python" -m pip "${install[@]}" --target .cache/uv uv
+  elif "$python" -c 'import ensurepip' 2>/dev/null; then
     "$python" -m venv .cache/uv
     exec .cache/uv/bin/python -m pip "${install[@]}" uv
-  elif "$python" -c 'import pip' 2>/dev/null; then
-    exec "$python" -m pip "${install[@]}" --target .cache/uv uv
   fi
 done
 if command -v uv >/dev/null; then
