@@ -25,11 +25,14 @@ RETIRED = {
     "patience": "timeout",
 }
 RETIRED_IN_CONSTANTS = {"most": "MAX_…", "tries": "…_ATTEMPTS"}
+ANY_RETIRED = re.compile("|".join(RETIRED | RETIRED_IN_CONSTANTS))
 
 
 @functools.cache
 def standard_term_for(identifier):
     words = "_".join(re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", identifier)).lower()
+    if not ANY_RETIRED.search(words):
+        return ""
     retired = RETIRED | (RETIRED_IN_CONSTANTS if identifier.isupper() else {})
     return next((term for pattern, term in retired.items() if re.search(f"(?:^|_)(?:{pattern})(?:_|$)", words)), "")
 

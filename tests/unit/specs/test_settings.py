@@ -4,6 +4,7 @@ The fields are listed from the messages' descriptors, so a field without a row f
 in this file, unless it takes a new kind of value (EXAMPLES) or is valid only together with other flags (PREREQUISITES).
 """
 
+import copy
 import shlex
 from pathlib import Path
 
@@ -161,16 +162,16 @@ def service_specs(setting):
     """Return the specs for the setting's examples. Assert that create and update agree and the flag has an effect."""
     before = shlex.split(prerequisites(setting))
     is_list = setting.repeated and setting not in ACCUMULATING
-    specs = []
+    base, specs = created(*before), []
     for example in examples(setting):
         made = []
         if setting.command != "service update":
             made.append(created(*before, *words(setting.long_flag, example)))
         if setting.command != "service create":
-            made.append(updated(created(*before), *words(setting.long_flag + "-add" * is_list, example)))
+            made.append(updated(copy.deepcopy(base), *words(setting.long_flag + "-add" * is_list, example)))
         assert values(made[0]) == values(made[-1])
         specs.append(made[0])
-    assert_effect(setting, specs, created(*before), setting.field)
+    assert_effect(setting, specs, base, setting.field)
     return specs
 
 

@@ -37,17 +37,12 @@ def test_every_golden_file_has_a_case() -> None:
 
 
 @by_name
-def test_config_is_idempotent(case: Case) -> None:
-    once = to_yaml(case.load().tree)
+def test_config_is_idempotent_and_translates_to_the_same_specs_as_the_files(case: Case) -> None:
+    project = case.load()
+    once = to_yaml(project.tree)
     again = load([Source("config", once)], str(FILES), case.environment, name="shop")
     assert to_yaml(again.tree) == once
     assert not again.warnings
-
-
-@by_name
-def test_config_translates_to_the_same_specs_as_the_files(case: Case) -> None:
-    project = case.load()
-    again = load([Source("config", to_yaml(project.tree))], str(FILES), case.environment, name="shop")
     first, second = translate(project, "shop"), translate(again, "shop")
     assert {each.annotations.name: each for each in second.services} == {
         each.annotations.name: each for each in first.services
