@@ -71,6 +71,7 @@ class Endless(io.RawIOBase):
         return self._begin.read(size).ljust(size, b"x")
 
 
+@pytest.mark.slow
 @bounded(mebibytes=48)
 @pytest.mark.needs("root")
 def test_a_tar_header_is_limited_to_1_mib(tmp_path: Path) -> None:
@@ -93,6 +94,7 @@ def test_the_number_of_tar_entries_is_limited(monkeypatch: pytest.MonkeyPatch) -
     assert 7 <= fits[-1] <= 10
 
 
+@pytest.mark.slow
 @bounded(mebibytes=16)
 def test_passwd_and_group_of_a_container_are_limited_to_1_mib(tmp_path: Path) -> None:
     (tmp_path / "etc").mkdir()
@@ -106,6 +108,7 @@ def test_passwd_and_group_of_a_container_are_limited_to_1_mib(tmp_path: Path) ->
                     rootfs_paths.read_text(tmp_path, name)
 
 
+@pytest.mark.slow
 @bounded(mebibytes=16)
 def test_a_certificate_request_is_limited_to_8_kib() -> None:
     signer, (request, _) = Signer(*create_root()), create_request()
@@ -144,6 +147,7 @@ def test_long_texts_in_a_node_description_are_truncated() -> None:
         assert said.count("h") == kept
 
 
+@pytest.mark.slow
 @bounded(mebibytes=64)
 def test_an_oversized_node_description_is_shortened() -> None:
     description = NodeDescription(hostname="one")
@@ -172,6 +176,7 @@ def test_template_steps_and_output_are_limited(monkeypatch: pytest.MonkeyPatch) 
     assert not renders("x" * 1001)
 
 
+@pytest.mark.slow
 @bounded(mebibytes=128)
 def test_template_output_is_limited_to_16_mib() -> None:
     assert renders(f'{{{{pad "" 0 {16 << 20}}}}}')

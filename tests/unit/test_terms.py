@@ -42,6 +42,7 @@ def test_a_retired_word_is_found_in_any_spelling(identifier):
     assert standard_term_for(identifier)
 
 
+@pytest.mark.slow
 def test_no_identifier_has_a_retired_word():
     released = {name for file in ROOT.glob("proto/flota/v1/*.proto") for name in declared_in(file)}
     first_use = {}

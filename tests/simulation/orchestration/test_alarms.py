@@ -16,6 +16,8 @@ from tests.simulation.orchestration.receiver import DOWN, notified, set_state
 from tests.simulation.orchestration.scheduled import change_cluster
 from tests.simulation.scenes import on_virtual_time
 
+pytestmark = pytest.mark.slow
+
 CHAT, PAGER = "json://receiver", "pagerduty://key@api"
 ON_NODE1 = 'task { placement { constraints: "node.hostname==node1" } }'
 

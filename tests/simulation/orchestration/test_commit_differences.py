@@ -20,6 +20,8 @@ from tests.simulation.orchestration.scheduled import change_cluster
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.problems.support import found
 
+pytestmark = pytest.mark.slow
+
 
 def shop(version, more="", db="1"):
     web = f'web: {{image: "app:1", environment: [V={version}], {more}}}'
@@ -72,7 +74,6 @@ async def test_an_unrelated_commit_does_not_repeat_a_failed_one():
         assert (world.task_ids("web"), world.deploys()) == (tasks, deploys)
 
 
-@pytest.mark.slow
 @on_virtual_time
 async def test_the_revision_of_the_running_commit_is_kept_after_many_failed_commits():
     async with followed() as world:

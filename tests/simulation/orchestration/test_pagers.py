@@ -21,6 +21,8 @@ from tests.simulation.orchestration.scheduled import change_cluster
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.scenes import on_virtual_time
 
+pytestmark = pytest.mark.slow
+
 PAGER, HEARTBEAT = "pagerduty://key@api", "https://monitor/ping"
 
 

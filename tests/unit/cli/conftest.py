@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from flota.cli.main import main
+from tests.examples import slow
 from tests.unit.cli.daemon import Daemon
 from tests.unit.debs import deb
 
@@ -65,7 +66,7 @@ def daemon(tmp_path: Path) -> Iterator[Daemon]:
         yield daemon
 
 
-@pytest.fixture(params=[3, 4], ids=["client-deploys", "leader-deploys"])
+@pytest.fixture(params=[*slow([3]), 4], ids=["client-deploys", "leader-deploys"])
 def either_level(daemon: Daemon, request: pytest.FixtureRequest) -> None:
     """Run a stack test at feature level 3 and at level 4."""
     daemon.level = request.param

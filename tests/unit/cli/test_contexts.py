@@ -410,6 +410,7 @@ def test_an_insufficient_role_is_reported_once_for_all_nodes(swarm: Daemon) -> N
         asyncio.run(ask())
 
 
+@pytest.mark.slow
 def test_a_remote_command_needs_no_linux_specific_modules(flota: Flota, port: Port) -> None:
     joined(flota, port)
     code = """

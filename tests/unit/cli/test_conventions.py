@@ -174,6 +174,7 @@ def strings_with_flags() -> Iterator[tuple[str, str]]:
                 yield str(path.relative_to(ROOT)), text
 
 
+@pytest.mark.slow
 def test_every_flag_in_a_hint_or_example_exists() -> None:
     groups = "|".join(name for name in COMMANDS if " " in name)
     tops = "|".join({name.split()[0] for name in COMMANDS})

@@ -63,6 +63,7 @@ def test_commands_are_complete_and_valid(guide: Path, monkeypatch: pytest.Monkey
             assert f"`flota {line}`" not in tables
 
 
+@pytest.mark.slow
 @every_guide
 def test_a_manager_accepts_the_commands(
     guide: Path, swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

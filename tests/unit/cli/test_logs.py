@@ -153,6 +153,7 @@ def test_ctrl_c_exits_without_a_message(swarm: Daemon, following: "subprocess.Po
     assert (following.returncode, out, err) == (130, "", "")
 
 
+@pytest.mark.slow
 def test_a_closed_output_pipe_is_not_an_error(swarm: Daemon, tasks: list[Task]) -> None:
     many = SubscribeLogsMessage()
     for _ in range(20_000):
@@ -170,6 +171,7 @@ def test_a_closed_output_pipe_is_not_an_error(swarm: Daemon, tasks: list[Task]) 
     assert (process.returncode, err) == (0, "")
 
 
+@pytest.mark.slow
 def test_each_task_has_its_own_colour_on_a_terminal_unless_disabled(swarm: Daemon, tasks: list[Task]) -> None:
     one, ten = tasks
     answer = [message(one, "hello\n"), message(ten, "hello\n"), message(one, "bye\n")]

@@ -130,6 +130,7 @@ class TestAConcurrentChange:
         assert spec_of(working, "web").spec.replicated.replicas == 5
 
 
+@pytest.mark.slow
 def test_quiet_and_formatted_output_have_no_progress(working: Daemon, flota: Flota) -> None:
     assert create(flota, "--name", "a", "-q", "busybox").lines == [spec_of(working, "a").id]
     done = create(flota, "--name", "b", "--format", "json", "--constraint", "node.nosuch==x", "-d", "busybox")
@@ -179,6 +180,7 @@ def test_a_wait_without_progress_times_out(working: Daemon, flota: Flota, comman
     assert "nothing has moved for 200ms, so the wait is over: service web: " in done.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("need", ["--constraint=node.id==nope", "--reserve-memory=900G"])
 def test_a_log_of_both_streams_has_the_placement_cause_once(working: Daemon, flota: Flota, need: str) -> None:
     flags = ("--name", "web", need, "busybox")

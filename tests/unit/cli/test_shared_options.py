@@ -50,6 +50,7 @@ def test_rows_are_filtered_by_their_fields(filters: str, names: str) -> None:
     assert [row["Name"] for row in Filters(filters.split(), ("name", "stack", "state")).rows(rows)] == names.split()
 
 
+@pytest.mark.slow
 def test_lists_reports_and_completions(working: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("shop", "blog"):
         flags = f"--label=com.docker.stack.namespace={name}", f"--route={name}.test", f"--env={name.upper()}=1"

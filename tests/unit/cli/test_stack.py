@@ -82,6 +82,7 @@ def test_only_changed_services_are_updated(
     assert web.spec.task.force_update == 1, "what --force has counted stays"
 
 
+@pytest.mark.slow
 def test_an_image_that_was_pinned_stays_pinned_unless_asked(working: Daemon, flota: Flota, shop: Path) -> None:
     pinned = "web:1@sha256:" + "a" * 64
     deploy(flota, shop, "-q")
@@ -287,6 +288,7 @@ services:
     assert deploy(flota, file, "--detach").lines == ["Service shop_db is unchanged", "Creating service shop_web"]
 
 
+@pytest.mark.slow
 def test_ctrl_c_during_a_dependency_wait_lists_the_undeployed_services(swarm: Daemon, tmp_path: Path) -> None:
     file = write(tmp_path, "services: {web: {image: web, depends_on: [db]}, db: {image: db}}")
     command = [sys.executable, "-m", "flota.cli", "-H", swarm.host, "stack", "deploy", "-c", str(file), "shop"]
@@ -403,6 +405,7 @@ def test_config_prints_the_merged_files(flota: Flota, tmp_path: Path) -> None:
     assert "web${V}" in flota("stack", "config", "--skip-interpolation", "-c", str(base)).out
 
 
+@pytest.mark.slow
 def test_deploy_reads_standard_input_or_the_default_compose_file(
     swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,8 @@ from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 from tests.unit.cli.stacks import SHOP, UNCHANGED, deploy, names_of, write
 
+pytestmark = pytest.mark.slow
+
 WEB = "services: {web: {image: 'web:${VERSION}', deploy: {replicas: 0}}}"
 
 

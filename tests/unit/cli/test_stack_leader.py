@@ -102,6 +102,7 @@ def test_revisions_stored_as_configs_are_migrated(
     assert image(swarm) == "web:1"
 
 
+@pytest.mark.slow
 def test_an_older_client_shares_the_history(
     swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -228,6 +229,7 @@ def test_an_accepted_deploy_needs_no_registry_for_signatures(swarm: Daemon, monk
     assert image(swarm) == f"example.com/app:latest@{ONE}"
 
 
+@pytest.mark.slow
 def test_migrated_revisions_count_towards_the_history_limit(
     swarm: Daemon, deploy, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,8 @@ from flota.v1.stack_pb2 import GetStackRequest
 from tests.unit.cli.stacks import QUICK
 from tests.unit.dashboard.conftest import Site
 
+pytestmark = pytest.mark.slow
+
 SHOP = f"""# The shop.{QUICK}services:
   web: {{<<: *quick, image: "shop/web:1", secrets: [key]}}  # <the front>
   db: {{<<: *quick, image: "shop/db:1"}}
@@ -45,7 +47,6 @@ def registry(site: Site) -> None:
     site.daemon.agent.registry = {"shop/web:1": digest(1), "shop/web:2": digest(2), "shop/db:1": digest(3)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_piped", [False, True])
 async def test_only_a_changed_tag_is_resolved_again(site: Site, tmp_path: Path, is_piped: bool) -> None:
     (file := tmp_path / "compose.yml").write_text(SHOP)

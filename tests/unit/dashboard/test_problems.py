@@ -97,6 +97,7 @@ async def test_remedies_are_offered_by_role_and_stack(routed: Site, report):
         assert 'href="/services/shop_web/logs"' in page
 
 
+@pytest.mark.slow
 async def test_the_buttons_of_real_problems_resolve_them(site: Site):
     def service():
         return site.daemon.cluster.service("web")

@@ -21,6 +21,8 @@ from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest
 from tests.unit.dashboard.conftest import Site
 from tests.unit.dashboard.routed import routed  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.slow
+
 
 class Provider:
     """A fake OIDC provider. It uses the nonce as the authorization code, and its userinfo endpoint returns 401."""
@@ -102,7 +104,6 @@ async def test_a_token_without_a_key_id_is_accepted(provider: Provider) -> None:
     assert await provider.visit(await provider.begin("/nodes")) == "/nodes"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "claims",
     [{"aud": "other"}, {"aud": ["other", "flota"], "azp": "other"}, {"iss": "https://other.test"}, {"exp": 1000},

@@ -10,6 +10,8 @@ from flota.v1.stack_pb2 import Release
 from tests.simulation.orchestration.followed import Servers
 from tests.unit.dashboard.conftest import Site
 
+pytestmark = pytest.mark.slow
+
 
 def file(image: str, action: str = "pause", options: str = "{}") -> str:
     return f"""services:

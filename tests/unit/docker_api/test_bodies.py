@@ -8,6 +8,7 @@ from typing import Any
 
 import aiohttp
 import grpc
+import pytest
 from aiohttp import web
 
 from flota.docker_api.backend import Backend
@@ -35,6 +36,7 @@ async def spaces(size: float) -> AsyncIterator[bytes]:
         size -= 1 << 16
 
 
+@pytest.mark.slow
 @bounded(mebibytes=96)
 async def test_a_request_body_is_limited_to_16_mib(tmp_path: Path) -> None:
     socket = str(tmp_path / "docker.sock")

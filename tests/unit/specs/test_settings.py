@@ -257,6 +257,7 @@ def paths_without_flag(root):
     return [path for path in all_paths(root.DESCRIPTOR) if any(is_within(path, f) for f, one in rows if not one.flag)]
 
 
+@pytest.mark.slow
 def test_every_field_has_a_flag_or_a_row_that_documents_its_source():
     services = [spec for one in SERVICE_SETTINGS if one.flag for spec in service_specs(one)]
     services += [spec for one in MOUNT_SETTINGS if one.flag for spec in mount_specs(one)]

@@ -25,6 +25,7 @@ def by_name(specs: Iterable[Any]) -> dict[str, Any]:
     return {spec.annotations.name: spec for spec in specs}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=[case.name for case in CASES])
 def test_example_stacks_round_trip_through_an_export(case: Case) -> None:
     wanted = translate(case.load(), "shop")

@@ -36,6 +36,7 @@ def test_every_golden_file_has_a_case() -> None:
     assert {file.stem for file in GOLDEN.iterdir()} == {case.name for case in CASES}
 
 
+@pytest.mark.slow
 @by_name
 def test_config_is_idempotent_and_translates_to_the_same_specs_as_the_files(case: Case) -> None:
     project = case.load()

@@ -87,6 +87,7 @@ def test_a_package_for_another_architecture_is_complete_and_reproducible(index: 
     assert describe(make_package("1.2+3", "arm64", tmp_path / "second")) == describe(made)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("installer", ["uv", "pip3"])
 def test_a_wheel_with_another_hash_is_refused(index: Path, only, tmp_path: Path, installer: str) -> None:
     only(installer)

@@ -29,6 +29,8 @@ from flota.v1.control_pb2 import GetClusterRequest
 from tests.unit.cli.conftest import Flota, Ran
 from tests.unit.cli.daemon import Daemon
 
+pytestmark = pytest.mark.slow
+
 SSH = """#!/bin/sh
 while [ "$1" != -- ]; do shift; done
 case $3 in *--manager) flag=--manager ;; esac

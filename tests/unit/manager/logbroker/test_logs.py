@@ -394,6 +394,7 @@ async def test_unresponsive_nodes_time_out_with_a_warning(hasty: LoggingService)
     assert one.asked[-1].options.follow
 
 
+@pytest.mark.slow
 async def test_a_subscriber_that_does_not_read_applies_backpressure_to_workers(scene: LoggingService) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe([], ["t1"], reads=False)

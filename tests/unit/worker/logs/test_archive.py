@@ -218,6 +218,7 @@ async def test_a_follower_gets_each_line_once_while_a_task_is_archived(scene: Pu
     follower.go()
 
 
+@pytest.mark.slow
 async def test_nodes_that_cannot_search_cause_a_warning(scene: PublishingWorker) -> None:
     (await scene.task("t1")).write("a", "b")
     await scene.swarm.create(Node(id="w2", description={"hostname": "host2"}))
@@ -237,6 +238,7 @@ async def test_nodes_that_cannot_search_cause_a_warning(scene: PublishingWorker)
     assert await follower.end() == []
 
 
+@pytest.mark.slow
 async def test_a_long_search_neither_times_out_nor_blocks_the_event_loop(scene: PublishingWorker, monkeypatch) -> None:
     (await scene.task("t1")).write(*["x" * 65_000] * 25, "found")
 

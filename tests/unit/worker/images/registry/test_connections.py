@@ -146,6 +146,7 @@ async def test_a_truncated_response_raises_an_error(connections: Connections) ->
             await content(connections, urlsplit(f"http://{address}/"))
 
 
+@pytest.mark.slow
 def test_importing_the_worker_does_not_import_urllib3() -> None:
     code = "import sys, flota.worker.process; sys.exit('urllib3' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
