@@ -9,7 +9,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from flota.manager.clock import timestamp
 from flota.manager.memory_usage import MemoryUsage
-from flota.manager.store.schema import KINDS, Kind, StoreObject, word_for, word_of, wrap, wrap_into
+from flota.manager.store.schema import KINDS, Kind, StoreObject, word_for, word_of, wrap_into
 from flota.manager.store.tables import Table
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.audit_pb2 import AuditPage
@@ -122,6 +122,8 @@ class Transaction:
         self.backup_statuses: View[BackupStatus] = self._views["backup_status"]
         self.problems: View[Problem] = self._views["problem"]
         self.rollouts: View[Rollout] = self._views["rollout"]
+        self._entry = StoreTransaction()
+        # The actions of `_entry`, in the same order.
         self.actions: dict[tuple[str, str], StoreAction] = {}
         # All writes in order, for the audit log.
         self.writes: list[Write] = []
@@ -148,15 +150,16 @@ class Transaction:
         self.writes.append(Write(obj, None))
         self._views[word].record(obj.id, None)
         if earlier is not None and earlier.kind == StoreAction.KIND_CREATE:
+            del self._entry.actions[list(self.actions).index((word, obj.id))]
             del self.actions[word, obj.id]
             return
-        self.actions[word, obj.id] = StoreAction(kind=StoreAction.KIND_REMOVE, object=wrap(_key_only(obj)))
+        self._set_action((word, obj.id), StoreAction.KIND_REMOVE, _key_only(obj))
 
     def require(self, obj: StoreObject) -> None:
         """Make this transaction fail if `obj` has been changed or removed by the time it is applied."""
         key = (word_of(obj), obj.id)
         if key not in self.actions:
-            self.actions[key] = StoreAction(kind=StoreAction.KIND_REQUIRE, object=wrap(_key_only(obj)))
+            self._set_action(key, StoreAction.KIND_REQUIRE, _key_only(obj))
 
     @property
     def cluster(self) -> Cluster | None:
@@ -174,12 +177,20 @@ class Transaction:
             self.check_feature(feature, f"a {word}")
         self.writes.append(Write(self._views[word].get(obj.id), obj))
         self._views[word].record(obj.id, obj)
-        action = self.actions[word, obj.id] = StoreAction(kind=kind)
+        self._set_action((word, obj.id), kind, obj)
+
+    def _set_action(self, key: tuple[str, str], kind: "StoreAction.Kind.ValueType", obj: StoreObject) -> None:
+        if key not in self.actions:
+            self.actions[key] = self._entry.actions.add()
+        action = self.actions[key]
+        action.Clear()
+        action.kind = kind
         wrap_into(action.object, obj)
 
     def to_entry(self, now: float) -> bytes:
         """The bytes for the Raft log; `now` is the proposer's wall clock in seconds."""
-        return StoreTransaction(actions=self.actions.values(), proposed_at=timestamp(now)).SerializeToString()
+        self._entry.proposed_at.CopyFrom(timestamp(now))
+        return self._entry.SerializeToString()
 
 
 def _key_only(obj: StoreObject) -> StoreObject:

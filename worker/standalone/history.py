@@ -35,7 +35,6 @@ class History:
     ) -> None:
         """Record an event of a container, or of its connection to `network` if that is given."""
         event = ContainerEvent(action=action, container=container, network=network, attributes=attributes)
-        event.container.task.spec.container.registry_auth = ""
         self._publish(event)
 
     def record_object(self, kind: str, action: str, actor: str, **attributes: str) -> None:
@@ -45,6 +44,8 @@ class History:
         )
 
     def _publish(self, event: ContainerEvent) -> None:
+        if event.HasField("container"):
+            event.container.task.spec.container.registry_auth = ""
         event.at.seconds, event.at.nanos = divmod(wall_time_ns(), 1_000_000_000)
         self._events.append((event.at.ToNanoseconds(), event.SerializeToString()))
         for queue in self._listeners:
@@ -52,9 +53,10 @@ class History:
 
     def record_task(self, action: str, task: Task, attributes: Mapping[str, str] | None = None) -> None:
         """Record an event of a task's container, with the status from the last call of `observed`."""
-        container = PlainContainer(task=task)
-        container.task.status.CopyFrom(self._seen.get(task.id, task.status))
-        self.record(action, container, attributes=attributes)
+        event = ContainerEvent(action=action, attributes=attributes)
+        event.container.task.CopyFrom(task)
+        event.container.task.status.CopyFrom(self._seen.get(task.id, task.status))
+        self._publish(event)
 
     def restore(self, task_id: str, status: TaskStatus) -> None:
         """Set a task's last status from an earlier worker, without recording events."""
