@@ -48,9 +48,10 @@ from flota.stacks.versions import (
     with_versions,
 )
 from flota.v1.objects_pb2 import Config, Secret, Service
+from flota.v1.port_ranges import first_ports
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackPlan, StoredRevision
-from flota.v1.types_pb2 import Annotations, Mount
+from flota.v1.types_pb2 import Annotations, EndpointSpec, Mount
 
 # refuse: the deploy would fail. keep: the object stays although the file differs. same: nothing to do.
 Action = Literal["create", "change", "remove", "refuse", "keep", "same"]
@@ -356,6 +357,11 @@ def _service(asked: ServiceSpec, deployed: StackState, stack: str, names: Mappin
         return Step("service", name, "refuse", (change,), note="the mode of a service cannot change: remove it first")
     if old == new:
         return Step("service", name, "same")
+    if new.endpoint.ports and old.endpoint == new.endpoint:
+        # Equal ports add no changes, so one port can stand for the thousands of its range.
+        shortened = EndpointSpec(mode=new.endpoint.mode, ports=first_ports(new.endpoint))
+        old.endpoint.CopyFrom(shortened)
+        new.endpoint.CopyFrom(shortened)
     changes = _compared(_compose_keys(old, stack), _compose_keys(new, stack))
     if not _restarts(old, new) or asks_for_runs(new) or asks_for_runs(old):
         return Step("service", name, "change", changes or _fields_compared(old, new))

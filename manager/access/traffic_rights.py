@@ -46,6 +46,8 @@ def _new_ports(spec: ServiceSpec, before: ServiceSpec | None) -> list[PortConfig
     def place(port: PortConfig) -> tuple[object, ...]:
         return port.protocol, port.published_port, port.publish_mode, port.host_address, port.interface
 
+    if before is not None and before.endpoint == spec.endpoint:
+        return []
     kept = set(map(place, before.endpoint.ports)) if before is not None else set()
     return [port for port in spec.endpoint.ports if port.published_port and place(port) not in kept]
 

@@ -20,6 +20,7 @@ from flota.specs.sort_keys import creation_order
 from flota.v1.address_ranges import ranges_of
 from flota.v1.network_options import PREDEFINED, is_in_lan
 from flota.v1.objects_pb2 import Network, Service, Task
+from flota.v1.port_ranges import first_ports
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import Endpoint, EndpointSpec, PortConfig, TaskState
@@ -303,7 +304,7 @@ class Allocation:
         A task needs it for a reverse proxy route, for a port in ingress mode, and for a port in host mode if none of
         its other networks is reachable from outside.
         """
-        modes = {port.publish_mode for port in task.endpoint.spec.ports}
+        modes = {port.publish_mode for port in first_ports(task.endpoint.spec)}
         if not modes and not routed:
             return None
         if PortConfig.PUBLISH_MODE_INGRESS not in modes and not routed:

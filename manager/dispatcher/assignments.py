@@ -308,10 +308,11 @@ class Assignments:
         self._outages.set_task(task, removed=new is None)
         if was != now:
             self._place(task, was, now)
-        if now is not None and old is not None and _concerns_peers(old, task):
+        is_retargeted = old is not None and new is not None and not has_same_target_ports(old, new)
+        if now is not None and old is not None and (is_retargeted or _concerns_peers(old, task)):
             self._set_peers(task)
         was_assigned, is_assigned = old is not None and _is_assigned(old), new is not None and _is_assigned(new)
-        if is_assigned != was_assigned or (is_assigned and _differs(old, new)):
+        if is_assigned != was_assigned or (is_assigned and (is_retargeted or _differs(old, new))):
             self._touch((task.node_id,), (("task", task.id),), self._urgency(task, was, now))
 
     def _urgency(self, task: Task, was: _Placement | None, now: _Placement | None) -> Urgency:
@@ -592,7 +593,6 @@ def _concerns_peers(old: Task, new: Task) -> bool:
     """Whether a change that leaves the task's placement alone may change its traffic."""
     return (
         (is_presumed_lost(old) and not is_presumed_lost(new))
-        or not has_same_target_ports(old, new)
         or old.status.boot_id != new.status.boot_id
         or awaits_ports(old)
         or (is_presumed_lost(new) and classify(as_sent(old)) is not classify(as_sent(new)))
@@ -611,7 +611,6 @@ def _differs(old: Task | None, new: Task | None) -> bool:
         or old.spec != new.spec
         or old.measured != new.measured
         or old.must_listen != new.must_listen
-        or not has_same_target_ports(old, new)
         # Any change resends an open confirmation request: a newer status may have replaced the worker's queued answer.
         or is_asked(old)
         or is_asked(new)

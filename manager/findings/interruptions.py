@@ -10,6 +10,7 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.volumes.writers import starts_first, written_storage
 from flota.v1.objects_pb2 import Service
+from flota.v1.port_ranges import first_ports
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import PortConfig, TaskState
@@ -52,7 +53,7 @@ def _has_clients(service: Service) -> bool:
 
 
 def _only_task(spec: ServiceSpec) -> Finding:
-    has_host_port = any(port.publish_mode == PortConfig.PUBLISH_MODE_HOST for port in spec.endpoint.ports)
+    has_host_port = any(port.publish_mode == PortConfig.PUBLISH_MODE_HOST for port in first_ports(spec.endpoint))
     remedy = "" if has_host_port or written_storage(spec) else "to avoid that, set the update order start-first"
     return Finding(
         "it is down while its only task is replaced", Severity.NOTE, remedy=remedy, key="deploy.update_config"

@@ -23,6 +23,7 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
 from flota.specs.volumes.writers import is_global
 from flota.v1.objects_pb2 import Node, Service
+from flota.v1.port_ranges import first_ports
 from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodeState, PortConfig, TaskState
 
@@ -84,7 +85,9 @@ def _staying(service: Service, tx: Transaction) -> set[str]:
 def _competes(service: Service) -> bool:
     """Whether the tasks of other services can keep this one off a node."""
     task = service.spec.task
-    has_host_port = any(port.publish_mode == PortConfig.PUBLISH_MODE_HOST for port in service.spec.endpoint.ports)
+    has_host_port = any(
+        port.publish_mode == PortConfig.PUBLISH_MODE_HOST for port in first_ports(service.spec.endpoint)
+    )
     return has_host_port or bool(task.resources.reservations.ByteSize() or affinities_of(task.placement.constraints))
 
 

@@ -9,6 +9,7 @@ from flota.specs.services.worker_features import needed_feature
 from flota.v1 import features
 from flota.v1.network_options import BRIDGE, PREDEFINED, is_in_lan
 from flota.v1.objects_pb2 import Service
+from flota.v1.port_ranges import PortRange, has_repeated_port, port_ranges
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig
 
@@ -25,8 +26,7 @@ def check_known_to_all(tx: Transaction, spec: ServiceSpec) -> None:
         tx.check_feature(features.ALL_GENERIC_RESOURCES)
     if reservations_named(spec.task.placement.constraints):
         tx.check_feature(features.RESERVED_NODES)
-    ports = [(one.publish_mode, one.protocol, one.published_port) for one in spec.endpoint.ports if one.published_port]
-    if len(set(ports)) < len(ports):
+    if has_repeated_port(port_ranges(spec.endpoint)):
         tx.check_feature(features.DUAL_STACK_PORTS)
 
 
@@ -46,20 +46,20 @@ def check_ports_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> Non
 
     An ingress port excludes all other uses. Several services may share a host-mode port on different nodes.
     """
-    asked = [port for port in spec.endpoint.ports if port.published_port]
-    for ours in asked:
-        for other in tx.services.by("port", (ours.protocol, ours.published_port)):
+    for ours in port_ranges(spec.endpoint):
+        others = {other.id: other for port in ours.node_ports() for other in tx.services.by("port", port)}
+        for other in others.values():
             if other.id != service_id:
                 _check_beside(ours, other)
 
 
-def _check_beside(ours: PortConfig, other: Service) -> None:
-    for theirs in (*other.spec.endpoint.ports, *other.endpoint.ports):
-        same = (ours.protocol, ours.published_port) == (theirs.protocol, theirs.published_port)
-        if same and _INGRESS in (ours.publish_mode, theirs.publish_mode):
-            protocol = word(PortConfig.Protocol, ours.protocol)
-            mode = word(PortConfig.PublishMode, theirs.publish_mode)
+def _check_beside(ours: PortRange, other: Service) -> None:
+    for theirs in (*port_ranges(other.spec.endpoint), *port_ranges(other.endpoint)):
+        number = max(ours.published.start, theirs.published.start)
+        same = ours.first.protocol == theirs.first.protocol and number in ours.published and number in theirs.published
+        if same and _INGRESS in (ours.first.publish_mode, theirs.first.publish_mode):
+            protocol = word(PortConfig.Protocol, ours.first.protocol)
+            mode = word(PortConfig.PublishMode, theirs.first.publish_mode)
             raise AlreadyExists(
-                f"port {ours.published_port}/{protocol} is already in use by service "
-                f"{other.spec.annotations.name}, in {mode} mode"
+                f"port {number}/{protocol} is already in use by service {other.spec.annotations.name}, in {mode} mode"
             )

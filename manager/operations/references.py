@@ -12,6 +12,7 @@ from flota.manager.store import Transaction, View
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.network_options import BRIDGE, DEFAULT_NETWORK, PREDEFINED
 from flota.v1.objects_pb2 import Config, Network, Secret
+from flota.v1.port_ranges import first_ports
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import FileTarget, PortConfig
 
@@ -34,7 +35,7 @@ def resolve(tx: Transaction, spec: ServiceSpec, claim: Claim) -> None:
 def publishes(spec: ServiceSpec) -> bool:
     """Whether a service needs the ingress network, which carries published ports and reverse proxy routes."""
     return bool(spec.routes) or any(
-        port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in spec.endpoint.ports
+        port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in first_ports(spec.endpoint)
     )
 
 

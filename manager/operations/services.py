@@ -62,6 +62,7 @@ from flota.v1 import features
 from flota.v1.error_reasons import Reason
 from flota.v1.generated_names import made_up_name
 from flota.v1.objects_pb2 import Service
+from flota.v1.port_ranges import port_ranges
 from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.task_states import REPLICAS, is_wanted
@@ -507,7 +508,7 @@ def exclusive_names(spec: ServiceSpec) -> set[Hashable]:
     mounts = spec.task.container.mounts
     return {
         *map(route_key, spec.routes),
-        *((port.protocol, port.published_port) for port in spec.endpoint.ports if port.published_port),
+        *(port for ports in port_ranges(spec.endpoint) for port in ports.node_ports()),
         *(mount.source for mount in mounts if mount.type == Mount.TYPE_VOLUME and mount.source),
     }
 

@@ -15,9 +15,10 @@ from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_job, is_outdated, takes_configs
 from flota.v1.listening_ports import exposed_ports, retargeted
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.port_ranges import host_mode_ports
 from flota.v1.target_ports import target_ports_of
 from flota.v1.task_states import REPLICAS, is_replica, is_wanted
-from flota.v1.types_pb2 import EndpointSpec, PortConfig, TaskState
+from flota.v1.types_pb2 import TaskState
 
 
 def fits_its_node(service: Service | None, task: Task, node: Node) -> bool:
@@ -40,7 +41,7 @@ def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
         or not is_outdated(service, task, tables.nodes.get(task.node_id))
         or task.spec == service.spec.task
         # Ports are allocated only for the current spec, and host ports are tied to one version of the program.
-        or _host_ports(task.endpoint.spec) != _host_ports(service.spec.endpoint)
+        or host_mode_ports(task.endpoint.spec) != host_mode_ports(service.spec.endpoint)
         or not _can_be_made_again(task, tables)
     ):
         return service
@@ -76,10 +77,6 @@ def version_for_new_slots(service: Service, tables: ReadTables) -> Service | Non
     tasks = tasks_of(tables, service.id, REPLICAS)
     old = max(tasks, key=lambda task: (task.spec_version == service.previous_spec_version, is_up(task)), default=None)
     return None if old is None or awaits_gate(service, old, tables) else version_for(service, old, tables)
-
-
-def _host_ports(endpoint: EndpointSpec) -> list[PortConfig]:
-    return [port for port in endpoint.ports if port.publish_mode == PortConfig.PUBLISH_MODE_HOST]
 
 
 def _can_be_made_again(task: Task, tables: ReadTables) -> bool:

@@ -16,6 +16,7 @@ from flota.specs.volumes.copies import is_copied, is_leased
 from flota.v1.features import ONE_OFF_TASKS, Feature
 from flota.v1.network_options import PARENT_OPTION, is_encrypted, is_in_lan
 from flota.v1.objects_pb2 import Network, Task
+from flota.v1.port_ranges import port_ranges
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.task_states import is_one_off
 from flota.v1.types_pb2 import GenericResource, PlacementStrategy, PortConfig, Resources
@@ -207,11 +208,12 @@ def _asked(generic: Iterable[GenericResource]) -> tuple[tuple[str, int], ...]:
 
 def host_ports(task: Task) -> tuple[Port, ...]:
     """Return the task's host-mode ports."""
-    ports = task.endpoint.ports or task.endpoint.spec.ports
+    ranges = port_ranges(task.endpoint) or port_ranges(task.endpoint.spec)
     return tuple(
-        (port.protocol, port.published_port)
-        for port in ports
-        if port.publish_mode == PortConfig.PUBLISH_MODE_HOST and port.published_port
+        port
+        for ports in ranges
+        if ports.first.publish_mode == PortConfig.PUBLISH_MODE_HOST
+        for port in ports.node_ports()
     )
 
 

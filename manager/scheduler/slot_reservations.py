@@ -33,7 +33,7 @@ class SlotReservations:
     def note(self, task: Task) -> None:
         """Update the slot's reservation after a task was changed or removed."""
         slot = _slot_of(task)
-        if slot in self._kept or (reserves_resources(task) and (task.former_node_id or is_terminal(task))):
+        if slot in self._kept or ((task.former_node_id or is_terminal(task)) and reserves_resources(task)):
             self._renew(slot, self._lift(slot))
 
     def of(self, task: Task) -> Held | None:
@@ -113,7 +113,7 @@ def _held_by(task: Task) -> Held:
 def _within(had: Held, replacement: Task) -> Held:
     """Return the part of the held resources that the replacement task needs."""
     asked = replacement.spec.resources.reservations
-    kinds, ports = {resource.kind for resource in asked.generic}, host_ports(replacement)
+    kinds, ports = {resource.kind for resource in asked.generic}, set(host_ports(replacement))
     return replace(
         had,
         cpu=min(had.cpu, asked.nano_cpus),

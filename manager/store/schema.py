@@ -34,6 +34,7 @@ from flota.v1.objects_pb2 import (
     Task,
     VolumeHome,
 )
+from flota.v1.port_ranges import port_ranges
 from flota.v1.problems_pb2 import Problem
 from flota.v1.reverse_proxy import PURPOSE, place_of
 from flota.v1.rollouts_pb2 import Rollout
@@ -95,8 +96,8 @@ class Kind:
 
 def _published_ports(service: Any) -> set[Hashable]:
     """Return the (protocol, number) of each port that a service requests or was allocated."""
-    ports = (*service.spec.endpoint.ports, *service.endpoint.ports)
-    return {(port.protocol, port.published_port) for port in ports if port.published_port}
+    ranges = (*port_ranges(service.spec.endpoint), *port_ranges(service.endpoint))
+    return {port for ports in ranges for port in ports.node_ports()}
 
 
 def _spec_name(obj: Any) -> str:

@@ -126,7 +126,7 @@ class DesiredState:
     def mesh(self) -> dict[str, Ports]:
         """Return the routing mesh ports, which every node serves, by ingress network."""
         # These ports have no backend tasks: after the first DNAT step, packets stay in the network's namespace.
-        inner = {("tcp", port): Target((), 0) for port in self.inner_ports}
+        inner = Ports({("tcp", port): Target((), 0) for port in self.inner_ports})
         return {
             network_id: inner
             | self._ingress_ports.compute(self.model.services(network_id), self.model.peers(network_id), self.node_id)

@@ -6,9 +6,10 @@ the task's namespace, on which the worker listens (proxies.py).
 
 import ipaddress
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeAlias
 
+from flota.v1.port_ranges import PortList, PortRange, ports_where
 from flota.v1.types_pb2 import PortConfig
 
 _SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
@@ -40,14 +41,23 @@ def leads_to(config: PortConfig, target_port: int = 0) -> int:
     return listener(port) if config.proxy_protocol else port
 
 
-def proxied(ports: Iterable[PortConfig]) -> list[PortConfig]:
+def with_consecutive_listeners(ranges: Iterable[PortRange]) -> Iterator[PortRange]:
+    """Split the ranges where `leads_to` does not count up, because the listeners' ports wrap around."""
+    for ports in ranges:
+        while ports.first.proxy_protocol and (length := _COUNT - ports.first.target_port % _COUNT) < ports.length:
+            yield PortRange(ports.first, length)
+            ports = PortRange(ports.port(length), ports.length - length)
+        yield ports
+
+
+def proxied(message: PortList) -> list[PortConfig]:
     """Return the ports that use the PROXY protocol."""
-    return [port for port in ports if port.proxy_protocol]
+    return ports_where(message, lambda port: port.proxy_protocol)
 
 
 def targets_of(ports: Iterable[PortConfig]) -> list[Target]:
     """Return the distinct targets of the ports that use the PROXY protocol."""
-    return sorted({Target(port.target_port, port.proxy_protocol) for port in proxied(ports)})
+    return sorted({Target(port.target_port, port.proxy_protocol) for port in ports if port.proxy_protocol})
 
 
 def header(version: Version, client: End, server: End) -> bytes:

@@ -12,27 +12,23 @@ A port that is published on a single node address (maps `local`, `local6`) gets 
 namespace, because other tasks of that network may use the same port on other node addresses.
 """
 
-import operator
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from random import Random
 from typing import NamedTuple
 
 from flota.overlay.addresses import version_of
-from flota.overlay.desired.port_ranges import PortRange, may_be_in_range, split_ranges
-from flota.overlay.desired.proxy_protocol import leads_to
+from flota.overlay.desired.port_map import NodePort, Port, PortMap
+from flota.overlay.desired.proxy_protocol import leads_to, with_consecutive_listeners
 from flota.overlay.desired.sticky import SLOTS, slots
 from flota.overlay.desired.virtual_addresses import MAX_HELD_RATE, chosen
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
-from flota.v1.target_ports import is_retargeted, published_target_ports, target_port
+from flota.v1.port_ranges import port_ranges, ports_at
+from flota.v1.target_ports import is_retargeted, named_ports, published_target_ports, target_port
 from flota.v1.types_pb2 import Balance, PortConfig
 
-# (protocol, port)
-Port = tuple[str, int]
-# (protocol, port), plus the node address if the port is published on only one address.
-NodePort = tuple[str, int] | tuple[str, int, str]
-
-
+# Shorter runs keep a rule, and thus a round robin, for each port.
+_MIN_RANGE = 16
 _PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", PortConfig.PROTOCOL_SCTP: "sctp"}
 
 
@@ -68,7 +64,25 @@ class Target(NamedTuple):
         return self.other_ports.get(address, self.port)
 
 
-Ports = dict[Port, Target]
+class Ports(PortMap[Port, Target]):
+    """The ports of a network's namespace."""
+
+    @staticmethod
+    def shifted(value: Target, distance: int) -> Target:
+        return value._replace(port=value.port + distance)
+
+
+class NodePorts(PortMap[NodePort, tuple[str, ...]]):
+    """The ports of the node's namespace.
+
+    The values are the network's uplink addresses, one per IP version. For a port on a single address, the value also
+    holds the inner port number (see `inner`).
+    """
+
+    @staticmethod
+    def shifted(value: tuple[str, ...], distance: int) -> tuple[str, ...]:
+        parts = (way.partition(" . ") for way in value)
+        return tuple(inner(way, int(number) + distance) if number else way for way, _, number in parts)
 
 
 def port_of(config: PortConfig) -> Port:
@@ -86,36 +100,35 @@ def ingress_ports(services: Iterable[NetworkService], peers: Iterable[NetworkPee
     for peer in chosen(peers, near, node_id):
         for address in peer.addresses:
             ready.setdefault(peer.service_id, {})[address.partition("/")[0]] = peer
-    ports: Ports = {}
-    for service in services:
-        ports |= _service_ports(service, ready.get(service.service_id, {}))
-    return ports
+    of_services = (_service_ports(service, ready.get(service.service_id, {})) for service in services)
+    return Ports.of_runs(run for ports in of_services for run in ports.runs())
 
 
 def _service_ports(service: NetworkService, ready: Mapping[str, NetworkPeer]) -> Ports:
-    configs = [port for port in service.ports if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS]
-    addresses, retargeted = tuple(sorted(ready)), _retargeted(service, ready)
-    is_sticky, is_held = service.balance == Balance.BALANCE_STICKY, service.holds_connections
-    ports: Ports = {}
-    for config in filter(operator.attrgetter("published_port"), configs):
-        port = port_of(config)
+    ranges = [
+        port_range
+        for port_range in port_ranges(service)
+        if port_range.first.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and port_range.published
+    ]
+    is_sticky = service.balance == Balance.BALANCE_STICKY
+    common = Target(tuple(sorted(ready)), 0, sticky=is_sticky, is_held=service.holds_connections)
+    ports = Ports()
+    for config, length in with_consecutive_listeners(ranges):
+        target = common._replace(port=leads_to(config), interface=config.interface, allow=tuple(config.allow))
         # The service lists a port once for each address on which it is published.
-        earlier = ports[port].at if port in ports else ()
-        ports[port] = Target(
-            addresses,
-            leads_to(config),
-            (*earlier, config.host_address) if config.host_address else (),
-            is_sticky,
-            config.interface,
-            tuple(config.allow[:]),
-            _other_ports(config, retargeted) if retargeted else {},
-            is_held,
-        )
+        for first, count, earlier in list(ports.within(port_of(config), length)):
+            at = (*(earlier.at if earlier else ()), config.host_address) if config.host_address else ()
+            ports.put(first, count, Ports.shifted(target._replace(at=at), first[1] - config.published_port))
+    named = list(ports_at(ranges, named_ports(ready.values())))
+    published = published_target_ports(named)
+    if retargeted := {address: peer for address, peer in ready.items() if is_retargeted(peer, published)}:
+        for config in named:
+            ports[port_of(config)] = ports[port_of(config)]._replace(other_ports=_other_ports(config, retargeted))
     return ports
 
 
 class IngressPorts:
-    """Computes `ingress_ports`, but only for the services that have changed: a range has thousands of ports."""
+    """Computes `ingress_ports`, but only for the services that have changed."""
 
     def __init__(self) -> None:
         self._known: dict[str, tuple[object, Ports]] = {}
@@ -126,22 +139,13 @@ class IngressPorts:
             if peer.ready:
                 ready.setdefault(peer.service_id, []).append(peer)
         known, self._known = self._known, {}
-        result: Ports = {}
         for service in services:
             inputs = [service], ready.get(service.service_id, []), node_id
-            former_inputs, ports = known.get(service.service_id, (None, {}))
+            former_inputs, ports = known.get(service.service_id, (None, Ports()))
             if inputs != former_inputs:
                 ports = ingress_ports(*inputs)
             self._known[service.service_id] = inputs, ports
-            result |= ports
-        return result
-
-
-def _retargeted(service: NetworkService, peers: Mapping[str, NetworkPeer]) -> dict[str, NetworkPeer]:
-    if not any(peer.target_ports for peer in peers.values()):
-        return {}
-    published = published_target_ports(service.ports)
-    return {address: peer for address, peer in peers.items() if is_retargeted(peer, published)}
+        return Ports.of_runs(run for _, ports in self._known.values() for run in ports.runs())
 
 
 def _other_ports(config: PortConfig, peers: Mapping[str, NetworkPeer]) -> dict[str, int]:
@@ -153,16 +157,12 @@ def network_change(old: Mapping[Port, Target], new: Mapping[Port, Target], rando
     """Return the commands that change a network's namespace from `old` to `new`, or "" if they are equal."""
     if old == new:
         return ""
-    changed = [*(port for port, target in new.items() if old.get(port) != target), *(old.keys() - new.keys())]
-    if not any(may_be_in_range(port, old) or may_be_in_range(port, new) for port in changed):
-        # All ranges stay as they are, and finding them is slow.
-        old, new = ({port: ports[port] for port in changed if port in ports} for ports in (old, new))
-    (old, old_ranges), (new, ranges) = split_ranges(old, _continues), split_ranges(new, _continues)
+    (old, old_ranges), (new, ranges) = _split_ranges(Ports(old)), _split_ranges(Ports(new))
     lines: list[str] = []
     if ranges != old_ranges:
         lines += [f"add chain inet flota ranges {_RANGES_HOOK}", "flush chain inet flota ranges"]
-        for ports, target in ranges.items():
-            lines += (f"add rule inet flota ranges {rule}" for rule in _range_rules(ports, target, random))
+        for run in ranges:
+            lines += (f"add rule inet flota ranges {rule}" for rule in _range_rules(*run, random))
     for protocol, port in sorted(old.keys() - new.keys()):
         chain = f"pub_{protocol}_{port}"
         lines += [
@@ -188,18 +188,22 @@ def network_change(old: Mapping[Port, Target], new: Mapping[Port, Target], rando
     return "".join(f"{line}\n" for line in lines)
 
 
-def _continues(previous: Target, target: Target) -> bool:
-    """Whether the targets of two consecutive ports fit into one rule."""
-    return (
-        target.port == previous.port + 1
-        and (target.addresses, target.sticky, target.is_held) == (previous.addresses, previous.sticky, previous.is_held)
-        and not (target.other_ports or previous.other_ports)
-    )
+def _split_ranges(ports: Ports) -> tuple[dict[Port, Target], list[tuple[Port, int, Target]]]:
+    """Return the ports that get a chain each, and the runs that fit into one rule."""
+    singles: dict[Port, Target] = {}
+    ranges = []
+    for first, length, target in sorted(ports.runs()):
+        if length >= _MIN_RANGE and not target.other_ports:
+            ranges.append((first, length, target))
+        else:
+            singles.update(ports.expand(first, length, target))
+    return singles, ranges
 
 
-def _range_rules(ports: PortRange, target: Target, random: Random) -> Iterator[str]:
+def _range_rules(start: Port, length: int, target: Target, random: Random) -> Iterator[str]:
     """Yield the rules for a range whose first port has this target."""
-    protocol, first, last = ports
+    protocol, first = start
+    last = first + length - 1
     match, to_port = f'iifname "out0" {protocol} dport {first}-{last}', ""
     if offset := target.port - first:
         # nftables cannot add a number to a port.
@@ -223,26 +227,22 @@ def without(old: Mapping[Port, Target], wanted: Mapping[Port, Target]) -> Ports 
     Returns None if a full update is needed: a port was removed or changed, or it would be left without backends
     although new ones are wanted.
     """
-    rest: Ports = {}
-    for port, target in old.items():
-        if wanted.get(port) is target:
-            rest[port] = target
-            continue
-        if port not in wanted or wanted[port].port != target.port:
-            return None
-        stay = tuple(address for address in target.addresses if address in wanted[port].addresses)
-        if wanted[port].addresses and not stay:
-            return None
-        rest[port] = target._replace(addresses=stay, is_held=wanted[port].is_held)
+    rest, wanted = Ports(old), Ports(wanted)
+    for start, length, target in list(rest.runs()):
+        for first, count, new in wanted.within(start, length):
+            if new is None or new.port - first[1] != target.port - start[1]:
+                return None
+            if new is target:
+                continue
+            stay = tuple(address for address in target.addresses if address in new.addresses)
+            if new.addresses and not stay:
+                return None
+            rest.put(first, count, target._replace(addresses=stay, port=new.port, is_held=new.is_held))
     return rest
 
 
 def node_change(old: Mapping[NodePort, tuple[str, ...]], new: Mapping[NodePort, tuple[str, ...]]) -> str:
-    """Return the commands that change the node's maps from `old` to `new`.
-
-    The values are the network's uplink addresses, one per IP version. For a port on a single address, the value also
-    holds the inner port number (see `inner`).
-    """
+    """Return the commands that change the node's maps from `old` to `new`."""
     if old == new:
         return ""
     (before, old_ranges), (after, ranges) = _elements(old), _elements(new)
@@ -255,20 +255,20 @@ def node_change(old: Mapping[NodePort, tuple[str, ...]], new: Mapping[NodePort, 
 
 def mesh_in_node(
     ports: Ports, ways: tuple[str, ...], interfaces: Mapping[str, tuple[str, ...]] | None = None
-) -> dict[NodePort, tuple[str, ...]]:
+) -> NodePorts:
     """Return the node's map entries for an ingress network's ports.
 
     `ways` are the network's uplink addresses. `interfaces` has the addresses of the interfaces to which ports are
     bound. A port on an address that the node lacks is included too, and receives no traffic.
     """
-    found: dict[NodePort, tuple[str, ...]] = {}
-    for port, target in ports.items():
+    found = NodePorts()
+    for port, length, target in ports.runs():
         if not target.at and not target.interface:
-            found[port] = ways
+            found.put(port, length, ways)
             continue
         for at in target.at or (interfaces or {}).get(target.interface, ()):
             if way := next((way for way in ways if version_of(way) == version_of(at)), None):
-                found[(*port, at)] = (inner(way, port[1]),)
+                found.put((*port, at), length, (inner(way, port[1]),))
     return found
 
 
@@ -284,24 +284,22 @@ def inner_number(leads_to: str) -> int:
 
 def _elements(node: Mapping[NodePort, tuple[str, ...]]) -> tuple[set[tuple[str, str, str]], set[str]]:
     """Return the map elements of single ports as (map name, key, address), and the rules of ranges."""
-    singles, ranges = split_ranges({port: ways for port, ways in node.items() if len(port) == 2}, operator.eq)
-    of_ports = {
-        (_map_of(port, address), " . ".join(map(str, port)), address)
-        for port, addresses in node.items()
-        if len(port) == 3 or port in singles
-        for address in addresses
-    }
-    return of_ports, {
-        f"{protocol} dport {first}-{last} dnat {'ip' if version_of(address) == 4 else 'ip6'} to {address}"
-        for (protocol, first, last), addresses in ranges.items()
-        for address in addresses
-    }
+    elements: set[tuple[str, str, str]] = set()
+    rules: set[str] = set()
+    for first, length, ways in NodePorts(node).runs():
+        if len(first) == 2 and length >= _MIN_RANGE:
+            match = f"{first[0]} dport {first[1]}-{first[1] + length - 1}"
+            rules.update(f"{match} dnat {'ip' if version_of(way) == 4 else 'ip6'} to {way}" for way in ways)
+            continue
+        for port, addresses in NodePorts.expand(first, length, ways):
+            elements.update((_map_of(port, address), " . ".join(map(str, port)), address) for address in addresses)
+    return elements, rules
 
 
 def node_reload(node: Mapping[NodePort, tuple[str, ...]]) -> str:
     """Like `node_change`, for maps that another release or program may have filled."""
     flushes = "".join(f"flush map inet flota {name}\n" for name in ("published", "published6", "local", "local6"))
-    return f"{flushes}flush chain inet flota ranges\n{node_change({}, node)}"
+    return f"{flushes}flush chain inet flota ranges\n{node_change(NodePorts(), node)}"
 
 
 def _map_of(port: NodePort, address: str) -> str:
@@ -313,26 +311,26 @@ def _map_of(port: NodePort, address: str) -> str:
 def network_loaded(listing: str) -> Ports:
     """Parse the ports from a network's table listing. Each gets a dummy target, so the next update reloads it."""
     found = re.findall(r"chain pub_(tcp|udp|sctp)_(\d+) ", listing)
-    loaded = {(protocol, int(port)): Target(("?",), 0) for protocol, port in found}
+    loaded = Ports({(protocol, int(port)): Target(("?",), 0) for protocol, port in found})
     for protocol, first, last in re.findall(r"(tcp|udp|sctp) dport (\d+)-(\d+) ", listing):
-        ports = PortRange(protocol, int(first), int(last)).ports()
-        if loaded.keys().isdisjoint(ports):
-            loaded |= {port: Target(("?",), port[1]) for port in ports}
+        start, length = (protocol, int(first)), int(last) - int(first) + 1
+        if not loaded.overlaps(start, length):
+            loaded.put(start, length, Target(("?",), start[1]))
     return loaded
 
 
-def node_loaded(listing: str) -> dict[NodePort, tuple[str, ...]]:
+def node_loaded(listing: str) -> NodePorts:
     """Parse the published ports from the node's table listing."""
     result: dict[NodePort, tuple[str, ...]] = {}
     pattern = r"(tcp|udp|sctp) \. (\d+)(?: \. ([0-9a-f.:]+))? : ([0-9a-f.:]+(?: \. \d+)?)"
     for protocol, number, at, way in re.findall(pattern, listing):
         port: NodePort = (protocol, int(number), at) if at else (protocol, int(number))
         result[port] = (*result.get(port, ()), way)
-    ranged: dict[NodePort, tuple[str, ...]] = {}
+    ranged = NodePorts()
     for protocol, first, last, way in re.findall(r"(tcp|udp|sctp) dport (\d+)-(\d+) dnat ip6? to (\S+)", listing):
-        for port in PortRange(protocol, int(first), int(last)).ports():
-            ranged[port] = (*ranged.get(port, ()), way)
-    return ranged | result
+        for start, length, ways in list(ranged.within((protocol, int(first)), int(last) - int(first) + 1)):
+            ranged.put(start, length, (*(ways or ()), way))
+    return ranged | NodePorts(result)
 
 
 def _spread(addresses: list[str], target: Target, version: int, random: Random) -> str:

@@ -4,15 +4,15 @@ The rules run in the node's namespace before NAT, which is the only place where 
 distinguished from its tasks. The table exists only while some port has an allow list.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 
 from flota.overlay.addresses import UPLINK_PREFIX, version_of
-from flota.overlay.desired.published_ports import NodePort
+from flota.overlay.desired.port_map import NodePort, PortMap
 from flota.overlay.firewall.rules import ACCEPT_OWN_TRAFFIC, ALLOW_LISTS, remove_table
 
 TABLE = ALLOW_LISTS
-AllowLists = Mapping[NodePort, tuple[str, ...]]
+AllowLists = PortMap[NodePort, tuple[str, ...]]
 
 
 def rules(lists: AllowLists, nodes: Iterable[str] = ()) -> str:
@@ -22,13 +22,15 @@ def rules(lists: AllowLists, nodes: Iterable[str] = ()) -> str:
     """
     if not lists:
         return remove_table(TABLE)
-    names = {allowed: f"list{index}" for index, allowed in enumerate(sorted(set(lists.values())))}
+    names = {
+        allowed: f"list{index}" for index, allowed in enumerate(sorted({allowed for _, _, allowed in lists.runs()}))
+    }
     chains = [
         f"chain {name} {{ {'; '.join([*_accepts(allowed), 'fib daddr type local drop'])}; }}"
         for allowed, name in names.items()
     ]
     maps: dict[str, list[str]] = {}
-    for port, allowed in lists.items():
+    for port, allowed in (item for run in lists.runs() for item in lists.expand(*run)):
         maps.setdefault(_key(port), []).append(f"{' . '.join(map(str, port))} : goto {names[allowed]}")
     lines = [
         f"table inet {TABLE} {{",

@@ -1,7 +1,6 @@
 """Loads the published port rules of desired/published_ports.py into the node's namespace and the networks' namespaces.
 
-A host-mode port belongs to a local task from `hold_ports` until `release_ports`. Two tasks hold the same port when a
-slot's replacement task is created while the old task still runs. The older task then receives the traffic.
+A host-mode port belongs to a local task from `hold_ports` until `release_ports`.
 """
 
 import asyncio
@@ -9,7 +8,7 @@ import copy
 import errno
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from ipaddress import ip_address
 from itertools import chain
 from pathlib import Path
@@ -18,10 +17,12 @@ from random import Random
 from flota.overlay.addresses import network_namespace, version_of
 from flota.overlay.desired import published_ports as publish
 from flota.overlay.desired.node_state import DesiredState
-from flota.overlay.desired.proxy_protocol import leads_to
-from flota.overlay.desired.published_ports import NodePort, Port, Ports, Target, port_of
+from flota.overlay.desired.port_map import NodePort, Port, PortMap, with_number
+from flota.overlay.desired.proxy_protocol import leads_to, with_consecutive_listeners
+from flota.overlay.desired.published_ports import NodePorts, Ports, Target, port_of
 from flota.overlay.errors import KernelRefused, PortTaken
 from flota.overlay.ingress import allow_lists, vital_ports
+from flota.overlay.ingress.host_ports import Holder, HostPorts
 from flota.overlay.ingress.node_listeners import NodeListeners
 from flota.overlay.ingress.stale_flows import PortFlows
 from flota.overlay.kernel import libnftables
@@ -30,6 +31,7 @@ from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.tasks.segments import Uplink, Uplinks
 from flota.v1.network_options import is_encrypted
 from flota.v1.objects_pb2 import Task
+from flota.v1.port_ranges import PortRange, host_mode_ports, port_ranges
 from flota.v1.types_pb2 import PortConfig
 
 # The range for host-mode ports that specify no number. The routing mesh uses lower ports.
@@ -45,28 +47,7 @@ class _Loaded:
     """
 
     made: int
-    ports: Ports = field(default_factory=dict)
-
-
-@dataclass(frozen=True)
-class _Held:
-    """A host-mode port that a task holds. `addresses` are (network ID, address), in the task's network order."""
-
-    task_id: str
-    addresses: tuple[tuple[str, str], ...]
-    port: int
-    allow: tuple[str, ...]
-
-    def leads_to(self, mesh: Mapping[str, Ports], ways: Uplinks) -> dict[str, Target]:
-        """Return the port's targets on the networks that carry the task's default routes (see attachments.plan)."""
-        found: dict[str, tuple[str, ...]] = {}
-        for version in (4, 6):
-            able = [(network_id, address) for network_id, address in self.addresses
-                    if version_of(address) == version and _way(ways, network_id, version)]  # fmt: skip
-            if able:
-                network_id, address = min(able, key=lambda one: one[0] not in mesh)
-                found[network_id] = (*found.get(network_id, ()), address)
-        return {network_id: Target(addresses, self.port) for network_id, addresses in found.items()}
+    ports: Ports = field(default_factory=Ports)
 
 
 class Publisher:
@@ -85,31 +66,31 @@ class Publisher:
         self._listening = listening or in_use
         self.flows = PortFlows(run_directory, threads)
         self._lock = asyncio.Lock()
-        self._node: dict[NodePort, tuple[str, ...]] = {}
+        self._node = NodePorts()
         self._node_made = 0
         # Whether the node's maps were filled by another process, which may have grouped the ports differently.
         self._needs_reload = False
         self.listeners = NodeListeners()
         # The ports of the last update before any exemption, those that listeners keep, and the exempted nodes.
-        self._requested: Set[NodePort] = frozenset()
+        self._requested = NodePorts()
         self._kept: Set[NodePort] = frozenset()
         self._exempt_nodes: Set[str] = frozenset()
         # The addresses to which host-mode ports have been bound.
         self._held_addresses: set[str] = set()
         # The loaded allow lists; None if they are unknown.
-        self._allowed: allow_lists.AllowLists | None = {}
+        self._allowed: allow_lists.AllowLists | None = PortMap()
         self._networks: dict[str, _Loaded] = {}
-        self._held: dict[NodePort, list[_Held]] = {}
+        self._held = HostPorts()
         # Ports that tasks have released but that may still be in the rules.
-        self._released: set[NodePort] = set()
-        # Maps each port that is published on a single node address to its inner port number in the network's namespace.
-        self._inner: dict[NodePort, int] = {}
+        self._released = HostPorts()
+        # The entries of the host-mode ports on a single node address, which have their inner port numbers.
+        self._inner = NodePorts()
         # The addresses of the interfaces to which routing mesh ports are bound.
         self._interfaces: dict[str, tuple[str, ...]] = {}
 
     def is_idle(self) -> bool:
         """Whether nothing is published, and no flow remains."""
-        return not self._held and not self._node and self._allowed == {} and self.flows.is_idle()
+        return not self._held and not self._node and self._allowed == PortMap() and self.flows.is_idle()
 
     def backends(self, network_id: str, port: Port) -> tuple[str, ...]:
         """The addresses of the tasks to which the loaded rules send a port's connections."""
@@ -126,9 +107,12 @@ class Publisher:
 
         `reached` holds the IP versions over which the task is reachable from outside through its networks.
         """
-        held: dict[bytes, PortConfig] = {}
+        # A standalone container may repeat a port, or leave a choice of numbers, so its ports are held one by one.
+        ranges = port_ranges(task.endpoint) if task.service_id else map(PortRange, task.endpoint.ports)
+        requested = [ports for ports in ranges if ports.first.publish_mode == PortConfig.PUBLISH_MODE_HOST]
+        held: dict[bytes, PortRange] = {}
         try:
-            for config in _at_addresses(task.endpoint.ports, reached):
+            for config, length in _at_addresses(with_consecutive_listeners(requested), reached):
                 if (version_of(config.host_address) if config.host_address else 4) not in reached:
                     by = " by IPv6" if config.host_address and reached else ""
                     why = f"the task is on no network with a way out{by} through this node"
@@ -144,14 +128,23 @@ class Publisher:
                     # A service's task may share the port with the task that it replaces. A standalone container would
                     # wait forever.
                     raise PortTaken(chosen.published_port, "port is already allocated")
-                if not overlapping and self._is_taken(port, chosen.host_address):
-                    raise PortTaken(chosen.published_port, "a program of this node listens there")
-                self._hold(task, chosen)
-                held[chosen.SerializeToString()] = chosen
+                self._check_listeners(_key(chosen), length)
+                self._hold(task, chosen, length)
+                held[chosen.SerializeToString()] = PortRange(chosen, length)
         except BaseException:
             self.release_ports(task.id)
             raise
-        return list(held.values())
+        if list(held.values()) == requested:
+            # Nothing was chosen, so the ports stay in the order of the spec.
+            return host_mode_ports(task.endpoint)
+        return [ports.port(index) for ports in held.values() for index in range(ports.length)]
+
+    def _check_listeners(self, first: NodePort, length: int) -> None:
+        """Raises PortTaken if a program of the node has one of these ports, unless a task already holds it."""
+        address = first[2] if len(first) == 3 else ""
+        for number in range(first[1], first[1] + length):
+            if not self._overlapping(with_number(first, number)) and self._is_taken((first[0], number), address):
+                raise PortTaken(number, "a program of this node listens there")
 
     def _overlapping(self, key: NodePort) -> bool:
         """Whether a task holds the same port on an address that overlaps with `key`."""
@@ -161,30 +154,33 @@ class Publisher:
 
     def hold_again(self, task: Task) -> None:
         """Reserve a task's existing ports again after a worker restart."""
-        for config in task.endpoint.ports:
-            self._hold(task, config)
+        for config, length in with_consecutive_listeners(port_ranges(task.endpoint)):
+            self._hold(task, config, length)
 
-    def _hold(self, task: Task, config: PortConfig) -> None:
-        held = _Held(task.id, _addresses(task), leads_to(config), tuple(config.allow))
-        self._held.setdefault(_key(config), []).append(held)
+    def _hold(self, task: Task, config: PortConfig, length: int) -> None:
+        self._held.hold(_key(config), length, Holder(task.id, _addresses(task), leads_to(config), tuple(config.allow)))
         self._held_addresses.add(config.host_address)
 
     def follow(self, task: Task) -> None:
         """Point the task's ports at its current networks."""
         addresses = _addresses(task)
-        for port, holders in self._held.items():
-            self._held[port] = [replace(one, addresses=addresses) if one.task_id == task.id else one for one in holders]
+        for first, length, holders in list(self._held.runs()):
+            moved = (
+                holder._replace(addresses=addresses) if holder.task_id == task.id else holder for holder in holders
+            )
+            self._held.put(first, length, tuple(moved))
 
     def _is_taken(self, port: Port, at: str) -> bool:
         return in_use_at(port, at) if at else self._listening(port)
 
     def release_ports(self, task_id: str) -> None:
         """Release the task's host-mode ports."""
-        for port, holders in list(self._held.items()):
-            self._held[port] = [one for one in holders if one.task_id != task_id]
-            if not self._held[port]:
-                del self._held[port]
-                self._released.add(port)
+        for first, length, holders in list(self._held.runs()):
+            if others := tuple(holder for holder in holders if holder.task_id != task_id):
+                self._held.put(first, length, others)
+            else:
+                self._held.discard(first, length)
+                self._released.put(first, length, holders)
 
     async def adopt(self, ways: Uplinks) -> None:
         """Read the rules that a previous worker loaded into the node's namespace and the networks' namespaces."""
@@ -194,8 +190,8 @@ class Publisher:
             listing = await self._threads.inside(None, lambda: libnftables.load("list table inet flota"))
             self._node, self._node_made = publish.node_loaded(listing), ways.made
             self._needs_reload = True
-            self._allowed = None if await self._has_allow_lists() else {}
-            self._inner = {port: publish.inner_number(at[0]) for port, at in self._node.items() if len(port) == 3}
+            self._allowed = None if await self._has_allow_lists() else PortMap()
+            self._inner = NodePorts.of_runs(run for run in self._node.runs() if len(run[0]) == 3)
             for network_id, (_, made) in ways.networks.items():
                 namespace = network_namespace(self._run_directory, network_id)
                 listing = await self._threads.inside(namespace, lambda: libnftables.load("list table inet flota"))
@@ -218,7 +214,7 @@ class Publisher:
             differs = lost_nodes or bool(publish.node_change(loaded, known))
             self._needs_reload |= differs
             if self._allowed and not await self._has_allow_lists():
-                self._allowed = {}
+                self._allowed = PortMap()
                 return True
             return differs
 
@@ -247,42 +243,36 @@ class Publisher:
         Ends the flows that have lost their path. Raises OverlayError; the next call resumes the work.
         """
         async with self._lock:
-            named = {target.interface for ports in mesh.values() for target in ports.values() if target.interface}
+            named = {target.interface for ports in mesh.values() for _, _, target in ports.runs()} - {""}
             self._interfaces = await self._threads.inside(None, lambda: _addresses_of(named)) if named else {}
-            wanted: dict[str, Ports] = {network_id: {} for network_id in ways.networks}
-            node: dict[NodePort, tuple[str, ...]] = {}
+            wanted = {network_id: Ports(mesh.get(network_id)) for network_id in ways.networks}
+            node = NodePorts()
             for network_id in mesh.keys() & wanted.keys():
-                wanted[network_id] = dict(mesh[network_id])
                 node |= publish.mesh_in_node(mesh[network_id], ways.networks[network_id].addresses, self._interfaces)
-            released, held = set(self._released), set(self._held)
-            for port, holders in self._held.items():
-                if len(port) == 3:
-                    continue
-                node.pop(port, None)
-                for network_id, target in holders[0].leads_to(mesh, ways).items():
-                    wanted[network_id][port] = target
-                    by = (_way(ways, network_id, version_of(address)) for address in target.addresses)
-                    node[port] = (*node.get(port, ()), *filter(None, by))
-            self._add_local(wanted, node, mesh, ways)
-            await self._find_exemptions(node.keys(), desired)
-            node = vital_ports.exempt(node, self._kept, vital_ports.to_itself)
+            closing = self._released - self._held
+            self._held.add_unbound(wanted, node, mesh, ways)
+            self._inner = self._held.add_bound(wanted, self._inner, mesh, ways)
+            node |= self._inner
+            await self._find_exemptions(NodePorts(node), desired)
+            vital_ports.exempt(node, self._kept, vital_ports.to_itself)
             for network_id in self._networks.keys() - wanted.keys():
                 del self._networks[network_id]
             if self._node_made != ways.made:
-                self._node, self._node_made = {}, ways.made
+                self._node, self._node_made = NodePorts(), ways.made
                 self._needs_reload |= bool(self._exempt_nodes)
                 self._allowed = None if self._allowed else self._allowed
             # Load a port's allow list before the port opens, and keep it until the port has closed.
-            allowed = vital_ports.exempt(self._wanted_allow_lists(mesh, ways), self._kept, vital_ports.for_all_clients)
+            allowed = self._wanted_allow_lists(mesh, ways)
+            vital_ports.exempt(allowed, self._kept, vital_ports.for_all_clients)
             if self._allowed is not None or allowed:
-                await self._load_allow_lists({**(self._allowed or {}), **allowed})
+                await self._load_allow_lists(self._allowed | allowed if self._allowed else allowed)
             loads = (
                 self._load_network(network_id, ways.networks[network_id], ports) for network_id, ports in wanted.items()
             )
             results = await asyncio.gather(*loads, return_exceptions=True)
             if ways.networks:
                 await self._load_node(node)
-                self._released -= released - held
+                self._released -= closing
             errors = [result for result in results if result is not None]
             if not errors:
                 await self._load_allow_lists(allowed)
@@ -290,8 +280,8 @@ class Publisher:
             if errors:
                 raise errors[0]
 
-    async def _find_exemptions(self, requested: Set[NodePort], desired: DesiredState) -> None:
-        if not requested <= self._requested:
+    async def _find_exemptions(self, requested: NodePorts, desired: DesiredState) -> None:
+        if requested != self._requested and requested - self._requested:
             await self._threads.inside(None, self.listeners.read)
         self._requested = requested
         self._kept = vital_ports.kept_ports(self.listeners.current, desired.underlay.address)
@@ -303,12 +293,18 @@ class Publisher:
         self._exempt_nodes = nodes
 
     def _wanted_allow_lists(self, mesh: Mapping[str, Ports], ways: Uplinks) -> allow_lists.AllowLists:
-        lists: dict[NodePort, tuple[str, ...]] = {}
+        lists: allow_lists.AllowLists = PortMap()
         for network_id in mesh.keys() & ways.networks.keys():
-            restricted = {port: target for port, target in mesh[network_id].items() if target.allow}
-            for port in publish.mesh_in_node(restricted, ways.networks[network_id].addresses, self._interfaces):
-                lists[port] = restricted[port[:2]].allow
-        return lists | {port: holders[0].allow for port, holders in self._held.items() if holders[0].allow}
+            uplinks = ways.networks[network_id].addresses
+            for start, length, target in mesh[network_id].runs():
+                if target.allow:
+                    in_node = publish.mesh_in_node(Ports.of_runs([(start, length, target)]), uplinks, self._interfaces)
+                    for first, _, _ in in_node.runs():
+                        lists.put(first, length, target.allow)
+        for first, length, holders in self._held.runs():
+            if holders[0].allow:
+                lists.put(first, length, holders[0].allow)
+        return lists
 
     async def _load_allow_lists(self, lists: allow_lists.AllowLists) -> None:
         if lists != self._allowed or (lists and self._needs_reload):
@@ -322,38 +318,18 @@ class Publisher:
         """
         async with self._lock:
             # A host-mode port keeps its backend for as long as the task holds the port.
-            held = {port[:2] for port in self._held if len(port) == 2}
-            held |= {(port[0], number) for port, number in self._inner.items()}
+            held = [(first, length) for first, length, _ in self._held.runs() if len(first) == 2]
+            held += (((first[0], publish.inner_number(way[0])), length) for first, length, way in self._inner.runs())
             for network_id, loaded in self._networks.items():
-                stay = {port: target for port, target in loaded.ports.items() if port in held}
-                rest = publish.without(loaded.ports, {**mesh.get(network_id, {}), **stay})
+                runs = (run for ports in held for run in loaded.ports.within(*ports))
+                stay = Ports.of_runs((first, length, target) for first, length, target in runs if target)
+                rest = publish.without(loaded.ports, Ports(mesh.get(network_id)) | stay)
                 if rest is None:
                     return False
                 if rules := publish.network_change(loaded.ports, rest, self._random):
                     await self._load(network_namespace(self._run_directory, network_id), rules)
                     loaded.ports = rest
             return True
-
-    def _add_local(
-        self, wanted: dict[str, Ports], node: dict[NodePort, tuple[str, ...]], mesh: Mapping[str, Ports], ways: Uplinks
-    ) -> None:
-        """Add the ports that are bound to one address. Each keeps its inner number unless another port needs it."""
-        known, self._inner = self._inner, {}
-        local = [(port, holders[0]) for port, holders in self._held.items() if len(port) == 3]
-        taken = set[Port]().union(*wanted.values()) if local else set()
-        # Ports that already have an inner number go first, so that they keep it.
-        for port, holder in sorted(local, key=lambda one: one[0] not in known):
-            kind, version = port[0], version_of(port[2])
-            numbers = chain((known.get(port, port[1]), port[1]), range(_LAST, 0, -1))
-            number = next(number for number in numbers if (kind, number) not in taken)
-            for network_id, target in holder.leads_to(mesh, ways).items():
-                addresses = tuple(address for address in target.addresses if version_of(address) == version)
-                way = _way(ways, network_id, version)
-                if addresses and way:
-                    wanted[network_id][kind, number] = Target(addresses, target.port)
-                    node[port] = (publish.inner(way, number),)
-                    taken.add((kind, number))
-                    self._inner[port] = number
 
     async def _load_network(self, network_id: str, way_in: Uplink, ports: Ports) -> None:
         loaded = self._networks.get(network_id)
@@ -370,9 +346,9 @@ class Publisher:
                 # Another program changed the table. The next update reloads everything.
                 del self._networks[network_id]
                 raise
-        loaded.ports = dict(ports)
+        loaded.ports = ports
 
-    async def _load_node(self, node: dict[NodePort, tuple[str, ...]]) -> None:
+    async def _load_node(self, node: NodePorts) -> None:
         if self._needs_reload:
             rules = publish.node_reload(node) + vital_ports.node_elements(self._exempt_nodes)
         else:
@@ -409,13 +385,11 @@ class Publisher:
         raise PortTaken(0, f"all ports from {_FIRST} to {_LAST} are in use")
 
 
-def _at_addresses(ports: Iterable[PortConfig], reached: Set[int]) -> Iterator[PortConfig]:
-    """Yield the host-mode ports, expanding an interface into its current addresses. Raises PortTaken."""
-    for config in ports:
-        if config.publish_mode != PortConfig.PUBLISH_MODE_HOST:
-            continue
+def _at_addresses(ranges: Iterable[PortRange], reached: Set[int]) -> Iterator[PortRange]:
+    """Yield the ranges, expanding an interface into its current addresses. Raises PortTaken."""
+    for config, length in ranges:
         if not config.interface:
-            yield config
+            yield PortRange(config, length)
             continue
         addresses = [one for one in _addresses_of([config.interface])[config.interface] if version_of(one) in reached]
         if not addresses:
@@ -424,7 +398,7 @@ def _at_addresses(ports: Iterable[PortConfig], reached: Set[int]) -> Iterator[Po
             one = copy.deepcopy(config)
             one.ClearField("interface")
             one.host_address = address
-            yield one
+            yield PortRange(one, length)
 
 
 def _addresses_of(interfaces: Iterable[str]) -> dict[str, tuple[str, ...]]:
@@ -446,13 +420,6 @@ def _key(config: PortConfig) -> NodePort:
 def _addresses(task: Task) -> tuple[tuple[str, str], ...]:
     """Return the task's (network ID, address) pairs, in the order of its networks."""
     return tuple((one.network_id, address.partition("/")[0]) for one in task.networks for address in one.addresses)
-
-
-def _way(ways: Uplinks, network_id: str, version: int) -> str | None:
-    """Return the uplink address through which the node reaches a network over an IP version, or None."""
-    way_in = ways.networks.get(network_id)
-    by = way_in.addresses if way_in is not None else ()
-    return next((address for address in by if version_of(address) == version), None)
 
 
 def in_use(port: Port) -> bool:

@@ -11,15 +11,14 @@ from pathlib import Path
 from flota.overlay.addresses import network_namespace
 from flota.overlay.desired import flows
 from flota.overlay.desired.node_state import DesiredState
-from flota.overlay.desired.published_ports import NodePort, Ports
+from flota.overlay.desired.port_map import Port, PortMap
+from flota.overlay.desired.published_ports import NodePorts, Ports
 from flota.overlay.kernel import conntrack
 from flota.overlay.kernel.own_addresses import locality_test
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.tasks.segments import Uplinks
 from flota.v1.objects_pb2 import Task
 from flota.v1.packed_addresses import packed_address
-
-NodePorts = Mapping[NodePort, tuple[str, ...]]
 
 
 @dataclass
@@ -28,10 +27,8 @@ class _Swept:
 
     # The service ID for each task address that entries may lead to.
     tasks: dict[bytes, str | None] = field(default_factory=dict)
-    # The target port and the service of each UDP port. None if the entries are unknown.
-    udp: dict[int, tuple[int, str | None]] | None = field(default_factory=dict)
-    # What `udp` was derived from. A range has thousands of ports, and most changes concern other tasks.
-    inputs: tuple[Ports, dict[tuple[str, ...], str | None]] | None = None
+    # For each UDP port: the distance to its target port, and its service. None if the entries are unknown.
+    udp: PortMap[Port, tuple[int, str | None]] | None = field(default_factory=PortMap)
 
 
 class PortFlows:
@@ -64,7 +61,7 @@ class PortFlows:
             self._networks[network_id].udp = None
 
     def note_node_change(self, old: NodePorts, new: NodePorts) -> None:
-        self._node_needs_sweep |= any(port[0] == "udp" for port, _ in old.items() ^ new.items())
+        self._node_needs_sweep |= any(first[0] == "udp" for first, _, _ in {*old.runs()} ^ {*new.runs()})
 
     def note_exempt_nodes(self, addresses: Iterable[str]) -> None:
         """Note the nodes whose traffic to flota's own ports is not translated."""
@@ -93,15 +90,13 @@ class PortFlows:
         services = desired.living(network_id)
         living = {packed_address(address): service_id for address, service_id in services.items()}
         swept = self._networks.setdefault(network_id, _Swept())
-        backend_lists = {target.addresses for target in ports.values()}
+        backend_lists = {target.addresses for _, _, target in ports.runs()}
         owners = {addresses: services.get(addresses[0]) for addresses in backend_lists if addresses}
-        udp = swept.udp
-        if udp is None or swept.inputs != (ports, owners):
-            udp = {
-                number: (target.port, owners.get(target.addresses))
-                for (protocol, number), target in ports.items()
-                if protocol == "udp"
-            }
+        udp = PortMap[Port, tuple[int, str | None]].of_runs(
+            (first, length, (target.port - first[1], owners.get(target.addresses)))
+            for first, length, target in ports.runs()
+            if first[0] == "udp"
+        )
         tasks = set(swept.tasks)
         if swept.udp != udp or not swept.tasks.items() <= living.items():
             swept.udp = None
@@ -114,7 +109,6 @@ class PortFlows:
             backends.update(desired.local_addresses(network_id))
         tasks.update(map(packed_address, backends))
         swept.tasks, swept.udp = {address: living.get(address) for address in tasks}, udp
-        swept.inputs = ports, owners
         if not ports and not tasks:
             del self._networks[network_id]
 
@@ -130,14 +124,14 @@ def _sweep_network(ports: Ports, living: Mapping[bytes, str]) -> set[tuple[bytes
 
 
 def _sweep_node(node: NodePorts, serving: set[bytes], exempt_nodes: set[bytes], vxlan_port: int) -> None:
-    at_addresses = {(packed_address(port[2]), port[1]): port for port in node if len(port) == 3 and port[0] == "udp"}
+    bound = {packed_address(first[2]): first[2] for first, _, _ in node.runs() if len(first) == 3}
 
     @cache
     def udp_target(address: bytes, number: int) -> tuple[bytes, int] | None:
         target = None
         # The unspecified address stands for all addresses of its IP version.
-        bound = at_addresses.get((address, number)) or at_addresses.get((bytes(len(address)), number))
-        for value in node.get(bound or ("udp", number), ()):
+        ports = [("udp", number, bound[at]) for at in (address, bytes(len(address))) if at in bound]
+        for value in next((node[port] for port in ports if port in node), node.get(("udp", number), ())):
             way, _, inner = value.partition(" . ")
             if len(uplink := packed_address(way)) == len(address):
                 target = uplink, int(inner or number)

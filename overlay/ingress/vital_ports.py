@@ -1,9 +1,10 @@
 """Exempts from published ports what the machine and flota need. flota/v1/node_ports.py says what that is. Pure."""
 
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Set
 
 from flota.overlay.addresses import version_of
-from flota.overlay.desired.published_ports import NodePort, inner, port_of
+from flota.overlay.desired.port_map import NodePort, PortMap
+from flota.overlay.desired.published_ports import NodePorts, inner, port_of
 from flota.v1.node_ports import BETWEEN_NODES, ENCRYPTED_PORTS, kept_addresses
 from flota.v1.objects_pb2 import NodeListener
 from flota.v1.types_pb2 import PortConfig
@@ -22,13 +23,12 @@ def kept_ports(listeners: Iterable[NodeListener], node_address: str) -> set[Node
 
 
 def exempt(
-    ports: Mapping[NodePort, tuple[str, ...]], kept: Set[NodePort], passing: Callable[[str, int], tuple[str, ...]]
-) -> dict[NodePort, tuple[str, ...]]:
-    """Return `ports` without `kept`. A kept address of a port for all addresses gets the value of `passing`."""
-    entries = dict(ports)
+    ports: PortMap[NodePort, tuple[str, ...]], kept: Set[NodePort], passing: Callable[[str, int], tuple[str, ...]]
+) -> None:
+    """Remove `kept` from `ports`. A kept address of a port for all addresses gets the value of `passing`."""
     for port in kept:
-        entries.pop(port, None)
-    return entries | {port: passing(port[2], port[1]) for port in kept if len(port) == 3 and port[:2] in entries}
+        ports.discard(port, 1)
+    ports.update({port: passing(port[2], port[1]) for port in kept if len(port) == 3 and port[:2] in ports})
 
 
 def to_itself(address: str, port: int) -> tuple[str, ...]:
@@ -39,10 +39,10 @@ def for_all_clients(_address: str, _port: int) -> tuple[str, ...]:
     return "0.0.0.0/0", "::/0"
 
 
-def has_own_port(ports: Iterable[NodePort], vxlan_port: int, *, has_encryption: bool) -> bool:
+def has_own_port(ports: NodePorts, vxlan_port: int, *, has_encryption: bool) -> bool:
     """Whether flota uses one of `ports` between nodes. Without encryption, a VPN between nodes may have WireGuard's."""
     own = {vxlan_port, *(number for _, number in BETWEEN_NODES)}.difference(() if has_encryption else ENCRYPTED_PORTS)
-    return not own.isdisjoint(port[1] for port in ports)
+    return any(0 <= number - first[1] < length for first, length, _ in ports.runs() for number in own)
 
 
 def node_elements(addresses: Iterable[str]) -> str:

@@ -253,7 +253,7 @@ def memory(task: Task, ports: Iterable[PortConfig]) -> Task:
     kept.spec.container.dns.CopyFrom(task.spec.container.dns)
     note_net_admin(kept, task)
     kept.endpoint.ports.extend(ports)
-    kept.endpoint.spec.ports.extend(proxied(task.endpoint.ports))
+    kept.endpoint.spec.ports.extend(proxied(task.endpoint))
     return kept
 
 

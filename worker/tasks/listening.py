@@ -73,7 +73,9 @@ def timeout(task: Task, listening: set[int], on_loopback: set[int], *, is_checke
 
 def _awaited_ports(task: Task) -> set[int]:
     # Leaders before 0.5.0 set no `awaited_ports`.
-    return set(task.awaited_ports) or exposed_ports(task).intersection(task.predecessor_ports)
+    if task.predecessor_ports and not task.awaited_ports:
+        return exposed_ports(task).intersection(task.predecessor_ports)
+    return set(task.awaited_ports)
 
 
 def _serves_nothing(task: Task, listening: Collection[int]) -> bool:
@@ -94,7 +96,7 @@ def _in_words(ports: Collection[int]) -> str:
 
 def _proxy_ports(task: Task) -> set[int]:
     """The worker itself listens in the task's namespace for ports with the PROXY protocol."""
-    return set(map(leads_to, proxied(task.endpoint.spec.ports)))
+    return set(map(leads_to, proxied(task.endpoint.spec)))
 
 
 def _is_member(task: Task) -> bool:

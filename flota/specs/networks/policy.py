@@ -8,6 +8,7 @@ from flota.specs.ownership import STACK
 from flota.v1.network_policy import FORM, has_net_admin, parse_entry
 from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.port_ranges import first_ports
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeState, PortConfig
 
@@ -40,7 +41,9 @@ def enforced_allow_from(service: Service) -> Sequence[str]:
 
 def needs_enforcement(task: Task) -> bool:
     """Whether the task has access rules, which a node without `enforces_policy` would not apply."""
-    in_host_mode = (port for port in task.endpoint.spec.ports if port.publish_mode == PortConfig.PUBLISH_MODE_HOST)
+    in_host_mode = (
+        port for port in first_ports(task.endpoint.spec) if port.publish_mode == PortConfig.PUBLISH_MODE_HOST
+    )
     return bool(task.allow_from) or any(port.allow for port in in_host_mode)
 
 
@@ -49,13 +52,15 @@ def inherit_allow(ports: Iterable[PortConfig], replaced: Collection[PortConfig])
 
     Return the changed ports.
     """
+    # Of several matches, the first in the list counts.
+    restricted = [old for old in replaced if old.allow][::-1]
+    by_number = {(old.protocol, old.published_port): old for old in restricted if old.published_port}
+    by_target = {(old.protocol, old.target_port): old for old in restricted}
     changed = []
     for port in ports:
-        restricted = [old for old in replaced if old.allow and old.protocol == port.protocol]
-        same = [old for old in restricted if port.published_port and old.published_port == port.published_port]
-        same += [old for old in restricted if old.target_port == port.target_port]
+        same = by_number.get((port.protocol, port.published_port)) or by_target.get((port.protocol, port.target_port))
         if same and not port.allow:
-            port.allow.extend(same[0].allow)
+            port.allow.extend(same.allow)
             changed.append(port)
     return changed
 
@@ -66,7 +71,7 @@ def policy_warnings(spec: ServiceSpec, services: Iterable[Service], nodes: Itera
     if spec.allow_from:
         yield from _unmatched(spec, [one.spec for one in services])
         yield from _bypasses(spec, nodes)
-    if any(port.allow and port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in spec.endpoint.ports):
+    if any(port.allow and port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in first_ports(spec.endpoint)):
         up = (node for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN)
         if old := sorted(one.description.hostname for one in up if not one.description.enforces_policy):
             yield f"ports with allow= are closed on {', '.join(old)}: upgrade flota there, or see `flota doctor` there"

@@ -6,7 +6,7 @@ Semantics: SwarmKit's manager/controlapi/service.go.
 import ipaddress
 import math
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
@@ -33,6 +33,7 @@ from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.specs.volumes.backup_rules import check_backups
 from flota.specs.volumes.copy_rules import check_copied_volumes
 from flota.v1.network_options import STABLE_ADDRESS_OPTION, keeps_address
+from flota.v1.port_ranges import PortRange, has_repeated_port, port_ranges
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Balance, Dependency, EndpointSpec, PortConfig, RebalancePolicy, UpdateConfig
 
@@ -193,7 +194,8 @@ def check_update(phase: str, config: UpdateConfig) -> None:
 def check_endpoint(endpoint: EndpointSpec) -> None:
     """Validate the endpoint mode, the ports and their combination."""
     check_word("mode", "endpoint mode", endpoint.mode, EndpointSpec.Mode)
-    _check_ports(endpoint.ports)
+    if not _are_valid_ranges(port_ranges(endpoint)):
+        _check_ports(endpoint.ports)
     if endpoint.mode == EndpointSpec.MODE_DNSRR:
         for port in endpoint.ports:
             if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS:
@@ -201,6 +203,17 @@ def check_endpoint(endpoint: EndpointSpec) -> None:
                     "ports", "published port", port.published_port or port.target_port,
                     "endpoint mode dnsrr has no address to publish in ingress mode; use mode=host or endpoint mode vip",
                 )  # fmt: skip
+
+
+def _are_valid_ranges(ranges: Sequence[PortRange]) -> bool:
+    """Whether the ends of the ranges prove all ports valid. If not, `_check_ports` decides, and names the port."""
+    if has_repeated_port(ranges) or any(ports.first.proxy_protocol for ports in ranges):
+        return False
+    try:
+        _check_ports(ports.port(index) for ports in ranges for index in {0, ports.length - 1})
+    except SpecError:
+        return False
+    return True
 
 
 def _check_ports(ports: Iterable[PortConfig]) -> None:

@@ -16,6 +16,7 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkServic
 from flota.v1.listening_ports import exposed_ports, reported_ports, tcp_ports, without_ranges
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.port_ranges import first_ports
 from flota.v1.target_ports import peer_target_ports
 from flota.v1.task_states import is_canary, is_presumed_lost, is_replica, task_name
 from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
@@ -115,7 +116,7 @@ def node_peer(network_id: str, node_id: str, endpoint: Endpoint, is_encrypted: C
 def publishes(service: Service) -> bool:
     """Whether the service is reached through the ingress network, by an allocated port or by a route."""
     return bool(service.spec.routes) or any(
-        port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in service.endpoint.ports
+        port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in first_ports(service.endpoint)
     )
 
 
@@ -168,7 +169,7 @@ def _claims(service: Service, network_id: str, aliases: Iterable[str]) -> dict[s
 
 def without_restricted_ports(change: AssignmentChange) -> AssignmentChange:
     """Remove the ports with `allow` from a service, for a node that would ignore it and open them to everyone."""
-    if not any(port.allow for port in change.service.ports):
+    if not any(port.allow for port in first_ports(change.service)):
         return change
     without = copy.deepcopy(change)
     del without.service.ports[:]

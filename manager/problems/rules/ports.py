@@ -24,6 +24,7 @@ from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_warnings import about_open_ports
 from flota.v1.network_options import HOST
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.port_ranges import first_ports, port_ranges, ports_at
 from flota.v1.task_states import REPLICAS
 from flota.v1.types_pb2 import PortConfig
 
@@ -58,8 +59,9 @@ async def conflicts(view: View) -> AsyncFindings:
         for listener in node.description.listeners:
             listening.setdefault(listener.port, {})[node.id] = node
     async for service in each(list(view.store.services) if listening else []):
-        for number in listening.keys() & {port.published_port for port in service.endpoint.ports}:
-            ports = [port for port in service.endpoint.ports if port.published_port == number]
+        shared = list(ports_at(port_ranges(service.endpoint), listening.keys()))
+        for number in {port.published_port for port in shared}:
+            ports = [port for port in shared if port.published_port == number]
             nodes, ingress = listening[number], ingress_ports(ports)
             for problem in _conflicts(service, ingress, nodes.values()):
                 yield problem
@@ -100,7 +102,7 @@ def published_ports(view: View, service: Service) -> Findings:
         severity, cause = CRITICAL if is_down else WARNING, failed_update_id(view, service)
         yield NO_BACKEND.problem(service, text, f"flota service ps {name}", severity=severity, cause=cause)
     elif service.spec.HasField("replicated") and not replicas_of(service):
-        text = f"{_named(ports)} refuses connections: service {name} is scaled to zero"
+        text = f"{_named(first_ports(service.endpoint))} refuses connections: service {name} is scaled to zero"
         yield NO_BACKEND.problem(service, text, f"flota service scale {name}=1", part="replicas", severity=ADVICE)
 
 

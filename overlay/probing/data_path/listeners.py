@@ -22,6 +22,7 @@ from flota.v1.listening_ports import (
     without_ranges,
 )
 from flota.v1.objects_pb2 import Task
+from flota.v1.port_ranges import port_ranges
 from flota.v1.types_pb2 import PortConfig
 
 _log = structlog.get_logger("overlay")
@@ -120,9 +121,10 @@ class ListenerCheck:
         ingress = self._wanted.ingress()
         found = (self._wanted.model.by_id(network_id)[1].get(task.service_id) for network_id in ingress)
         services = [one for one in found if one is not None]
-        in_mesh = [port for service in services for port in service.ports if not _is_in_host_mode(port)]
-        in_host_mode = list(filter(_is_in_host_mode, task.endpoint.ports))
-        published = {one.target_port for one in in_mesh + in_host_mode if one.protocol == PortConfig.PROTOCOL_TCP}
+        in_mesh = [ports for service in services for ports in port_ranges(service) if not _is_in_host_mode(ports.first)]
+        in_host_mode = [ports for ports in port_ranges(task.endpoint) if _is_in_host_mode(ports.first)]
+        tcp = (ports.targets for ports in in_mesh + in_host_mode if ports.first.protocol == PortConfig.PROTOCOL_TCP)
+        published = set[int]().union(*tcp)
         # Host-mode ports may target any of the task's networks. All other ports target the ingress network.
         networks = (one for one in task.networks if in_host_mode or one.network_id in ingress)
         routed = {port for service in services for port in service.routed_ports}

@@ -40,6 +40,7 @@ from flota.overlay.reconciliation.ingress_namespace import Ingress
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Network
+from flota.v1.port_ranges import port_ranges
 from flota.v1.types_pb2 import PortConfig
 
 _log = structlog.get_logger("overlay")
@@ -232,7 +233,8 @@ class DataPathProber:
         """A service's virtual addresses, or one of its published ports."""
         ids = service.network_id, service.service_id
         if self._model.networks[service.network_id].spec.ingress:
-            for port in self._sampler.some({one.published_port for one in service.ports if _is_open_tcp_port(one)}, 1):
+            numbers = (ports.published for ports in port_ranges(service) if _is_open_tcp_port(ports.first))
+            for port in self._sampler.some(set[int]().union(*numbers), 1):
                 yield from (_Balancer(*ids, version, port) for version in (4, 6))
         else:
             for address in filter(None, (service.virtual_ip, service.virtual_ipv6)):

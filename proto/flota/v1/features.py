@@ -23,6 +23,8 @@ from google.protobuf.message import Message
 
 from flota.v1.auth_pb2 import since
 from flota.v1.objects_pb2 import Cluster, Node
+from flota.v1.port_ranges import first_ports
+from flota.v1.types_pb2 import EndpointSpec
 
 LEVEL = 8
 # Nodes report the version of their release, not a level.
@@ -158,7 +160,7 @@ def used_by(spec: Message, stored: Message | None = None) -> Iterator[Feature]:
         if isinstance(value, Message):
             yield from used_by(value, before)
         elif field.message_type is not None and not field.message_type.GetOptions().map_entry:
-            for part in value:
+            for part in first_ports(spec) if isinstance(spec, EndpointSpec) else value:
                 yield from used_by(part)
 
 

@@ -35,7 +35,8 @@ def reported_ports(container: ContainerStatus) -> set[int]:
 
 def has_open_target(task: Task) -> bool:
     """Whether the task has listened on one of its published or routed ports."""
-    return not exposed_ports(task).isdisjoint(reported_ports(task.status.container))
+    reported = reported_ports(task.status.container)
+    return bool(reported) and not exposed_ports(task).isdisjoint(reported)
 
 
 def retargeted(ports: set[int], old_targets: set[int], new_targets: set[int]) -> set[int]:
@@ -62,5 +63,5 @@ def port_name(port: int) -> str:
 def without_ranges(ports: Collection[int]) -> set[int]:
     """Return the ports that are not among three consecutive ones, which FTP servers and others open on demand."""
     numbers = set(ports)
-    inner = [port for port in numbers if port - 1 in numbers and port + 1 in numbers]
-    return numbers.difference(inner, [port - 1 for port in inner], [port + 1 for port in inner])
+    ends = {port for port in numbers if port - 1 not in numbers or port + 1 not in numbers}
+    return {port for port in ends if not {port - 2, port - 1} <= numbers and not {port + 1, port + 2} <= numbers}

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 
 from flota.v1.dispatcher_pb2 import NetworkPeer
 from flota.v1.objects_pb2 import Task
+from flota.v1.port_ranges import port_ranges
 from flota.v1.reverse_proxy import BY_SERVER_NAME, USUAL_PORT, place_of
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
@@ -20,8 +21,11 @@ _PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", Po
 
 def target_ports_of(spec: ServiceSpec) -> dict[str, int]:
     """Return `Task.target_ports` for a task of this spec."""
-    routed = {_route_key(route): route.port or USUAL_PORT for route in spec.routes}
-    return routed | published_target_ports(spec.endpoint.ports)
+    targets = {_route_key(route): route.port or USUAL_PORT for route in spec.routes}
+    for ports in port_ranges(spec.endpoint):
+        prefix, _, first = _published_key(ports.first).rpartition(" ")
+        targets |= {f"{prefix} {number}": target for number, target in enumerate(ports.targets, int(first))}
+    return targets
 
 
 def published_target_ports(ports: Iterable[PortConfig]) -> dict[str, int]:
@@ -41,12 +45,18 @@ def peer_target_ports(task: Task) -> dict[str, int]:
     if len(ports) <= _MAX_PEER_PORTS:
         return ports
     numbers = set(ports.values())
-    return {key: port for key, port in ports.items() if numbers.isdisjoint((port - 1, port + 1))}
+    return {key: port for key, port in ports.items() if port - 1 not in numbers and port + 1 not in numbers}
 
 
 def routed_port(peer: NetworkPeer, route: HttpRoute) -> int:
     """The port on which a task receives the requests of a route."""
     return peer.target_ports.get(_route_key(route)) or route.port or USUAL_PORT
+
+
+def named_ports(peers: Iterable[NetworkPeer]) -> set[int]:
+    """The published ports for which one of the peers has a target port of its own."""
+    names = (key.partition(" ")[2] for key in set[str]().union(*(peer.target_ports for peer in peers)))
+    return {int(name) for name in names if name.isdecimal()}
 
 
 def is_retargeted(peer: NetworkPeer, published: Mapping[str, int]) -> bool:

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from flota.overlay.desired.port_map import Port
 from flota.overlay.desired.published_ports import (
-    Port,
     Ports,
     Target,
     ingress_ports,
@@ -23,6 +23,7 @@ from flota.overlay.desired.published_ports import (
 from flota.overlay.errors import PortTaken
 from flota.overlay.ingress.loader import Publisher
 from flota.overlay.kernel.threads import NamespaceThreads
+from flota.specs.syntax.ports import parse_port
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NetworkAttachment, PortConfig
@@ -201,7 +202,7 @@ def test_rules_loaded_by_an_earlier_process_are_parsed_and_reconciled() -> None:
 
 def test_a_range_of_ports_takes_one_rule_for_each_ip_version() -> None:
     ports = {("udp", number): Target(("10.0.0.5", "fd00::5"), number) for number in range(10000, 20001)}
-    in_node = mesh_in_node(ports, ("169.254.192.1", "fd7a::1"))
+    in_node = mesh_in_node(Ports(ports), ("169.254.192.1", "fd7a::1"))
     of_network, of_node = network_change({}, ports, Random(1)), node_change({}, in_node)
     assert (of_network.count("add rule"), of_node.count("add rule")) == (2, 2)
     assert len(of_network + of_node) < 1000
@@ -265,6 +266,24 @@ def test_host_ports_are_reserved_all_or_none(publisher: Publisher) -> None:
         publisher.hold_ports(host_task("one", 8080), frozenset())
     assert publisher.is_idle()
     assert publisher.hold_ports(host_task("one"), frozenset()) == []
+
+
+def test_a_range_of_host_ports_is_reserved_all_or_none(publisher: Publisher) -> None:
+    def ranged(numbers: str, *others: int) -> Task:
+        task = host_task("web.1", *others)
+        task.service_id = "web"
+        task.endpoint.ports.extend(parse_port(f"published={numbers},target={numbers},mode=host"))
+        return task
+
+    with pytest.raises(PortTaken, match="published port 22 in host mode"):
+        publisher.hold_ports(ranged("1-50", 8080), BOTH)
+    assert publisher.is_idle()
+    for task in (ranged("51-100", 8080), ranged("51-100", 0)):
+        assert publisher.hold_ports(task, BOTH)[1:] == task.endpoint.ports[1:]
+        with pytest.raises(PortTaken, match="port is already allocated"):
+            publisher.hold_ports(host_task("container", 100), BOTH)
+        publisher.release_ports(task.id)
+        assert publisher.is_idle()
 
 
 def test_a_host_port_is_reserved_exclusively_per_address(publisher: Publisher) -> None:
