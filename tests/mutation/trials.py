@@ -5,14 +5,17 @@ Every run is a fork of the process that has collected the tests, so it imports n
 
 import json
 import os
+import re
 import resource
 import signal
+import subprocess
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import zip_longest
+from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, NamedTuple
 
@@ -35,7 +38,13 @@ class Baseline(NamedTuple):
     reached: set[int]
 
 
-def _succeeds_in_fork(work: Callable[[], bool]) -> bool:
+def _mounts_below(folder: Path) -> list[Path]:
+    escaped = (line.split(b" ")[4] for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
+    points = (re.sub(rb"\\([0-7]{3})", lambda octal: bytes([int(octal[1], 8)]), point) for point in escaped)
+    return [point for point in map(Path, map(os.fsdecode, points)) if folder in point.parents]
+
+
+def _succeeds_in_fork(work: Callable[[], bool], folder: Path) -> bool:
     pid = os.fork()
     if not pid:
         status = 1
@@ -49,6 +58,9 @@ def _succeeds_in_fork(work: Callable[[], bool]) -> bool:
     finally:
         with suppress(ProcessLookupError):
             os.killpg(pid, signal.SIGKILL)
+        # The next run must be able to empty the folder, or its tests fail and its mutant counts as caught.
+        while mounts := _mounts_below(folder):
+            subprocess.run(["umount", "--lazy", min(mounts)], check=True)
 
 
 def _passes(item: pytest.Item, following: pytest.Item | None) -> bool:
@@ -75,15 +87,16 @@ class Trials:
         self.caught = set()
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
+        folder = Path(session.config.option.basetemp).resolve()
         with TemporaryFile("w+") as record:
-            if session.testsfailed or not _succeeds_in_fork(partial(self._record, session.items, record)):
+            if session.testsfailed or not _succeeds_in_fork(partial(self._record, session.items, record), folder):
                 pytest.exit("the tests do not run without a mutant", 1)
             record.seek(0)
             rows = map(json.loads, record)
             tests = [Baseline(session.items[number], wall, cpu, set(reached)) for number, wall, cpu, reached in rows]
         for index, mutant in enumerate(self._switch.mutants):
             candidates = _likeliest_first([test for test in tests if index in test.reached], mutant)
-            if _succeeds_in_fork(partial(self._survives, index, candidates)):
+            if _succeeds_in_fork(partial(self._survives, index, candidates), folder):
                 print(f"survives: {mutant} (reached by {len(candidates)} tests)", flush=True)
             else:
                 self.caught.add(mutant)

@@ -118,6 +118,19 @@ def test_mutants_drop_statements_and_terms_and_swap_arguments(project: Path, che
     assert f"sizes.py: {caught} of 3 caught" in run(project, "tests.mutation", "sizes.py", "--tests=tests")[1]
 
 
+@pytest.mark.needs("root", "CAP_SYS_ADMIN")
+def test_a_mount_that_a_mutant_leaves_does_not_affect_the_next_mutant(project: Path) -> None:
+    (project / "tests/mutation").symlink_to(ROOT / "tests/mutation")
+    (project / "disks.py").write_text(
+        "from subprocess import check_call\n"
+        "def probe(path):\n"
+        "    path.mkdir(); check_call(['mount', '-t', 'tmpfs', 'none', path]); check_call(['umount', path]); print()\n"
+    )
+    test = "import disks\ndef test_it(tmp_path): disks.probe(tmp_path / 'a disk')"
+    (project / "tests/unit/test_it.py").write_text(test)
+    assert "disks.py: 2 of 4 caught" in run(project, "tests.mutation", "disks.py", "--tests=tests")[1]
+
+
 def test_a_unit_test_is_not_run_again(project: Path) -> None:
     (project / "tests/unit/test_it.py").write_text(FAILS_ONCE)
     status, output = run_queues(project)
