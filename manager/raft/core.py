@@ -735,7 +735,6 @@ class Raft:
                     progress.become_probe()
                 self._send_append(sender)
             return
-        was_blocked = progress.blocked()
         has_advanced = progress.acknowledged(message.index)
         if has_advanced:
             progress.match_term = self.log.term(message.index) or 0
@@ -745,8 +744,6 @@ class Raft:
             progress.become_replicate()
         if has_advanced and self._maybe_commit():
             self._broadcast_append()
-        elif was_blocked or progress.next <= self.log.last_index:
-            self._send_append(sender, only_if_news=True)
         while self._send_append(sender, only_if_news=True):
             pass
         if sender == self.transferee:
