@@ -647,3 +647,54 @@ def test_a_transferee_forgets_its_leader_when_it_campaigns():
     for kind in ("HEARTBEAT", "TIMEOUT_NOW"):
         receive(raft, 2, kind, term=1)
     assert (raft.term, raft.leader) == (2, 0)
+
+
+@pytest.mark.parametrize(("index", "log_term", "voted_for"), [(1, 3, 2), (9, 1, 0), (1, 2, 0), (2, 2, 2)])
+def test_a_candidates_last_term_counts_before_the_length_of_its_log(index, log_term, voted_for):
+    raft = Raft(1, configuration(), RaftLog(SnapshotMeta(index=2, term=2)))
+    receive(raft, 2, "VOTE", term=4, index=index, log_term=log_term)
+    assert raft.voted_for == voted_for
+
+
+def test_a_heartbeat_does_not_commit_what_only_its_receiver_has():
+    raft = leader(configuration(range(1, 6)))
+    raft.propose([Entry()])
+    receive(raft, 2, "APPEND_RESPONSE", term=1, index=2)
+    raft.tick()
+    assert {message.commit for message in sent(raft)} == {1}
+
+
+def test_a_repeated_append_keeps_the_entries_that_followed_it():
+    raft, entries = follower(), [Entry(index=index, term=7) for index in (1, 2, 3)]
+    for count in (3, 1):
+        receive(raft, 2, "APPEND", term=7, entries=entries[:count])
+    assert raft.ready().entries == entries
+
+
+def test_a_follower_with_an_applied_entry_of_its_term_does_not_lead():
+    raft = follower()
+    receive(raft, 2, "APPEND", term=1, entries=[Entry(index=1, term=1)], commit=1)
+    sent(raft)
+    assert not raft.leads
+
+
+def test_a_joint_configuration_is_left_at_once_but_only_with_the_outgoing_majority():
+    raft = leader(configuration([1, 2]))
+    raft.propose_conf_change(change(add_voter=3, remove=2))
+    replicate(raft)
+    for member, committed in ((3, 2), (2, 3)):
+        receive(raft, member, "APPEND_RESPONSE", term=1, index=3)
+        assert raft.log.committed == committed
+
+
+def test_a_restarted_single_voter_serves_no_read_before_its_election():
+    log = RaftLog(entries=[Entry(index=index, term=1) for index in (1, 2)])
+    raft = Raft(1, configuration([1], [2]), log, HardState(term=1, commit=1))
+    receive(raft, 2, "READ_INDEX", term=1)
+    assert sent(raft) == []
+
+
+def test_a_committed_change_that_is_invalid_changes_nothing():
+    raft = leader()
+    assert raft.apply_conf_change(Entry(index=2, data=change().SerializeToString())) == configuration()
+    assert sent(raft) == []

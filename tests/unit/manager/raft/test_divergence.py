@@ -85,3 +85,8 @@ def test_compaction_hides_no_conflict_and_an_uncommitted_term_is_none():
         (history(3, 10, SECOND), history(3, 9, SECOND, THIRD), True),
     ):
         assert conflict(first, second) == conflict(second, first) == expected
+
+
+def test_a_first_entry_that_was_never_committed_is_no_conflict_with_an_older_leader():
+    replaced, committed = history(9, 9, SECOND, THIRD), history(4, 20, SECOND, FOURTH)
+    assert not conflict(replaced, committed)

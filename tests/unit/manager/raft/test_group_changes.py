@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.manager.raft.interface import MembershipRefused, NoQuorum, NotLeader
+from flota.manager.raft.interface import MembershipRefused, NoQuorum, NotLeader, RaftError
 from flota.manager.raft.membership_service import MembershipServicer
-from flota.rpc.errors import AlreadyExists, Unavailable
+from flota.rpc.errors import AlreadyExists, InvalidArgument, Unavailable
 from flota.v1.raft_pb2 import Entry, RaftCheckResponse, RaftJoinRequest, RaftLeaveRequest
 from tests.unit.manager.raft.cores import change, configuration
 from tests.unit.manager.raft.driver import begin, driven, now, settle
@@ -162,3 +162,69 @@ async def test_a_node_that_is_no_manager_cannot_join(driver):
     with pytest.raises(MembershipRefused, match="none of the swarm's managers"):
         await node.changes.join("m4", "m4:2377", 0)
     assert len(node.members) == 3
+
+
+@pytest.mark.parametrize(
+    ("address", "raft_id", "reason"), [("m3:2377", 0, "answers there"), ("m2:2377", 3, "belongs to m3")]
+)
+@driven
+async def test_a_joiner_gets_neither_the_address_nor_the_id_of_another_node(driver, address, raft_id, reason):
+    node = await driver.lead()
+    with pytest.raises(InvalidArgument, match=reason):
+        await node.changes.join("m2", address, raft_id)
+    assert node.raft.conf == configuration()
+
+
+@pytest.mark.parametrize(("raft_id", "removed"), [(2, []), (0, [2])])
+@driven
+async def test_a_node_that_joins_again_keeps_its_member_only_with_its_id(driver, raft_id, removed):
+    node = await driver.lead()
+    response = await node.changes.join("m2", "m2:9", raft_id)
+    assert [member.raft_id for member in response.members if member.node_id == "m2"] == [response.raft_id]
+    assert (node.raft.conf.removed, response.raft_id == 2) == (removed, not removed)
+
+
+@driven
+async def test_a_follower_refers_joins_and_transfers_to_the_leader(driver):
+    node = await driver.start()
+    await driver.append()
+    node.changes.may_join = lambda _: False
+    for request in (node.changes.join("m4", "m4:2377", 0), node.transfer_leadership()):
+        with pytest.raises(NotLeader, match="m2:2377"):
+            await request
+
+
+@driven
+async def test_the_last_manager_can_neither_leave_nor_hand_over(driver):
+    node = await driver.open()
+    with pytest.raises(MembershipRefused, match="last manager"):
+        await node.remove_member("m1")
+    for transferee, reason in ((None, "no other manager"), ("m2", "m2 is not a manager")):
+        with pytest.raises(RaftError, match=reason):
+            await node.transfer_leadership(transferee)
+
+
+@driven
+async def test_a_removal_that_needs_a_member_with_a_failed_disk_is_refused_at_once(driver):
+    node = await driver.lead()
+    driver.peers.servicer.problems[3] = "EIO"
+    assert "bring m3 back" in str((await begin(node.remove_member("m2"))).exception())
+
+
+@driven
+async def test_a_removal_that_waits_for_answers_ends_with_the_leadership(driver):
+    node = await driver.lead()
+    driver.peers.ignoring = {3}
+    removal = await begin(node.remove_member("m2"))
+    await driver.receive(2, "HEARTBEAT", term=3)
+    assert isinstance(removal.exception(), NotLeader)
+
+
+@driven
+async def test_a_leader_that_is_deposed_during_a_promotion_skips_the_other_learners(driver):
+    node = await driver.start(configuration([1, 2], [3, 4]))
+    driver.peers.servicer.problems[3] = "EIO"
+    await driver.receive(2, "TIMEOUT_NOW")
+    await driver.receive(2, "HEARTBEAT", term=3)
+    await asyncio.sleep(0.1)
+    assert (await node.wait_for_leader(), node.raft.conf.learners) == ("m2:2377", [3, 4])

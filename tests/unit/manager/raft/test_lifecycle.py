@@ -193,3 +193,43 @@ async def test_no_member_gets_the_id_that_stands_for_none(driver):
     driver.patch.setattr(FixedTimeouts, "getrandbits", lambda *_: 0)
     assert (await driver.open()).is_leader
     assert driver.node.raft.id
+
+
+@driven
+async def test_a_slow_watcher_learns_that_leadership_was_lost_in_between(driver):
+    leadership = (await driver.lead()).leadership()
+    assert await anext(leadership)
+    await driver.receive(2, "TIMEOUT_NOW", term=3)
+    assert await follow(leadership) == [False, True]
+
+
+@driven
+async def test_a_member_that_has_applied_its_removal_answers_nothing(driver):
+    node = await driver.start()
+    await driver.append(conf_entry(remove=1), commit=2)
+    driver.peers.sent.clear()
+    await driver.receive(2, "HEARTBEAT", term=3)
+    assert (node.removed.is_set(), driver.peers.sent) == (True, [])
+
+
+@driven
+async def test_a_crash_leaves_no_task_and_no_delayed_message(driver):
+    before = asyncio.all_tasks()
+    node = await driver.lead()
+    await node.propose(b"a")
+    await settle()
+    driver.peers.sent.clear()
+    await driver.crash()
+    assert asyncio.all_tasks() == before
+    await node.renew_keys(None)
+    await asyncio.sleep(1)
+    assert driver.peers.sent == []
+
+
+@driven
+async def test_a_member_that_starts_long_after_the_boot_gives_the_others_time(driver):
+    await asyncio.sleep(20)
+    node = await driver.start()
+    driver.peers.last_contact = lambda id: float("-inf")
+    await asyncio.sleep(2)
+    assert node.trouble is None

@@ -59,3 +59,9 @@ def test_an_append_neither_replaces_a_committed_entry_nor_leaves_a_gap(log, inde
 @pytest.mark.parametrize(("index", "term", "found"), [(9, 9, 6), (4, 9, 4), (6, 2, 5), (6, 0, 2)])
 def test_the_search_for_a_common_entry_stays_within_the_log(log, index, term, found):
     assert log.find_conflict_by_term(index, term) == found
+
+
+def test_a_log_that_begins_at_its_snapshot_keeps_its_commit_index_and_term_starts():
+    snapshot = SnapshotMeta(index=4, term=2, term_starts=[{"index": 4, "term": 2}])
+    log = RaftLog(snapshot, [Entry(index=index, term=2) for index in (4, 5, 6)], commit=5)
+    assert (log.committed, log.term_starts) == (5, list(snapshot.term_starts))

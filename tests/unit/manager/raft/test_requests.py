@@ -161,3 +161,23 @@ async def test_the_result_of_a_proposal_is_not_kept_in_memory(driver):
 @pytest.mark.parametrize(("address", "words"), [("m2:2377", "the leader is at m2:2377"), ("", "there is no leader")])
 def test_a_refusal_says_where_the_leader_is(address, words):
     assert words in str(NotLeader(address))
+
+
+@driven
+async def test_a_pending_proposal_fails_as_soon_as_the_quorum_is_lost(driver):
+    node = await driver.lead()
+    driver.peers.lose(2, 3)
+    with pytest.raises(NoQuorum, match="lost its quorum"):
+        await asyncio.wait_for(node.propose(b"a"), 2 * node.config.silence)
+
+
+@driven
+async def test_a_read_is_not_served_by_the_late_answer_of_a_former_leader(driver):
+    node = await driver.start()
+    await driver.append()
+    read = await begin(node.read_barrier())
+    [request] = driver.peers.take("READ_INDEX")
+    await asyncio.sleep(0.65)
+    assert not node.leader_address
+    await driver.receive(2, "READ_INDEX_RESPONSE", term=2, index=1, context=request.context)
+    assert read.cancel()

@@ -200,3 +200,24 @@ def test_a_new_group_and_a_forced_one_load_as_they_were_started(tmp_path):
         bootstrap.force_new_cluster(storage, member, Register(), started)
     assert load(tmp_path) == started
     assert started.hard_state == HardState(term=8, commit=6)
+
+
+@pytest.mark.parametrize("damage", ["last record lost", "changed byte", "repeated record"])
+def test_a_damaged_snapshot_is_reported_and_never_read_in_part(tmp_path, damage):
+    with opened(tmp_path) as storage:
+        path = storage.snapshots.save(SnapshotMeta(index=1, term=1), [b"state"])
+        data = path.read_bytes()
+        head = data[: data.rindex(b"FLRG")]
+        tails = {"last record lost": b"", "changed byte": b"X" + data[len(head) + 1 :], "repeated record": head}
+        path.write_bytes(head + tails[damage])
+        with pytest.raises(StorageCorrupt, match="is damaged;" if tails[damage] else "was altered;"):
+            list(storage.state())
+
+
+def test_the_header_of_an_older_segment_does_not_begin_a_new_one(tmp_path):
+    """After a power loss, a new file may have the blocks of a deleted one."""
+    with opened(tmp_path) as storage:
+        append(storage, 1, 2)
+    first, last = segments(tmp_path)
+    last.write_bytes(first.read_bytes())
+    assert (indexes(tmp_path), segments(tmp_path)) == ([1], [first])

@@ -55,3 +55,16 @@ def test_a_commit_only_append_waits_its_own_pause_and_is_dropped_on_close() -> N
         return wire.sent
 
     assert run(story()) == [(0.0, 2, 11), (0.08, 2, 12)]
+
+
+def test_a_commit_only_append_after_a_flush_is_still_sent() -> None:
+    async def story() -> list[tuple[float, int, int]]:
+        wire = Wire()
+        sender = Sender(wire, lambda message: None, lambda id: False)  # type: ignore[arg-type]
+        sender.send([append(2, 10)])
+        sender.flush()
+        sender.send([append(2, 11)])
+        await asyncio.sleep(1)
+        return wire.sent
+
+    assert run(story()) == [(0.0, 2, 10), (0.05, 2, 11)]

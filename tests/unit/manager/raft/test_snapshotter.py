@@ -165,3 +165,47 @@ async def test_keys_are_replaced_as_soon_as_all_earlier_entries_are_applied(driv
     await node.renew_keys(None)
     await settle()
     assert len(node.keys.ids) == 1
+
+
+@driven
+async def test_a_key_rotation_replaces_all_retained_snapshots_and_then_ends(driver):
+    node = await driver.open(config=RaftConfig(snapshot_bytes=1, max_snapshots=2))
+    await write(node, 2)
+    assert len(driver.files("snapshots/*")) == 2
+    driver.configure(snapshot_bytes=100)
+    await node.renew_keys(None)
+    await settle()
+    await write(node, 2)
+    assert (len(driver.files("snapshots/*")), len(node.keys.ids), driver.metric("snapshot_seconds_count")) == (1, 1, 3)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@driven
+async def test_an_unfinished_key_rotation_continues_with_the_next_entry_or_start(driver, restarts):
+    node = await driver.open()
+    with failing(Storage, "forget_old_keys") as attempts:
+        await node.renew_keys(None)
+        await settle()
+    assert (len(attempts), len(node.keys.ids)) == (1, 2)
+    await (driver.open() if restarts else write(node, 1))
+    assert len(driver.node.keys.ids) == 1
+
+
+@driven
+async def test_a_snapshot_under_keys_that_were_replaced_meanwhile_is_taken_again(driver):
+    node = await driver.start()
+    driver.disk.write_time = 0.02
+    first = asyncio.create_task(node.renew_keys(None))
+    await settle()
+    await asyncio.gather(first, node.renew_keys(None))
+    await asyncio.sleep(0.1)
+    assert len(node.keys.ids) == 1
+
+
+@driven
+async def test_a_snapshot_is_sent_with_the_index_of_the_file_that_is_read(driver):
+    node = await leave_behind(driver)
+    # The core learns of a new file only after the thread that saved it has returned.
+    snapshots.SnapshotFiles(driver.directory / "snapshots", node.keys).save(SnapshotMeta(index=4, term=2), [b"new"])
+    await driver.receive(3, "HEARTBEAT_RESPONSE", term=2)
+    assert driver.peers.snapshots == [(4, b"new")]

@@ -316,3 +316,21 @@ async def test_a_slow_stream_frees_only_the_space_of_the_messages_that_it_took(d
         await settle()
     await asyncio.sleep(0.1)
     assert [batch.messages[0].index for batch in channel.calls[0].written[1:]] == [1, 2, 3]
+
+
+@driven
+async def test_a_later_batch_keeps_the_reports_of_the_first(driver):
+    await driver.start()
+    servicer, sender = driver.peers.servicer, configuration().members[1]
+    first = RaftBatch(messages=[message(2, "UNSPECIFIED")], sender=sender, feature_level=7, timings={"lag_ms": 50})
+    await deliver(servicer, first, RaftBatch())
+    assert (servicer.levels, driver.peers.timings_of(2).lag_ms) == ({2: 7}, 50)
+
+
+@driven
+async def test_a_member_that_was_alone_connects_to_each_new_peer_once(driver):
+    channel = await connect(driver)
+    for voters in ([1], [1, 2], [1, 2, 3]):
+        driver.peers.set_peers(configuration(voters).members)
+        await settle()
+    assert [call.is_cancelled for call in channel.calls] == [True, False, False]

@@ -218,3 +218,58 @@ async def test_a_removal_does_not_count_as_another_time_without_a_leader(driver)
     node.mark_removed("removed")
     await asyncio.sleep(0.2)
     assert node.last_outage == outage
+
+
+@driven
+async def test_a_failed_disk_suspends_the_leadership_until_a_write_succeeds(driver):
+    node = await driver.open()
+    with failing(Storage, "persist"):
+        with pytest.raises(NoQuorum):
+            await node.propose(b"a")
+        await asyncio.sleep(0.6)
+    assert (node.is_leader, node.awaits_disk) == (False, True)
+    await asyncio.sleep(0.5)
+    assert (node.is_leader, node.awaits_disk) == (True, False)
+
+
+@driven
+async def test_members_whose_disks_are_all_full_do_not_keep_handing_over(driver):
+    driver.deadline.reschedule(1010)
+    await asyncio.sleep(1000)
+    node, refills = await driver.lead(), []
+    driver.patch.setattr(disk_reserve.Reserve, "refill", lambda _, size: refills.append(size))
+    await begin(node.propose(b"a"))
+    assert driver.peers.take("TIMEOUT_NOW")
+    await driver.receive(2, "TIMEOUT_NOW", term=3)
+    refills.clear()
+    await asyncio.sleep(1.1)
+    assert (node.is_leader, driver.peers.take("TIMEOUT_NOW"), len(refills)) == (True, [], 2)
+
+
+@driven
+async def test_a_heartbeat_does_not_wait_for_a_write_that_has_just_begun(driver):
+    node = await driver.lead()
+    await asyncio.sleep(0.13)
+    driver.disk.write_time = 1
+    await begin(node.propose(b"a"))
+    assert not driver.peers.take("HEARTBEAT")
+    await asyncio.sleep(0.01)
+    assert driver.peers.take("HEARTBEAT")
+
+
+@pytest.mark.parametrize("write_time", [0.001, 1])
+@driven
+async def test_a_backlog_does_not_block_the_event_loop(driver, write_time):
+    raft = (await driver.start()).raft
+    raft.config = replace(raft.config, max_apply_bytes=1)
+    driver.disk.write_time, order = write_time, []
+
+    def apply(index, data):
+        order.append(index)
+        asyncio.get_running_loop().call_soon(order.append, "other work")
+
+    driver.state.apply = apply
+    await driver.append(Entry(data=b"a"), Entry(data=b"b"))
+    await asyncio.sleep(0.05)
+    await driver.append(commit=3)
+    assert order == [2, "other work", 3, "other work"]

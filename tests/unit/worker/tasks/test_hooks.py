@@ -161,3 +161,38 @@ async def test_a_step_that_survives_sigkill_does_not_keep_the_worker_from_stoppi
     life.running.cancel()
     await asyncio.sleep(11)
     assert life.running.cancelled()
+
+
+@virtual
+async def test_the_status_names_the_running_hook_and_an_exit_outranks_its_failure():
+    node = StepNode(delays={"hook": 5})
+    life = Life(node, hooked("0", post_start="hello"))
+    for hook in ("pre_start", "post_start"):
+        await asyncio.sleep(0.7)
+        assert life.controller.status.message == f"running {hook}"
+    node.end(life.controller.id, 3)
+    assert (await life.until("FAILED"))[2] == "task: non-zero exit (3)"
+
+
+@pytest.mark.parametrize(
+    ("state", "phase", "steps"), [("READY", Phase.CREATED, ["0"]), ("STARTING", Phase.RUNNING, [])]
+)
+@virtual
+async def test_an_adopted_migration_runs_only_the_steps_that_have_not_begun(state, phase, steps):
+    node, migration = StepNode(), hooked("0")
+    migration.slot, migration.desired_state = RELEASE_SLOT, TaskState.TASK_STATE_COMPLETE
+    node.take(migration.id)
+    life = Life(node, migration, status=TaskStatus(state=f"TASK_STATE_{state}"), found=found(phase))
+    await asyncio.sleep(2)
+    assert (life.states[-1], life.controller.status.container.pid, node.steps()) == ("RUNNING", 4711, steps)
+
+
+@virtual
+async def test_a_pre_stop_hook_that_ends_the_program_has_not_failed():
+    node = StepNode(delays={"hook": 5})
+    life = Life(node, hooked(pre_stop="quit"))
+    await life.until("RUNNING")
+    life.want(SHUTDOWN)
+    await asyncio.sleep(1)
+    node.end(life.controller.id, 0)
+    assert await life.until("SHUTDOWN") == (1, "SHUTDOWN", "")

@@ -3,14 +3,16 @@
 import asyncio
 import os
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import TaskState, TaskStatus
 from flota.worker.tasks import journal as module
-from flota.worker.tasks.journal import Journal
+from flota.worker.tasks.journal import Journal, Remembered
 from tests.unit.worker.node import task
 
 RUNNING = TaskState.TASK_STATE_RUNNING
@@ -136,3 +138,28 @@ async def test_a_frozen_disk_delays_only_those_who_wait_for_it(tmp_path: Path, m
     await written
     assert (tmp_path / "journal").stat().st_size
     journal.close()
+
+
+def test_compaction_neither_loses_nor_invents_a_record(tmp_path: Path) -> None:
+    stopped = Task(id="a", desired_state=TaskState.TASK_STATE_SHUTDOWN)
+    with closing(filled(tmp_path / "journal")) as journal:
+        journal.assigned(stopped)
+        journal.assigned(Task(id="new"))
+        journal.compact()
+    with closing(Journal(tmp_path / "journal")) as journal:
+        assert journal.open() == {
+            "a": Remembered(stopped, TaskStatus(state=RUNNING), PreparedTask(image_id="sha256:1")),
+            "new": Remembered(Task(id="new")),
+        }
+
+
+@pytest.mark.parametrize(("small", "live_bytes"), [(1 << 20, 1), (1, 1000)])
+def test_a_small_or_mostly_current_journal_is_only_appended_to(tmp_path, monkeypatch, small, live_bytes) -> None:
+    monkeypatch.setattr(module, "_SMALL", small)
+    with closing(Journal(tmp_path / "journal")) as journal:
+        journal.open()
+        journal.assigned(Task(id="a", service_id="s" * live_bytes))
+        journal.compact()
+        for _ in range(20):
+            journal.observed("a", TaskStatus(message="repeated"))
+    assert (tmp_path / "journal").read_bytes().count(b"repeated") == 20

@@ -6,6 +6,7 @@ import threading
 import time
 from contextlib import contextmanager, suppress
 from socket import create_server
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -14,6 +15,8 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import HealthConfig
 from flota.worker.tasks.health import Check, Health, merged
 from flota.worker.tasks.network_checks import address_of, check_over_network
+from tests.unit.worker.node import Life, virtual
+from tests.unit.worker.tasks.support import node_with, task_with
 
 TASK = Task(networks=[{"addresses": ["fd00::2/64", "127.0.0.2/8"]}], health_host="shop.example.com")
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
@@ -106,3 +109,32 @@ def test_an_http_check_overrides_the_images_and_uses_the_nodes_address_on_the_ho
 @pytest.mark.parametrize(("addresses", "checked"), [([], "127.0.0.1"), (["fd00::2/64"], "fd00::2")])
 def test_a_task_outside_the_host_network_is_never_checked_at_the_nodes_address(addresses, checked):
     assert address_of(Task(networks=[{"addresses": addresses}]), Loopback()) == checked
+
+
+@pytest.mark.parametrize(
+    ("answer", "then", "result"),
+    [(OK, b"", "status 200"), (b"HTTP/1.1 100 Continue\r\n", b"x" * 9000, "no HTTP response")],
+)
+async def test_the_result_names_the_url_and_the_final_status(answer, then, result):
+    with serving(answer, then) as (port, _):
+        assert (await checked(port)).output == f"GET http://127.0.0.2:{port}/up: {result}"
+
+
+@pytest.mark.parametrize(
+    ("network", "address"), [({"addresses": ["fd00::2/64"]}, "[fd00::2]"), ({"network_id": "host"}, "127.0.0.1")]
+)
+@virtual
+async def test_a_task_fails_with_the_error_of_its_tcp_check(network, address):
+    dialer = Mock(listen_address="", connect=AsyncMock(side_effect=OSError("no route")))
+    life = Life(
+        node_with(dialer=dialer),
+        task_with({"healthcheck": {"tcp": 80, "interval": {"seconds": 1}}}, networks=[network]),
+    )
+    assert (await life.until("FAILED"))[2].endswith(f"connection to {address}:80: no route")
+
+
+@virtual
+async def test_a_short_timeout_is_kept_and_ends_the_connection_attempt():
+    with pytest.raises(TimeoutError):
+        await check_over_network(Check((), timeout=0.1, port=80), TASK, Mock(connect=lambda *_: asyncio.sleep(9)))
+    assert (asyncio.get_running_loop().time(), asyncio.all_tasks()) == (pytest.approx(0.1), {asyncio.current_task()})

@@ -104,3 +104,19 @@ async def test_ports_of_the_worker_and_of_other_programs_on_the_host_are_not_the
     life = Life(node, task_with(networks=[{"network_id": "host"}], endpoint={"spec": {"ports": ports}}))
     await settle()
     assert life.controller.status.container.listening_ports == [80]
+
+
+@virtual
+async def test_a_restarted_worker_releases_the_connections_that_its_predecessor_held():
+    node = Node(listening={80})
+    node.hold_closed_ports = AsyncMock()
+    await adopted(node, task_with(**SERVER), state=STARTING, container={"pid": 7}).until("RUNNING")
+    assert [held.args[1] for held in node.hold_closed_ports.mock_calls] == [False]
+
+
+@virtual
+async def test_a_port_that_closes_is_no_longer_reported_while_the_served_port_is_open():
+    node = Node(listening={80})
+    life = adopted(node, task_with(**SERVER), container={"listening_ports": [80, 90]})
+    await settle()
+    assert life.controller.status.container.listening_ports == [80]

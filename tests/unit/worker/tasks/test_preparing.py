@@ -18,6 +18,7 @@ from flota.worker.tasks.preparing import _order, decide, prepare
 from flota.worker.tasks.template import as_it_runs, expanded, render_payload
 from tests.unit.worker.node import FakeImage, Node, task
 from tests.unit.worker.payloads import NODE, payloads
+from tests.unit.worker.tasks.support import task_with
 
 
 def service() -> Task:
@@ -189,3 +190,21 @@ def test_a_log_collector_gets_the_command_that_runs(command: list[str], logged: 
     one.log_driver.name = "gelf"
     one.spec.container.command[:] = command
     assert _order(one, "sha256:1", ImageConfig(entrypoint=("init",), cmd=("serve",)), "host").command == logged
+
+
+@pytest.mark.parametrize("fields", [{"container": {"uts": "host"}}, {"networks": [{"network_id": "host"}]}])
+def test_a_task_in_the_hosts_namespaces_has_its_hostname(fields) -> None:
+    assert expanded(task_with(**fields), NODE).spec.container.hostname == "host-one"
+
+
+@pytest.mark.parametrize(("kind", "name"), [("secret", "password"), ("config", "site")])
+async def test_the_error_of_a_template_names_its_secret_or_config(kind: str, name: str) -> None:
+    parts, spec = Node().parts(), {"data": b"{{nope}}", "template_driver": "golang"}
+    parts.payloads.apply([AssignmentChange(task={}), AssignmentChange(**{kind: {"id": "1", "spec": spec}})], True)
+    with pytest.raises(BadContainer, match=f"invalid template in {kind} {name}: "):
+        await prepare(task_with({f"{kind}s": [{f"{kind}_id": "1", f"{kind}_name": name}]}), parts)
+
+
+async def test_a_one_off_task_with_its_own_entrypoint_does_not_report_the_images() -> None:
+    parts = Node(ImageConfig(entrypoint=("init",))).parts()
+    assert not (await prepare(task_with({"command": ["own"]}, one_off={}), parts)).image_entrypoint

@@ -1,13 +1,16 @@
 """The value of a secret in a variable reaches the container, and nothing that the worker stores, sends or shows."""
 
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
+from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
+from flota.v1.specs_pb2 import Hook
 from flota.v1.types_pb2 import FileTarget
 from flota.worker.runtime.container import BadContainer, ContainerError
-from flota.worker.tasks.preparing import prepare
+from flota.worker.tasks.preparing import prepare, prepare_with_steps, renew_files
 from flota.worker.tasks.template import as_it_runs, expanded, render_payload, with_secrets
 from tests.unit.worker.node import Node, task, virtual
 from tests.unit.worker.payloads import NODE, payloads
@@ -104,3 +107,23 @@ async def test_only_the_container_gets_the_value():
     # `one` and `prepared` go into the journal. The log shipping order is also written to disk.
     assert "sesame" not in f"{one} {prepared} {container.order}"
     assert "{{secret" in str(container.order)
+
+
+def test_a_standalone_containers_variables_are_no_templates():
+    standalone = service("A={{.Task.Slot}}", 'B={{secret "db"}}')
+    standalone.service_id = ""
+    assert variables(standalone, b"sesame") == standalone.spec.container.env
+
+
+@virtual
+async def test_the_program_its_steps_and_its_renewed_configs_see_the_same_variables():
+    assigned, node = service("A={{.Task.Slot}}", 'B={{secret "db"}}'), Node()
+    assigned.spec.container.configs.add(config_id="c")
+    node.renew_files = AsyncMock()
+    parts = replace(node.parts(), payloads=payloads(secret1=b"sesame"))
+    template = {"data": b'{{env "A"}} {{env "B"}}', "template_driver": "golang"}
+    parts.payloads.apply([AssignmentChange(config={"id": "c", "spec": template})], complete=False)
+    _, [step] = await prepare_with_steps(assigned, parts, [Hook()])
+    assert node.created[0].task.spec.container.env == step.task.spec.container.env == ["A=3", "B=sesame"]
+    await renew_files(assigned, parts)
+    assert node.renew_files.await_args.args[1][-1].data == b"3 sesame"

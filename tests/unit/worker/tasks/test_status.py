@@ -10,14 +10,14 @@ from flota.specs.status_phrases import AWAITS_HEALTH, LEASE_KILL_ERROR
 from flota.v1.error_reasons import Reason
 from flota.v1.ids import container_id
 from flota.v1.process_pb2 import PreparedTask
-from flota.v1.types_pb2 import ContainerHealth, ContainerStatus
+from flota.v1.types_pb2 import ContainerHealth, ContainerStatus, TaskStatus
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.errors import RateLimited
-from flota.worker.runtime.container import BadProgram, ContainerError, Exit, WrongStorage
+from flota.worker.runtime.container import BadProgram, ContainerError, Exit, Phase, WrongStorage
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.state_machine import COMPLETE, FAILED, READY, RUNNING, SHUTDOWN, STARTING
 from flota.worker.tasks.teardown import STUCK
-from tests.unit.worker.node import REMOVE, Life, Node, task, virtual
+from tests.unit.worker.node import REMOVE, Life, Node, found, task, virtual
 from tests.unit.worker.tasks.support import CHECKED, ID, VOLUME, adopted, node_with, task_with
 from tests.unit.worker.workers import settle
 
@@ -284,3 +284,83 @@ async def test_a_task_that_has_ended_no_longer_waits_for_clients():
     await asyncio.sleep(100)
     assert (life.states, life.controller.ends) == (["COMPLETE"], False)
     assert not life.controller.status.container.HasField("running_at")
+
+
+@pytest.mark.parametrize(
+    ("state", "container", "states"),
+    [
+        (READY, None, ["STARTING", "RUNNING"]),
+        (STARTING, None, ["FAILED"]),
+        (STARTING, found(Phase.ENDED, 0), ["RUNNING", "COMPLETE"]),
+        (STARTING, found(Phase.CREATED), ["STARTING", "RUNNING"]),
+    ],
+)
+@virtual
+async def test_a_restarted_worker_creates_a_container_only_if_the_program_cannot_have_run(state, container, states):
+    node = Node()
+    if container:
+        node.take(ID)
+    if container and container.exit:
+        node.end(ID, 0)
+    life = Life(node, task(), status=TaskStatus(state=state, message="prepared"), found=container)
+    await settle()
+    assert (life.states, "create" in node.notes) == (states, state == READY)
+
+
+@pytest.mark.parametrize(("action", "message"), [(None, "running"), ("ACTION_UNREADY", "running, but not ready")])
+@virtual
+async def test_a_failed_check_is_the_tasks_error_while_it_still_runs(action, message):
+    node = Node(health=lambda: Completed(1, "sick"), obeys={})
+    life = adopted(node, task(), PreparedTask(healthcheck=CHECKED | {"action": action}))
+    await settle()
+    status = life.controller.status
+    assert (status.message, status.error.endswith("sick"), status.container.unhealthy) == (message, True, True)
+    await life.gone()
+    assert asyncio.all_tasks() == {asyncio.current_task()}
+
+
+@virtual
+async def test_a_program_that_survives_sigkill_is_not_restarted_in_place():
+    node = node_with(managers_take_over=AsyncMock(return_value=False))
+    node.health, node.obeys, node.delays = lambda: Completed(1, ""), {}, {"kill": 100}
+    life = adopted(node, task(), PreparedTask(healthcheck=CHECKED))
+    await asyncio.sleep(30)
+    assert (life.states[-1], node.created) == ("FAILED", [])
+
+
+@virtual
+async def test_a_program_that_exits_before_its_first_check_is_never_reported_as_running():
+    node = Node()
+    life = Life(node, task_with({"healthcheck": CHECKED}))
+    await asyncio.sleep(0.5)
+    node.end(ID, 0)
+    await settle()
+    assert life.states[-2:] == ["STARTING", "COMPLETE"]
+
+
+@virtual
+async def test_a_new_port_does_not_change_a_status_that_was_reported_before():
+    life = adopted(Node(listening={80}), task())
+    before = life.controller.status
+    await settle()
+    assert (before.container.listening_ports, life.controller.status.container.listening_ports) == ([], [80])
+
+
+@virtual
+async def test_a_written_path_that_an_earlier_worker_reported_is_not_repeated():
+    node = Node()
+    node.has_written = lambda *_: True
+    shipped = {"mounts": [{"target": "/files", "image_writable": True}]}
+    life = adopted(node, task_with(shipped), container={"written_paths": ["/files"]})
+    await settle()
+    assert life.seen == []
+
+
+@pytest.mark.parametrize(("is_standalone", "result"), [(False, (1600.1, "FAILED")), (True, (1100, "RUNNING"))])
+@virtual
+async def test_only_a_services_moved_writer_is_spared_for_ten_minutes_from_its_start(is_standalone, result):
+    await asyncio.sleep(1000)
+    check = CHECKED | {"interval": {"seconds": 100}}
+    node = Node(health=lambda: Completed(1, ""), again=is_standalone)
+    life = Life(node, task_with({"mounts": [VOLUME], "healthcheck": check}, moves=True))
+    assert (await life.until(result[1]))[:2] == result

@@ -184,3 +184,33 @@ async def test_a_leaving_node_removes_unknown_containers_and_erases_its_journal(
 @virtual
 async def test_an_adopted_task_that_has_ended_holds_no_image():
     assert worker_with(task(), state=FAILED).node.held == {}
+
+
+@virtual
+async def test_a_node_that_has_ended_its_writers_accepts_no_new_one():
+    tasks = worker_with(task_with(WRITER)).tasks
+    assert await tasks.end_writers() == []
+    tasks.apply(update(task_with(WRITER, id="new")), complete=False)
+    assert tasks.get("new") is None
+
+
+@virtual
+async def test_a_leaving_node_erases_its_journal_at_once_and_again_after_a_hanging_task():
+    worker = worker_with(task())
+    worker.node.delays["kill"] = 100
+    await worker.tasks.remove_all(kill=True)
+    assert worker.journal.mock_calls[-2:] == [call.compact(), call.written()]
+    await asyncio.sleep(100)
+    assert worker.journal.mock_calls[-2:] == [call.forget(ID), call.compact()]
+
+
+@virtual
+async def test_the_start_time_in_the_metrics_lasts_from_the_assignment_until_the_task_runs():
+    worker, metric = worker_with(task()), "flota_worker_container_start_seconds_sum"
+    await settle()
+    before = REGISTRY.get_sample_value(metric)
+    worker.tasks.apply(update(task_with(id="new", one_off={"attached": True})), complete=False)
+    await asyncio.sleep(3)
+    with worker.tasks.clients("new").attached():
+        await settle()
+    assert REGISTRY.get_sample_value(metric) == pytest.approx(before + 3)

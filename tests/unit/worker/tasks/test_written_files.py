@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 from flota.v1.objects_pb2 import Task
 from flota.worker.tasks import written_files
+from tests.unit.worker.node import virtual
 
 
 async def test_each_written_copy_is_reported_once(monkeypatch):
@@ -19,3 +20,15 @@ async def test_each_written_copy_is_reported_once(monkeypatch):
         written.add(1)
         assert await reports.get() == "/a"
     assert reports.empty()
+
+
+@virtual
+async def test_checks_slow_down_to_one_a_minute_and_end_with_the_task():
+    now, times = asyncio.get_running_loop().time, []
+    containers = SimpleNamespace(has_written=lambda *_: times.append(now()))
+    async with written_files.following_writes(
+        Task(spec={"container": {"mounts": [{"image_writable": True}]}}), containers, None
+    ):
+        await asyncio.sleep(200)
+    await asyncio.sleep(200)
+    assert times == [2, 6, 14, 30, 62, 122, 182]
