@@ -21,7 +21,7 @@ from tests.unit.manager.control.cluster import ControlPlane
 
 @contextmanager
 def refused(kind: type[FlotaError], message: str) -> Iterator[None]:
-    """Assert that the block raises `kind` with exactly the message `said`. A trailing … matches any suffix."""
+    """Assert that the block raises `kind` with exactly this message. A trailing … matches any suffix."""
     with pytest.raises(kind) as caught:
         yield
     words = str(caught.value)

@@ -232,4 +232,4 @@ async def test_a_member_that_starts_long_after_the_boot_gives_the_others_time(dr
     node = await driver.start()
     driver.peers.last_contact = lambda id: float("-inf")
     await asyncio.sleep(2)
-    assert node.trouble is None
+    assert node.commit_error is None
