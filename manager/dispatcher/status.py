@@ -141,7 +141,7 @@ class StatusWriter:
             update = self._waiting[0].update
             task = self._store.tasks.get(update.task_id)
             if task is not None:
-                size += task.ByteSize() + min(update.ByteSize(), 2 * _MAX_TEXT)
+                size += task.ByteSize() + min(update.ByteSize(), 2 * _MAX_TEXT + update.status.ports.ByteSize())
                 if items and size > _MAX_BYTES:
                     break
             items.append(self._waiting.popleft())

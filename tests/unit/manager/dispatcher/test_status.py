@@ -8,6 +8,7 @@ from flota.manager.dispatcher.assignments import Assignments
 from flota.manager.dispatcher.status import StatusWriter, Update
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.manager.time_slicing import do_at_once
+from flota.specs.syntax.ports import parse_port
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus
 from tests.simulation.virtual_time import VirtualClock, run
@@ -71,3 +72,22 @@ def _with_state(transaction: Transaction, id: str, state: int) -> Task:
     changed.CopyFrom(transaction.tasks.get(id))
     changed.status.state = state
     return changed
+
+
+def test_the_reported_ports_count_towards_the_size_of_a_batch(monkeypatch) -> None:
+    monkeypatch.setattr("flota.manager.dispatcher.status._MAX_BYTES", 120_000)
+    monkeypatch.setattr("flota.manager.store.store.MAX_TRANSACTION_BYTES", 150_000)
+    ports = parse_port("published=20000-21000,target=20000-21000,mode=host,allow=10.0.0.0/8")
+    tasks = [task(f"t{number}", "w1") for number in range(8)]
+    status, store = TaskStatus(state=RUNNING, ports={"ports": ports}), Store()
+
+    async def story() -> None:
+        LocalProposer(store)
+        await store.update(lambda tx: list(map(tx.create, tasks)))
+        writer = StatusWriter(store, VirtualClock(), "m1", lambda: 0)
+        writing = asyncio.create_task(writer.run())
+        await writer.submit("w1", [Update(task_id=task.id, status=status) for task in tasks])
+        writing.cancel()
+
+    run(story())
+    assert all(task.status.ports == status.ports for task in store.tasks)
