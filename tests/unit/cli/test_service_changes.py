@@ -183,7 +183,7 @@ def test_a_wait_without_progress_times_out(working: Daemon, flota: Flota, comman
 @pytest.mark.slow
 @pytest.mark.parametrize("need", ["--constraint=node.id==nope", "--reserve-memory=900G"])
 def test_a_log_of_both_streams_has_the_placement_cause_once(working: Daemon, flota: Flota, need: str) -> None:
-    flags = ("--name", "web", need, "busybox")
+    flags = ("--name", "web", "--update-monitor", "10ms", need, "busybox")
     for verb, *arguments in (("create", *flags), ("restart", "web")):
         with redirect_stdout(io.StringIO()) as log, redirect_stderr(log):
             assert main(["service", verb, "--timeout", "200ms", *arguments]) == 1
