@@ -30,7 +30,9 @@ AWAITS_PORTS = "waiting until it listens on "
 
 def causes_of(status: TaskStatus) -> Collection[TaskStatus.Cause.ValueType]:
     """Return the codes of the status's error, also if it came without them."""
-    if status.causes or not status.error:
+    if not status.error:
+        return ()
+    if status.causes:
         return status.causes
     error = status.error
     matches = {

@@ -78,6 +78,7 @@ def shown_with_node(task: Task, store: Store) -> Task:
         return shown
     result = copy.deepcopy(shown)
     result.status.error = words
+    result.status.ClearField("causes")
     return result
 
 

@@ -89,6 +89,7 @@ def _evict(service: Service | None, task: Task, why: str, now: float) -> list[Gr
     desired = task.desired_state if is_paced else TaskState.TASK_STATE_SHUTDOWN
     leaving = with_desired_state(task, desired, now, why, ENFORCER)
     leaving.evicted = leaving.status.error = why
+    leaving.status.ClearField("causes")
     return [Group(task.node_id, update=[leaving])]
 
 

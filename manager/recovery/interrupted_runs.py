@@ -57,6 +57,7 @@ def _end_task(task: Task, now: float) -> None:
     task.ClearField("set_aside")
     status = task.status
     status.state, status.lost, status.error = TaskState.TASK_STATE_FAILED, True, _UNKNOWN
+    status.ClearField("causes")
     for stamp in (status.timestamp, status.applied_at):
         stamp.CopyFrom(timestamp(now))
 

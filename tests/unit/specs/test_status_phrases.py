@@ -2,8 +2,14 @@
 
 import pytest
 
+from flota.manager.control.tasks import shown_with_node
+from flota.manager.orchestrator.enforcer import _evict
+from flota.manager.recovery.interrupted_runs import _end_task
+from flota.manager.store import LocalProposer, Store
 from flota.specs import status_phrases as phrases
+from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import TaskStatus
+from tests.simulation.virtual_time import run
 
 RELEASED = [
     (TaskStatus.CAUSE_OWN_EXIT, "task: non-zero exit (1)"),
@@ -36,3 +42,17 @@ def test_the_text_is_ignored_beside_a_code():
 )
 def test_a_released_wait_is_recognized(status, waits):
     assert (phrases.awaits_readiness(status), phrases.awaits_volume_move(status)) == waits
+
+
+def test_a_manager_that_replaces_or_clears_an_error_leaves_no_cause():
+    status = TaskStatus(state="TASK_STATE_RUNNING", error="any text", causes=[TaskStatus.CAUSE_OOM_AT_LIMIT])
+    task, store = Task(id="t", service_id="s", node_id="n", slot=1, status=status), Store()
+    task.desired_state = status.state
+    LocalProposer(store)
+    node = Node(id="n", status={"state": "NODE_STATE_DISCONNECTED", "back_by": {}})
+    run(store.update(lambda tx: (tx.create(node), tx.create(Service(id="s")))))
+    shown, [evicted] = shown_with_node(task, store), _evict(None, task, "evicted", 0)[0].update
+    _end_task(task, 0)
+    status.error = ""
+    for changed in (shown.status, evicted.status, task.status, status):
+        assert not phrases.causes_of(changed)
