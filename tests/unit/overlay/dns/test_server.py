@@ -123,3 +123,38 @@ async def test_a_single_replica_resolves_itself_while_it_has_no_controller(tmp_p
         answer = DNSRecord.parse(await asyncio.get_running_loop().sock_recv(client, 4096))
     await servers.stop_all()
     assert [str(record.rdata) for record in answer.rr] == ["10.0.1.1"]
+
+
+def test_saved_names_are_private_and_a_full_assignment_keeps_only_local_networks(tmp_path):
+    model = a_model(("n1", "web", "10.0.1.5/24"))
+    servers = TaskServers(tmp_path, model, None, None)
+    servers.follow([], complete=True)
+    model.local = {"bridge"}
+    for changes, complete in (
+        ([AssignmentChange(network={"id": "bridge", "local": True})], False),
+        ([AssignmentChange(network={"id": "n2"})], True),
+    ):
+        model.apply(changes, complete)
+        servers.follow(changes, complete)
+        assert SavedNames(tmp_path).load().networks == model.networks
+    assert (SavedNames(tmp_path).load().local, (tmp_path / "dns-names").stat().st_mode & 0o777) == ({"bridge"}, 0o600)
+
+
+@pytest.mark.parametrize("has_saved", [False, True])
+def test_a_change_before_the_first_full_assignment_only_adds_to_saved_names(tmp_path, has_saved):
+    if has_saved:
+        SavedNames(tmp_path).save(a_model(), [], complete=True)
+    TaskServers(tmp_path, Model(), None, None).follow([AssignmentChange(network={"id": "new"})], complete=False)
+    assert list(SavedNames(tmp_path).load().networks) == ["n1", "n2", "new"] * has_saved
+
+
+def test_names_that_missed_a_change_are_removed_and_then_saved_in_full(tmp_path):
+    model, saved, changes = a_model(), SavedNames(tmp_path), [AssignmentChange(network={"id": "new"})]
+    saved.save(model, [], complete=True)
+    model.apply(changes, complete=False)
+    (tmp_path / "dns-names.new").mkdir()
+    saved.save(model, changes, complete=True)
+    assert not saved.load().complete
+    (tmp_path / "dns-names.new").rmdir()
+    saved.save(model, [], complete=False)
+    assert saved.load().networks == model.networks

@@ -6,7 +6,11 @@ The tests run in virtual time. The kernel-facing components are fakes that only 
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
+import pytest
+
+from flota.base import conditions
 from flota.overlay.desired.assignments import Model
 from flota.overlay.errors import KernelRefused
 from flota.overlay.reconciliation.reconciler import Reconciler
@@ -14,6 +18,7 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkService
 from flota.v1.objects_pb2 import Network
 from tests.simulation.virtual_time import run
 from tests.unit.overlay.inputs import Here, a_network, a_peer, a_task
+from tests.unit.worker.node import virtual
 
 
 class Parts:
@@ -310,3 +315,76 @@ def test_published_ports_do_not_wait_for_virtual_addresses() -> None:
             assert "balance t1" in machine.parts.done
 
     run(story())
+
+
+@virtual
+async def test_nothing_is_withdrawn_before_the_first_complete_assignment() -> None:
+    async with Machine() as machine:
+        machine.parts.follow = AsyncMock()
+        await machine.reconciler.withdrawn()
+        assert (machine.parts.done, machine.parts.follow.called) == ([], False)
+        machine.spoken()
+        await machine.reconciler.withdrawn()
+        machine.parts.follow.assert_awaited_once_with({"app"})
+
+
+@virtual
+async def test_a_refused_withdrawal_waits_for_the_sync_but_a_defect_is_raised() -> None:
+    async with Machine() as machine:
+        machine.spoken()
+        machine.parts.withdraw = AsyncMock(side_effect=[KernelRefused("nft", 16, "busy"), OSError(), True, KeyError()])
+        machine.reconciler.touch(["app"])
+        await machine.reconciler.withdrawn()
+        assert "balance t1" in machine.parts.done
+        with pytest.raises(KeyError):
+            await machine.reconciler.withdrawn()
+
+
+@pytest.mark.parametrize("part", ["policies", "encryption", "subnets"])
+@virtual
+async def test_a_network_is_synced_again_after_a_refusal_of_any_part(part) -> None:
+    async with Machine() as machine:
+        machine.spoken()
+        machine.here.told(Network(id="app", ipam=[{"subnet": "10.0.1.0/24"}, {"subnet": "10.0.2.0/24"}]))
+        refusals = [{"app"} if part == name else set() for name in ("policies", "encryption", "", "")]
+        machine.parts.follow = AsyncMock(side_effect=refusals)
+        machine.parts.widen = Mock(
+            side_effect=[KernelRefused("route", 16, "busy") if part == "subnets" else None, None]
+        )
+        machine.reconciler.on_refusal = Mock()
+        await machine.touch("app")
+        await asyncio.sleep(5)
+        assert (machine.parts.done.count("program app"), machine.reconciler.on_refusal.call_count) == (
+            2,
+            part == "subnets",
+        )
+
+
+@virtual
+async def test_a_tasks_failure_is_a_condition_until_that_task_is_updated(monkeypatch) -> None:
+    monkeypatch.setattr(conditions._OF_PROCESS, "_clock", asyncio.get_running_loop().time)
+    async with Machine() as machine:
+        machine.spoken()
+        machine.parts.refuses = {"balance t1": 18}
+        await machine.touch("app")
+        await asyncio.sleep(17.5)
+        await machine.touch("other")
+        assert [condition.subject for condition in conditions.listed()] == ["the virtual addresses in task t1"]
+        await asyncio.sleep(1)
+        assert not conditions.listed()
+
+
+@pytest.mark.parametrize(("is_busy", "seconds"), [(True, 3), (False, 1)])
+@virtual
+async def test_the_reconciler_rests_only_between_syncs_that_follow_each_other(monkeypatch, is_busy, seconds) -> None:
+    monkeypatch.setattr("flota.overlay.reconciliation.reconciler.rest_after", lambda tasks: 2)
+    async with Machine() as machine:
+        machine.spoken()
+        machine.parts.gate.clear()
+        machine.reconciler.touch(["app"])
+        await asyncio.sleep(1)
+        machine.parts.gate.set()
+        if not is_busy:
+            await machine.reconciler.settled()
+        await machine.touch("app")
+        assert asyncio.get_running_loop().time() == seconds

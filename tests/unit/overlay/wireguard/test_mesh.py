@@ -9,8 +9,10 @@ import pytest
 from flota.overlay.desired.tunnel_keys import OwnKeys, tunnel_address
 from flota.overlay.errors import (
     EncryptionUnavailable,
+    KernelRefused,
 )
 from flota.overlay.probing.diagnostics.node_checks import read_tunnels, tunnels_of
+from flota.overlay.wireguard.mesh import Tunnels
 from tests.unit.overlay.namespaces import Namespace
 from tests.unit.overlay.testbed import (
     changed,
@@ -117,3 +119,42 @@ async def test_the_mesh_outlives_its_worker_is_repaired_and_follows_the_nodes_ad
     await node.stop()
     await node.start()
     assert not mesh_of(node).path.exists()
+
+
+@in_testbed
+async def test_a_mesh_that_cannot_start_leaves_nothing_and_still_rotates_its_keys(testbed, monkeypatch):
+    node = await testbed.machine()
+    tunnels = Tunnels(node.directory, node.descriptor, node.address, 1500)
+    tunnels.implementation = lambda: "wireguard-go"
+    with monkeypatch.context() as patch:
+        patch.setattr("flota.overlay.wireguard.programs.within", lambda *_: ["echo", "starting\nno tun device"])
+        with pytest.raises(KernelRefused, match="no tun device"):
+            tunnels.require()
+    assert (tunnels.is_up, control_sockets(), tunnels.keys_with_session(), tunnels.newest_is_known()) == (
+        False,
+        [],
+        set(),
+        True,
+    )
+    tunnels.change(tunnels.keys.announce(0))
+    assert len(Tunnels(node.directory, node.descriptor, node.address, 1500).keys.keys) == 2
+
+
+@in_testbed
+async def test_a_new_mtu_keeps_the_device_and_its_address(testbed):
+    node = await testbed.machine()
+    tunnels = Tunnels(node.directory, node.descriptor, node.address, 1500)
+    testbed.stack.callback(tunnels.remove)
+    tunnels.move(node.address, 1500)
+    tunnels.require()
+    tunnels.program({"192.0.2.9": [OwnKeys.first(0).newest.to_message()]}, {})
+    [(name, before)] = devices(node).items()
+    mesh_of(node).ip(f"link set {name} alias first")
+    tunnels.move(node.address, 1484)
+    tunnels.require()
+    assert (devices(node)[name].mtu, mesh_of(node).addresses(name)) == (
+        before.mtu - 16,
+        {tunnel_address(node.address, 1)},
+    )
+    assert "alias first" in mesh_of(node).ip("link")
+    assert tunnels.keys_with_session() == set()

@@ -3,13 +3,16 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock
 
 import pytest
 
 from flota.overlay.desired.tunnel_keys import SESSION_LIFE, OwnKeys, is_known
+from flota.overlay.errors import KernelRefused
 from flota.overlay.wireguard import key_rotation
 from flota.overlay.wireguard.key_rotation import Rotation
 from flota.v1.types_pb2 import TunnelKey
+from tests.unit.worker.node import virtual
 
 NOW = 1_000_000.0
 
@@ -86,3 +89,24 @@ def test_a_new_key_is_known_once_all_live_peers_have_a_handshake_with_it(
     old: dict[bytes, float], new: dict[bytes, float], known: bool
 ) -> None:
     assert is_known(peers(x="a", y="bc"), old, new, NOW) is known
+
+
+@pytest.mark.parametrize(("age", "attempts"), [(7200, [0, 5, 10]), (3598, [2, 7]), (0, []), (-5, []), (-6, [0])])
+@virtual
+async def test_a_key_that_is_old_or_from_the_future_is_replaced_and_a_refusal_is_retried(monkeypatch, age, attempts):
+    now, keys, times = asyncio.get_running_loop().time, OwnKeys.first(NOW - age), []
+    monkeypatch.setattr(key_rotation, "seconds_until", lambda moment: moment - NOW - now())
+
+    async def refuse(keys):
+        times.append(now())
+        raise KernelRefused("wg", 0, "busy")
+
+    running = asyncio.create_task(Rotation(lambda: keys, refuse, AsyncMock(), life=3600).run())
+    await asyncio.sleep(11)
+    assert (running.cancel(), times) == (True, attempts)
+
+
+async def test_a_rotation_can_be_advanced_without_the_peers(node: Node) -> None:
+    for step in ((2, 1), (2, 2), (1, 2)):
+        assert await node.changes.get() == step
+        node.rotation.advance()

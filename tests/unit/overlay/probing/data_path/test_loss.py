@@ -45,3 +45,10 @@ def test_checksums_are_not_blamed_while_echoes_are_lost_too():
     for large in [CLEAN] * 4 + [Burst(5, 1)]:
         history.record(PathResult(large, CLEAN, Burst(1, 1)))
     assert history.describe(4, 1450) == "TCP probes are lost"
+
+
+def test_clean_bursts_and_bursts_without_a_small_probe_do_not_hide_an_mtu_problem():
+    history = LossHistory()
+    for burst in (Burst(5, 5, None), Burst(5, 0, True), Burst(5, 5, True)):
+        history.record(burst)
+    assert history.loses_only_large_packets

@@ -7,6 +7,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -240,3 +241,64 @@ async def test_kernels_answer_every_kind_of_probe_and_programs_see_none(testbed)
     await cancel(probing)
     assert testbed.failures == {"published port 8080 of service web", "port 443 of the reverse proxy"}
     testbed.failures.clear()
+
+
+@pytest.mark.parametrize("error", [OSError("no namespace"), KeyError("a defect")])
+@virtual
+async def test_only_a_defect_ends_the_prober(monkeypatch, error):
+    node = Probed(monkeypatch, peer(6, 2))
+    node.loses = Mock(side_effect=error)
+    await asyncio.sleep(1)
+    assert (node.running.done() and node.running.exception() is error) == isinstance(error, KeyError)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        peer(5, 1, service_id="unknown"),
+        peer(5, 1, service_id="vpn"),
+        changed(APP, spec={"driver": {"name": "macvlan"}}),
+    ],
+    ids=["unknown service", "own firewall", "macvlan"],
+)
+@virtual
+async def test_a_task_whose_probes_may_be_filtered_sends_none(monkeypatch, source):
+    node = Probed(monkeypatch, peer(6, 2), service("vpn", APP), source)
+    assert (await node.after(3), node.sent) == ({}, [])
+
+
+@pytest.mark.parametrize("removed", [APP, WEB], ids=["network", "service"])
+@pytest.mark.parametrize("address", ["10.0.1.6", "10.0.1.100"])
+@virtual
+async def test_a_loss_ends_with_a_removal_during_its_probes(monkeypatch, removed, address):
+    node = Probed(monkeypatch, peer(6, 2))
+    node.loses = echoes_to(address)
+    assert await node.after(21)
+    node.readiness.apply([changed(a_change(removed), action="ACTION_REMOVE")], False)
+    assert await node.after(6) == {}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [[changed(APP, spec={})], [peer(6, 2, ready=False), peer(7, 2, addresses=["10.0.1.7/24"])]],
+    ids=["network", "task"],
+)
+@virtual
+async def test_a_path_that_no_longer_has_ipv6_loses_none(monkeypatch, changes):
+    node = Probed(monkeypatch, peer(6, 2))
+    node.loses = echoes_to("fd00:1::6", "")
+    assert await node.after(19)
+    node.assign(*changes)
+    assert await node.after(40) == {}
+
+
+@virtual
+async def test_few_balancers_are_reported_and_none_beside_a_lossy_path(monkeypatch):
+    node = Probed(monkeypatch, peer(6, 2), INGRESS, has_ipv6_clients=False)
+    node.wanted.inner_ports.update(range(1, 11))
+    node.is_inner, node.loses = lambda *_: True, lambda probe: probe[0] == 4
+    assert len(await node.after(19)) == 8
+    node.loses = lambda probe: True
+    assert list(await node.after(40)) == ["n2"]
+    await node.after(15)
+    assert not [probe for probe in node.sent if probe[0] == 4]

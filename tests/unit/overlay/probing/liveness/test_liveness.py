@@ -103,3 +103,11 @@ def test_probes_are_few_unless_a_miss_awaits_confirmation_and_skip_removed_tasks
     assert sizes == [(20, False), (100, False), (100, True), (20, True), (20, True)]
     suspicion.record({}, {dead: False})
     assert (suspicion.choose({}, alone=True), suspicion.suspects(alone=True)) == ([], set())
+
+
+def test_a_suspect_that_answers_again_gets_traffic_and_others_stay_as_they_are():
+    node = Node("a", "b", "c")
+    node.assign(NetworkPeer(network_id="other", task_id="starting"))
+    for suspects, ready in (("a", "bc"), ("ab", "c"), ("b", "ac"), ("", "abc")):
+        node.readiness.suspect({("net", name) for name in suspects})
+        assert node.ready == ready
