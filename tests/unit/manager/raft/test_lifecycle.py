@@ -233,3 +233,11 @@ async def test_a_member_that_starts_long_after_the_boot_gives_the_others_time(dr
     driver.peers.last_contact = lambda id: float("-inf")
     await asyncio.sleep(2)
     assert node.commit_error is None
+
+
+@driven
+async def test_watchers_learn_of_a_step_down_that_sends_and_writes_nothing(driver):
+    leadership = await follow((await driver.lead()).leadership())
+    driver.peers.lose(2, 3)
+    await asyncio.sleep(2 * driver.node.config.election + 0.05)
+    assert leadership == [True, False]

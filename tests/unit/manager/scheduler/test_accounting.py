@@ -6,11 +6,14 @@ import pytest
 
 from flota.manager.scheduler.demand import Demand, fills_nodes, reserves_resources
 from flota.manager.scheduler.filters import refusals
+from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.scheduler.nodes import Held
+from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.v1.objects_pb2 import Network, Task
 from tests.unit.manager.scheduler.objects import (
     CPU,
     DOWN,
+    FAILED,
     FLAPPING,
     GPU,
     HOST_PORT,
@@ -20,6 +23,7 @@ from tests.unit.manager.scheduler.objects import (
     changed,
     node,
     service,
+    store_of,
     task,
     view_of,
 )
@@ -172,3 +176,17 @@ def test_a_node_is_down_or_flapping_only_until_it_returns_or_is_removed():
 def test_a_task_counts_from_its_assignment_also_in_a_job(state, desired):
     assigned = task("new", "a", status__state=f"TASK_STATE_{state}", desired_state=f"TASK_STATE_{desired}")
     assert view_of(node("a"), assigned).nodes.replicas("web", "a") == 1
+
+
+@pytest.mark.parametrize(
+    ("run", "max_attempts", "fields", "weights"),
+    [(STABLE_AFTER, 0, {}, {"a": 0.5}), (None, 0, {}, {"a": 1}), (2, 0, HOST_PORT, {}), (2, 3, HOST_PORT, {"a": 1})],
+)
+async def test_a_failure_weighs_by_the_length_of_its_run_and_the_attempts_left(run, max_attempts, fields, weights):
+    failed = task(
+        "old", "a", status__timestamp__seconds=9000, spec__restart__max_attempts=max_attempts, **FAILED | fields
+    )
+    if run:
+        failed.running_since.seconds = 9000 - int(run)
+    view = await snapshot_of(store_of(node("a"), service("web"), failed))
+    assert view.nodes.failures.by_node(view.demand_of(failed), 9000) == weights

@@ -2,10 +2,10 @@
 
 import pytest
 
-from flota.manager.scheduler.eligibility import eligible_nodes, why_excluded
+from flota.manager.scheduler.eligibility import eligible_nodes, next_task, why_excluded
 from flota.v1.objects_pb2 import Cluster, Network, Service
 from flota.v1.types_pb2 import PortConfig, TaskState
-from tests.unit.manager.scheduler.objects import node, service, store_of, task
+from tests.unit.manager.scheduler.objects import DOWN, node, service, store_of, task
 
 
 def store_with(moving, *others):
@@ -68,3 +68,24 @@ def test_only_the_oldest_node_may_lack_the_required_tunnels():
     store = store_of(Cluster(id="c", spec={"node_tunnels": "NODE_TUNNELS_REQUIRED"}), Network(id="back"), *nodes)
     moving = task("t", spec__networks=[{"target": "back"}])
     assert [found.id for found in store.nodes if why_excluded(moving, found, store)] == ["n2"]
+
+
+@pytest.mark.parametrize(("mode", "slot"), [({}, 2), ({"spec__global": {}}, 0)])
+def test_the_next_task_has_its_services_policy_and_ports(mode, slot):
+    web = service("web", spec__allow_from=["api"], spec__endpoint__ports=[{"target_port": 80}], **mode)
+    planned = next_task(web, 2)
+    assert (planned.slot, planned.allow_from, planned.endpoint.spec) == (slot, ["api"], web.spec.endpoint)
+
+
+def test_a_plan_ignores_a_nodes_state_and_on_request_its_size():
+    down = node("n2", **DOWN)
+    assert not why_excluded(task("t", "n1", cpus=1000), down, store_of(down), any_size=True)
+
+
+def test_another_replica_counts_towards_the_maximum_per_node():
+    assert reason(task("t", "n1", spec__placement__max_replicas=1), task("o", "n2", slot=2))
+
+
+def test_a_followed_service_without_tasks_excludes_no_node():
+    store = store_of(node("n2"), service("cache"))
+    assert not why_excluded(task("t", "n1", constraints=["service.cache==same-node"]), store.nodes.get("n2"), store)

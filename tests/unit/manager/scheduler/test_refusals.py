@@ -133,3 +133,20 @@ def test_a_pending_task_names_the_full_disks_that_keep_it_waiting(constraints, n
     assert explain(Demand(constraints=constraints), nodes.nodes.values(), nodes) == (
         f"no suitable node (5 nodes not available for new tasks; not enough disk space on {names})"
     )
+
+
+@pytest.mark.parametrize(
+    ("used", "reason"),
+    [
+        ({"cpus": 5, "gib": 3}, "1 CPUs are asked for, 0 are free"),
+        ({"cpus": 3, "gib": 5}, "1GiB are asked for, 0B are free"),
+    ],
+)
+def test_an_overcommitted_resource_has_nothing_free_and_an_exact_fit_is_not_named(used, reason):
+    assert reasons(view_of(node("a"), task("db", "a", of="db", **used)), cpu=CPU, memory=GIB) == reason
+
+
+def test_up_to_half_of_the_nodes_are_avoided():
+    for stable, flapping in (("", "a"), ("cd", "ab")):
+        view = view_of(*map(node, stable), *(node(name, **FLAPPING) for name in flapping))
+        assert view.nodes.flapping(0) == set(flapping)

@@ -4,6 +4,7 @@ import asyncio
 from random import Random
 
 import pytest
+from prometheus_client import REGISTRY
 
 from flota.base.background import TaskGroup
 from flota.manager.scheduler.loop import Scheduler
@@ -449,3 +450,64 @@ def test_a_waiting_replacement_goes_elsewhere_if_another_task_takes_the_capacity
     new = task("new", cpus=4, replaces="old", former_node_id="a")
     rival = task("rival", slot=2, cpus=1, constraints=["node.id==a"])
     lead(story, node("a"), node("b"), task("old", "a", cpus=1), new, rival)
+
+
+def test_the_metrics_have_the_time_from_a_tasks_creation_to_its_assignment():
+    def measured():
+        names = "latency_seconds_sum", "latency_seconds_count", "pass_seconds_count"
+        assigned = REGISTRY.get_sample_value("flota_scheduler_decisions_total", {"result": "assigned"}) or 0
+        return [assigned, *(REGISTRY.get_sample_value(f"flota_scheduler_{name}") for name in names)]
+
+    async def story(leader):
+        before = measured()
+        await leader.create(task("new", **NEW))
+        await asyncio.sleep(3)
+        await leader.change("tasks", "new", PENDING)
+        await leader.settled("new")
+        added = [after - earlier for after, earlier in zip(measured(), before, strict=True)]
+        assert added == pytest.approx([1, 3, 1, 1], abs=0.1)
+
+    lead(story, node("a"))
+
+
+def test_a_new_leader_knows_the_strategy_and_the_tasks_that_are_leaving():
+    async def story(leader):
+        await leader.change("clusters", "c", {"spec__strategy": "PLACEMENT_STRATEGY_BINPACK"})
+        await leader.create(task("new", "b"))
+        view = await Scheduler(leader.store, VirtualClock(), Random(1)).read_tables()
+        assert (view.strategy, view.nodes.leaving) == (leader.store.cluster.spec.strategy, {"web": {"a": 1}})
+
+    lead(story, node("a"), node("b"), task("old", "a"), *(task(name, name, of="agent", slot=0) for name in "ab"))
+
+
+@pytest.mark.parametrize(
+    "claimant",
+    [service("agent", spec__global={}, spec__task=DB.spec), changed(DB, **FAILED)],
+    ids=["global service", "failed task"],
+)
+def test_a_new_leader_keeps_the_capacity_that_was_claimed(claimant):
+    async def story(leader):
+        assert not (await leader.settled("new")).node_id
+
+    lead(story, node("a"), claimant, task("new", cpus=1))
+
+
+def test_a_large_stack_does_not_delay_another_and_all_pending_tasks_are_explained(monkeypatch):
+    monkeypatch.setattr("flota.manager.scheduler.loop._TASKS_PER_TRANSACTION", 1)
+    monkeypatch.setattr("flota.manager.scheduler.loop._TASKS_AT_ONCE", 2)
+
+    async def story(leader):
+        assert [pending.id for pending in leader.store.tasks if pending.status.error] == ["2", "3"]
+
+    large = [task(str(slot), slot=slot, cpus=2, service_annotations__labels={STACK: "large"}) for slot in (1, 2, 3)]
+    lead(story, node("a"), *large, task("small", of="api", cpus=2, service_annotations__labels={STACK: "small"}))
+
+
+def test_a_node_that_boots_under_this_leader_waits_for_the_others():
+    async def story(leader):
+        await leader.change("nodes", "a", {"status__booted_at__seconds": START + 10})
+        await leader.create(task("new", former_node_id="b"))
+        await asyncio.sleep(1)
+        assert (await leader.settled("new")).status.timestamp.seconds == START + 20
+
+    lead(story, node("a"), EXPECTED, task("spare", "a", slot=3))

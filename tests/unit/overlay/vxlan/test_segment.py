@@ -4,6 +4,7 @@ import asyncio
 import socket
 from unittest.mock import Mock
 
+from flota.overlay.kernel.netlink import RouteSocket
 from tests.unit.overlay.testbed import (
     APP,
     BACK,
@@ -133,3 +134,25 @@ async def test_a_former_gateway_stays_while_the_reverse_proxy_has_a_connection_f
     older.close()
     await asyncio.sleep(75)
     assert segment.addresses("lo") == always
+
+
+@in_testbed
+async def test_a_node_keeps_its_mac_when_a_task_is_removed_and_a_gone_peer_leaves_no_entry(testbed):
+    node = await testbed.node(BACK)
+    await node.run(task("web5", BACK), node_mac_suffix=7)
+    segment = node.segment(BACK)
+
+    def forwarding_table():
+        with segment.entered(), RouteSocket() as kernel:
+            entries = kernel.neighbours(socket.AF_BRIDGE)
+        macs = ((entry.attributes["NDA_LLADDR"], entry.fields["ifindex"]) for entry in entries)
+        return {(mac, index) for mac, index in macs if mac.startswith("02:66")}
+
+    before = forwarding_table()
+    for suffix in (8, 7):
+        peers = node.peers(task("far9", BACK), node_id="n9", vtep="192.0.2.9", node_mac_suffix=suffix)
+        await testbed.assign(*peers)
+        await testbed.remove(*peers)
+        assert forwarding_table() == before
+    await testbed.remove(*node.peers(task("web5", BACK)))
+    assert segment.links()["br0"].mac == "02:66:00:00:00:07"

@@ -5,6 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from flota.overlay.wan.device import WanDevice
+from flota.overlay.wan.links import Setting
+from flota.overlay.wireguard.programs import PROGRAM
 from flota.v1.dispatcher_pb2 import WanNode
 from flota.v1.node_reach import probe_address_of, tunnel_address_of
 from tests.unit.overlay.inputs import a_change
@@ -122,3 +125,23 @@ async def test_a_node_reports_how_it_reaches_the_managers_also_while_a_route_is_
     assert reach(OUTSIDE)[:3] == (node.address, True, True)
     await node.overlay.enroll("n1", "203.0.113.2", 4789)
     assert reach(OUTSIDE)[:3] == ("", True, False)
+
+
+@in_testbed
+async def test_a_device_is_set_up_again_only_for_a_new_key_and_follows_its_peers(testbed, monkeypatch):
+    monkeypatch.setattr("flota.overlay.wan.device._PEERS_AT_ONCE", 2)
+    node = await testbed.machine()
+    device = WanDevice(node.directory, PROGRAM)
+    testbed.stack.callback(device.remove)
+    assert device.peers() == {}
+    assert [device.require("n1", 4, 1200, [peer]) for peer in ("n2", "n3")] == [True, False]
+    routed = {address for address, link in node.routes().items() if link == device.name}
+    assert (routed, node.links()[device.name].mtu) == ({tunnel_address_of("n3"), probe_address_of("n3")}, 1200)
+    device.renew_key()
+    assert device.require("n1", 4, 1200, [])
+    keys = [bytes([number]) * 32 for number in (1, 2, 3)]
+    device.change([Setting(key=key, allowed=frozenset(), endpoint=f"{OUTSIDE}:9", anew=False) for key in keys], [])
+    device.change(
+        [Setting(key=key, allowed=frozenset(), endpoint="", anew=key == keys[1]) for key in keys[1:]], keys[:1]
+    )
+    assert {key: seen.endpoint for key, seen in device.peers().items()} == {keys[1]: "(none)", keys[2]: f"{OUTSIDE}:9"}

@@ -364,3 +364,10 @@ async def test_only_a_services_moved_writer_is_spared_for_ten_minutes_from_its_s
     node = Node(health=lambda: Completed(1, ""), again=is_standalone)
     life = Life(node, task_with({"mounts": [VOLUME], "healthcheck": check}, moves=True))
     assert (await life.until(result[1]))[:2] == result
+
+
+@virtual
+async def test_a_prepared_task_is_no_writer_yet():
+    life = Life(Node(), task_with(desired_state=READY))
+    await settle()
+    assert not life.controller.may_write
