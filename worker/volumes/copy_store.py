@@ -74,8 +74,13 @@ class Copies:
         use = MeasureVolumesResponse.Use(created=volume.created, epoch=volume.epoch, serial=volume.serial)
         # Other storage may hang, and is never copied.
         if not self.obstacle(volume, bool(volume.copy_of)):
-            held = journal.held_attribute(self.volumes.directory / volume.name, histories.attribute())
-            use.history.CopyFrom(histories.read(self.volumes.mountpoint(volume.name), held))
+            directory = self.volumes.directory / volume.name
+            held = journal.held_attribute(directory, histories.attribute())
+            if volume.copy_of and not volume.serial and fallback.exists(directory):
+                # A move has overwritten the copy in part. A promotion would restore this state.
+                directory = fallback.path(directory)
+                use.epoch, use.serial = journal.state(directory)
+            use.history.CopyFrom(histories.read(directory / "_data", held))
         return use
 
     def source(self, name: str, epoch: int) -> Path:
@@ -170,6 +175,9 @@ class Copies:
 
     async def _keep_as_diverged(self, copy: Volume, name: str) -> None:
         directory = self.volumes.directory / copy.name
+        if copy.serial:
+            # The last pass of a move is consistent too, and later than the fallback.
+            await self.discard_fallback(copy.name)
         await self._release(copy.name, await asyncio.to_thread(journal.held_serial, directory))
         await sessions.replay(directory)
         await self._rename(copy, await asyncio.to_thread(self._free_name, name, copy.epoch), copy_of="")
@@ -209,7 +217,7 @@ class Copies:
                 copy, existing = existing, None
             elif copy is not None and (
                 await self._release(copy.name, request.serial)
-                or (is_promotion and await asyncio.to_thread(fallback.exists, self.volumes.directory / copy.name))
+                or (is_promotion and await asyncio.to_thread(self._needs_fallback, copy, state))
             ):
                 await sessions.replay(self.volumes.directory / copy.name)
                 copy = await asyncio.to_thread(self._plain, copy.name, as_copy=True)
@@ -228,6 +236,9 @@ class Copies:
                     await in_thread((self.volumes.directory / copy.name / "users").rmdir)
             await self._rename(copy, name, copy_of="", epoch=new_state[0], serial=request.serial)
             return aside
+
+    def _needs_fallback(self, copy: Volume, state: tuple[int, int]) -> bool:
+        return (copy.epoch, copy.serial) != state and fallback.exists(self.volumes.directory / copy.name)
 
     async def retire(self, request: RetireVolumeRequest) -> None:
         """Turn the volume into a copy, replacing any older copy."""
@@ -264,7 +275,7 @@ class Copies:
     async def discard_fallback(self, name: str) -> None:
         """Delete the pre-move data that the volume kept while it was a copy (transfer/fallback.py).
 
-        Call it once this node is the volume's home.
+        Call it once this node is the volume's home, or when a consistent copy is set aside.
         """
         await to_the_end(asyncio.to_thread(fallback.discard, self.volumes.directory / name))
 

@@ -5,6 +5,8 @@ The guarantees are judged by the rows that programs wrote:
 1. Two programs of a service never run at once.
 2. A row leaves the disks only with the restore of the last disk that has it.
 3. A service runs without a surviving row only after a failover or a user's choice, or while a problem says so.
+
+What an unfinished transfer has written into a copy is of no one point in time, and does not count.
 """
 
 import asyncio
@@ -17,11 +19,17 @@ from contextlib import asynccontextmanager
 from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.features import LEVEL
 from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer import journal
 from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.volumes import disasters, promises
 from tests.simulation.volumes.record import rows_in
 from tests.unit.manager.problems.support import found
+
+
+def _consistent_data(directory):
+    is_unfinished = directory.suffix == ".copy" and not journal.state(directory)[1]
+    return directory / ("fallback/_data" if is_unfinished else "_data")
 
 
 class Promises(promises.Promises):
@@ -55,7 +63,8 @@ class Promises(promises.Promises):
             super()._write(program, files)
 
     def on_disks(self, name=""):
-        return {row for data in self._world.folder.glob(f"*/volumes/{name}*/_data") for row in rows_in(data)}
+        directories = self._world.folder.glob(f"*/volumes/{name}*")
+        return {row for directory in directories for row in rows_in(_consistent_data(directory))}
 
     def note_restore(self):
         self._destroyed = self._written.keys() - self.on_disks()

@@ -54,3 +54,9 @@ async def begin_move(world, name, node_id):
             await world.store.update(lambda tx, g=group, m=move: writes.begin(tx, g, m, world.clock.now()))
 
     return await world.on_the_leader(begin())
+
+
+async def until(condition):
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110 - disks have no events
+            await asyncio.sleep(0.01)

@@ -17,16 +17,10 @@ from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.transfer import journal
 from tests.simulation.orchestration.homes import errors, machines, set_swarm
 from tests.simulation.virtual_time import run
-from tests.simulation.volumes.stories import begin_move, deploy, home, promote, with_volume
+from tests.simulation.volumes.stories import begin_move, deploy, home, promote, until, with_volume
 from tests.simulation.volumes.world import World
 
 pytestmark = pytest.mark.slow
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 - disks have no events
-            await asyncio.sleep(0.01)
 
 
 def refuse(*arguments):

@@ -17,7 +17,7 @@ from tests.simulation.virtual_time import run
 from tests.simulation.volumes.record import rows_in
 from tests.simulation.volumes.restore_storm import storm
 from tests.simulation.volumes.restores import SnapshotWorld
-from tests.simulation.volumes.stories import begin_move, deploy
+from tests.simulation.volumes.stories import begin_move, deploy, until
 
 
 def with_database(mount, plan=""):
@@ -56,6 +56,28 @@ async def test_a_user_chooses_between_a_restored_home_and_the_later_state(world,
     [stored] = world.store.volume_homes
     assert stored.copies
     assert not stored.later_states
+
+
+@pytest.mark.parametrize("has_last_pass", [False, True])
+@pytest.mark.parametrize("choice", ["promote", "--accept"])
+@with_database("copies=2,every=5s,lease=8s")
+async def test_a_later_copy_is_offered_although_a_move_was_overwriting_it(world, home, other, choice, has_last_pass):
+    snapshots = world.take_snapshots()
+    await asyncio.sleep(12)
+    await begin_move(world, "db", other.id)
+    await until(lambda: not other.volumes.get("db.copy").serial)
+    await until(lambda: other.volumes.get("db.copy").serial or not has_last_pass)
+    later = rows(other, "db.copy" if has_last_pass else "db.copy/fallback")
+    await other.lose_power()
+    await world.restore(snapshots, [home], managers=True)
+    other.boot()
+    await asyncio.sleep(15)
+    [command] = (command for command in await world.choices("db") if choice in command)
+    assert not isinstance(await world.run_command(command), Exception)
+    await asyncio.sleep(30)
+    assert world.runs_now("db")
+    assert later - rows(home, "db.diverged-1" if choice == "promote" else "db")
+    assert later <= (rows(world.home_of("db")) if choice == "promote" else rows(other, "db.diverged-1"))
 
 
 @with_database("copies=2,every=2s")

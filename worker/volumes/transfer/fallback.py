@@ -17,9 +17,14 @@ _FALLBACK, _UNFINISHED, _DISCARDED = "fallback", "fallback.part", "fallback.old"
 _WHAT = "keeping the copy during the move"
 
 
+def path(directory: Path) -> Path:
+    """Return the directory of the copy's fallback."""
+    return directory / _FALLBACK
+
+
 def exists(directory: Path) -> bool:
     """Whether the copy in `directory` has a fallback."""
-    return (directory / _FALLBACK).exists()
+    return path(directory).exists()
 
 
 def keep(directory: Path) -> None:
