@@ -15,12 +15,15 @@ class Storm:
     def __init__(self, world):
         self.world, self.rng = world, world.rng
 
-    async def strike(self):
+    async def strike(self, interrupts):
+        """Cause a fault, and restore machines: after the recovery from it, or in the middle of that."""
         world, snapshots = self.world, self.world.take_snapshots()
         name = self.rng.choice(list(SERVICES))
         first_home = world.home_of(name)
+        if interrupts:
+            await asyncio.sleep(10)
         await self.rng.choice([self.idle, self.move, self.fail_disk, self.stop_daemon])(name)
-        await self.recover()
+        await (asyncio.sleep(self.rng.uniform(0, 6)) if interrupts else self.recover())
         restored = [
             machine for machine in world.machines if self.rng.random() < (0.7 if machine is first_home else 0.25)
         ]
@@ -79,4 +82,4 @@ async def storm(seed, strikes=2):
         faults = Storm(world)
         await faults.recover()
         for _ in range(strikes):
-            await faults.strike()
+            await faults.strike(interrupts=seed % 2 == 1)
