@@ -8,6 +8,10 @@ Services with health checks are added last, and have their own row. Otherwise th
 first check, and the slower side would pay for more checks during each operation.
 
 On a kernel without IPVS, Docker sets up no load balancing, which favours it.
+
+Of a deploy's processor time, flota's workers take over half, the manager a sixth, and starting containers most of the
+rest. Each task's namespace has a load balancer for every service on its networks. With 120 services, loading those is a
+fifth of a worker's Python time in a deploy or an update. In an idle worker, no periodic check takes more than a tenth.
 """
 
 import time
