@@ -243,6 +243,8 @@ async def test_only_voters_with_a_settled_membership_extend_leases_or_confirm_th
     extensions.extend("a", [leader.holder.id])
     await asyncio.sleep(5)
     assert [await extensions.none_since("a", since) for since in (9.9, 10)] == [False, True]
+    extensions.extend("a", [leader.holder.id])
+    assert [await extensions.none_since("a", since) for since in (14.9, 15)] == [False, True]
     leader.raft.log.append([Entry(index=1, term=1, type=Entry.TYPE_CONF_CHANGE)])
     for raft in (leader.raft, None):
         leader.raft = raft

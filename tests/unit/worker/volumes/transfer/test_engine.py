@@ -109,6 +109,19 @@ def test_a_file_is_skipped_only_if_its_timestamp_predates_a_sync(source, mirror,
     assert [reads(False), reads(True), reads(False)] == [True, True, False]
 
 
+def test_a_rewrite_that_keeps_the_size_and_the_modification_time_is_detected(source, mirror, monkeypatch):
+    monkeypatch.setattr(differ, "_MARGIN_NS", 0)
+    (file := source / "file").write_text("old")
+    mirror.run(settle=True)
+    before = file.stat()
+    # The kernel's time stamps advance in ticks.
+    while file.stat().st_ctime_ns == before.st_ctime_ns:
+        file.write_text("new")
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    mirror.run()
+    assert (mirror.copy / "file").read_text() == "new"
+
+
 def test_a_write_to_an_already_dirty_mapped_page_is_detected(source, mirror, monkeypatch):
     monkeypatch.setattr(differ, "_MARGIN_NS", 0)
     (source / "file").write_bytes(bytes(4096))
