@@ -75,12 +75,15 @@ class Copies:
         # Other storage may hang, and is never copied.
         if not self.obstacle(volume, bool(volume.copy_of)):
             directory = self.volumes.directory / volume.name
-            held = journal.held_attribute(directory, histories.attribute())
-            if volume.copy_of and not volume.serial and fallback.exists(directory):
-                # A move has overwritten the copy in part. A promotion would restore this state.
-                directory = fallback.path(directory)
-                use.epoch, use.serial = journal.state(directory)
-            use.history.CopyFrom(histories.read(directory / "_data", held))
+            data, pending = directory / "_data", journal.pending_attribute(directory, histories.attribute())
+            if volume.copy_of and fallback.exists(directory):
+                epoch, serial = journal.state(fallback.path(directory))
+                if not volume.serial:
+                    # A move has overwritten the copy in part. A promotion would restore this state.
+                    data, use.epoch, use.serial = fallback.data(directory), epoch, serial
+                elif epoch == volume.epoch:
+                    use.fallback_serial = serial
+            use.history.CopyFrom(histories.read(data, pending))
         return use
 
     def source(self, name: str, epoch: int) -> Path:
@@ -175,12 +178,17 @@ class Copies:
 
     async def _keep_as_diverged(self, copy: Volume, name: str) -> None:
         directory = self.volumes.directory / copy.name
-        if copy.serial:
-            # The last pass of a move is consistent too, and later than the fallback.
-            await self.discard_fallback(copy.name)
-        await self._release(copy.name, await asyncio.to_thread(journal.held_serial, directory))
-        await sessions.replay(directory)
-        await self._rename(copy, await asyncio.to_thread(self._free_name, name, copy.epoch), copy_of="")
+        epoch, serial = await asyncio.to_thread(journal.state, fallback.path(directory))
+        # The last pass of a move is later than the fallback, but the task's other volumes may have only their fallback.
+        has_two_states = bool(serial) and copy.serial not in (0, serial)
+        if not has_two_states:
+            await self._release(copy.name, await asyncio.to_thread(journal.held_serial, directory))
+            await sessions.replay(directory)
+        diverged = await asyncio.to_thread(self._free_name, name, copy.epoch)
+        await self._rename(copy, diverged, copy_of="")
+        if has_two_states:
+            earlier = replace(copy, name=str(fallback.path(Path(diverged))), copy_of="", epoch=epoch, serial=serial)
+            await self._rename(earlier, await asyncio.to_thread(self._free_name, name, epoch))
 
     def _refuse_if_later(self, name: str, request: ReceiveVolumeRequest) -> None:
         """Leave a later state as it is, so that a user can still promote it."""
@@ -217,7 +225,7 @@ class Copies:
                 copy, existing = existing, None
             elif copy is not None and (
                 await self._release(copy.name, request.serial)
-                or (is_promotion and await asyncio.to_thread(self._needs_fallback, copy, state))
+                or (is_promotion and await asyncio.to_thread(self._needs_fallback, copy, request.serial))
             ):
                 await sessions.replay(self.volumes.directory / copy.name)
                 copy = await asyncio.to_thread(self._plain, copy.name, as_copy=True)
@@ -237,8 +245,9 @@ class Copies:
             await self._rename(copy, name, copy_of="", epoch=new_state[0], serial=request.serial)
             return aside
 
-    def _needs_fallback(self, copy: Volume, state: tuple[int, int]) -> bool:
-        return (copy.epoch, copy.serial) != state and fallback.exists(self.volumes.directory / copy.name)
+    def _needs_fallback(self, copy: Volume, serial: int) -> bool:
+        # Undoing an adoption may change the epoch, so only the serial identifies the state.
+        return copy.serial != serial and fallback.exists(self.volumes.directory / copy.name)
 
     async def retire(self, request: RetireVolumeRequest) -> None:
         """Turn the volume into a copy, replacing any older copy."""
@@ -257,7 +266,7 @@ class Copies:
                     await asyncio.to_thread(mounts.delete, self.volumes.directory / older.name)
             if request.undo:
                 # After a promotion that was not committed, the managers still rely on this serial.
-                serial = volume.serial if volume.serial <= MOVE_SERIALS else 0
+                serial = volume.serial
             else:
                 serial = request.serial
                 await self.discard_fallback(name)
@@ -275,7 +284,7 @@ class Copies:
     async def discard_fallback(self, name: str) -> None:
         """Delete the pre-move data that the volume kept while it was a copy (transfer/fallback.py).
 
-        Call it once this node is the volume's home, or when a consistent copy is set aside.
+        Call it once this node is the volume's home.
         """
         await to_the_end(asyncio.to_thread(fallback.discard, self.volumes.directory / name))
 

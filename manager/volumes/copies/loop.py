@@ -210,7 +210,9 @@ class Copies(KeyedController[_Key]):
             self._promoted = {home.id for home in chosen.homes}
             try:
                 for home in chosen.homes:
-                    await self._nodes.adopt(home, chosen.copy)
+                    # The copies share their serial, but each volume has its own epoch.
+                    own_copy = next(copy for copy in home.copies if copy.node_id == chosen.copy.node_id)
+                    await self._nodes.adopt(home, own_copy)
                 await self._store.update(lambda tx: promotion.promote(tx, chosen, unattended, self._clock.now()))
             finally:
                 self._promoted = set()

@@ -57,7 +57,9 @@ def common_serial(copies: Sequence[MeasureVolumesResponse.Use]) -> int:
 
     def has(copy: MeasureVolumesResponse.Use, serial: int) -> bool:
         # A journal is applied only when all volumes of its sync cycle have arrived.
-        return serial in (copy.serial, copy.held_serial) or (copy.has_journal and copy.serial < serial)
+        return serial in (copy.serial, copy.held_serial, copy.fallback_serial) or (
+            copy.has_journal and copy.serial < serial
+        )
 
     serials = {serial for copy in copies for serial in (copy.serial, copy.held_serial)}
     return max((serial for serial in serials if all(has(copy, serial) for copy in copies)), default=0)

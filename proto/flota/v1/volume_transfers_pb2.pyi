@@ -85,6 +85,7 @@ class MeasureVolumesResponse(_message.Message):
         HAS_JOURNAL_FIELD_NUMBER: _builtins.int
         SYNCED_AT_FIELD_NUMBER: _builtins.int
         HISTORY_FIELD_NUMBER: _builtins.int
+        FALLBACK_SERIAL_FIELD_NUMBER: _builtins.int
         bytes: _builtins.int
         """Disk space, without holes."""
         files: _builtins.int
@@ -99,6 +100,8 @@ class MeasureVolumesResponse(_message.Message):
         """For a copy: the serial of a later state that it has received but not applied; 0 = none."""
         has_journal: _builtins.bool
         """For a copy: applying a later state was interrupted."""
+        fallback_serial: _builtins.int
+        """For a copy: the serial of the state from before a move, if it still has that in the same epoch; 0 = none."""
         @_builtins.property
         def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """Containers that have it mounted."""
@@ -128,10 +131,11 @@ class MeasureVolumesResponse(_message.Message):
             has_journal: _builtins.bool = ...,
             synced_at: _timestamp_pb2.Timestamp | None = ...,
             history: _types_pb2.VolumeHistory | None = ...,
+            fallback_serial: _builtins.int = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "synced_at", b"synced_at"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "files", b"files", "has_journal", b"has_journal", "held_serial", b"held_serial", "history", b"history", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "synced_at", b"synced_at", "users", b"users"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "fallback_serial", b"fallback_serial", "files", b"files", "has_journal", b"has_journal", "held_serial", b"held_serial", "history", b"history", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "synced_at", b"synced_at", "users", b"users"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

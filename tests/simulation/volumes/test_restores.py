@@ -8,6 +8,7 @@ import pytest
 
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.volumes import history
+from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import RetireVolumeRequest
 from flota.worker.volumes.copy_store import Copies
 from tests.simulation.orchestration.rules import BrokenRule
@@ -78,6 +79,39 @@ async def test_a_later_copy_is_offered_although_a_move_was_overwriting_it(world,
     assert world.runs_now("db")
     assert later - rows(home, "db.diverged-1" if choice == "promote" else "db")
     assert later <= (rows(world.home_of("db")) if choice == "promote" else rows(other, "db.diverged-1"))
+
+
+@pytest.mark.parametrize("suffix", [".copy", ""], ids=["first last pass", "first adoption"])
+@on_virtual_time
+async def test_volumes_are_promoted_together_although_a_move_had_finished_only_one(suffix):
+    async with SnapshotWorld(1).alive(2) as world:
+        names = ("db", "wal")
+        await deploy(world, "db", [f"source={name},copies=2,every=5s" for name in names])
+        await asyncio.sleep(8)
+        snapshots, home = world.take_snapshots(), world.home_of("db")
+        [other] = (machine for machine in world.machines if machine is not home)
+        await asyncio.sleep(2)
+        later = rows(home)
+        await asyncio.sleep(8)
+
+        def finished():
+            volumes = filter(None, (other.volumes.get(name + suffix) for name in names))
+            return sum(volume.serial > MOVE_SERIALS for volume in volumes)
+
+        await begin_move(world, "db", other.id)
+        await until(finished)
+        await other.lose_power()
+        assert finished() == 1
+        await world.restore(snapshots, [home], managers=True)
+        other.boot()
+        await asyncio.sleep(15)
+        [command] = (command for command in await world.choices("db") if "promote" in command)
+        assert not isinstance(await world.run_command(command), Exception)
+        assert other.volumes.get("db").serial == other.volumes.get("wal").serial
+        assert later <= rows(other)
+        if suffix:
+            # The promotion gives up the last pass that only one volume has.
+            world.promises.note_restore()
 
 
 @with_database("copies=2,every=2s")

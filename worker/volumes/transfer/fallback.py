@@ -27,6 +27,12 @@ def exists(directory: Path) -> bool:
     return path(directory).exists()
 
 
+def data(directory: Path) -> Path:
+    """Return the fallback's data, which an interrupted `restore` may already have moved into the copy."""
+    saved = path(directory) / "_data"
+    return saved if saved.exists() else directory / "_data"
+
+
 def keep(directory: Path) -> None:
     """Save the copy's state as its fallback, if it is consistent and no fallback exists. Also raises TransferError."""
     epoch, serial = journal.state(directory)

@@ -77,9 +77,10 @@ def held_serial(directory: Path) -> int:
     return max((int(held.name.removeprefix("held-")) for held in directory.glob("held-*")), default=0)
 
 
-def held_attribute(directory: Path, name: str) -> bytes:
-    """Return an extended attribute that the held pass gives to `_data`; empty if there is none."""
-    with suppress(OSError, EOFError, TransferError), (directory / f"held-{held_serial(directory)}").open("rb") as file:
+def pending_attribute(directory: Path, name: str) -> bytes:
+    """Return an extended attribute that the held pass or the journal gives to `_data`; empty if there is none."""
+    pending = directory / (f"held-{serial}" if (serial := held_serial(directory)) else JOURNAL)
+    with suppress(OSError, EOFError, TransferError), pending.open("rb") as file:
         # A pass visits the root first.
         _begin, first = frames.read(file), frames.read(file)
         if (first.kind, first.path) == (frames.PUT, ROOT):

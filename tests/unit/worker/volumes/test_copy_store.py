@@ -29,7 +29,9 @@ from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volume, VolumeInUse, Volumes
 from flota.worker.volumes.transfer import fallback, frames, journal, sessions
 from flota.worker.volumes.transfer.calls import TransferCalls
+from flota.worker.volumes.transfer.differ import Differ
 from flota.worker.volumes.transfer.frames import Change
+from flota.worker.volumes.transfer.index import Index
 
 CREATED = "2026-01-01T00:00:00+00:00"
 
@@ -198,6 +200,47 @@ async def test_a_promotion_after_a_failed_move_uses_the_copy_from_before_the_mov
     assert sorted(os.listdir(copies.volumes.directory / "data")) == ["_data", "volume.json"]
 
 
+def overwrite_by_move(copies, serial):
+    put(copies, "data.copy", copy_of="home", epoch=1, serial=5)
+    directory = copies.volumes.directory / "data.copy"
+    history = copies.volumes.branches.advance(directory / "_data")
+    fallback.keep(directory)
+    (directory / "_data/file").write_text("moved")
+    journal.record(directory, 1, serial)
+    return directory, history
+
+
+async def test_a_repeated_promotion_of_a_last_pass_does_not_roll_it_back(copies):
+    overwrite_by_move(copies, LAST_PASS)
+    for _ in range(2):
+        await copies.adopt(AdoptCopyRequest(name="data", home_id="home", epoch=1, serial=LAST_PASS, new_epoch=3))
+        assert (contents(copies), records(copies)) == ({"data": "moved"}, {"data": ("", 3, LAST_PASS)})
+
+
+async def test_a_last_pass_and_its_fallback_are_both_set_aside(copies):
+    overwrite_by_move(copies, LAST_PASS)
+    await copies._prepare(ReceiveVolumeRequest(name="data", home_id="home"))
+    assert contents(copies) == {"data.diverged-1": "moved", "data.diverged-1-2": "data.copy"}
+    assert records(copies)["data.diverged-1-2"] == ("", 1, 5)
+
+
+def test_a_copy_reports_its_history_after_an_interrupted_rollback(copies):
+    directory, history = overwrite_by_move(copies, 0)
+    (directory / "_data").rename(directory / "fallback/overwritten")
+    (directory / "fallback/_data").rename(directory / "_data")
+    state = copies.state(copies.volumes.get("data.copy"))
+    assert (state.serial, state.history) == (5, history)
+
+
+@pytest.mark.parametrize("held", [False, True])
+def test_a_copy_reports_the_history_of_an_unapplied_pass(copies, held):
+    fill(copies, {"source": ("", 1, 5), "data.copy": ("home", 1, 4)})
+    history = copies.volumes.branches.advance(source := copies.volumes.mountpoint("source"))
+    changes = [*Differ(source, Index()).changes(False), Change(frames.END, "", 5)]
+    journal.stage(copies.volumes.directory / "data.copy", 1, changes, held)
+    assert copies.state(copies.volumes.get("data.copy")).history == history
+
+
 @pytest.mark.parametrize("then", ["adoption", "divergence"])
 async def test_a_held_pass_is_applied_before_a_copy_is_renamed(copies, then):
     put(copies, "data.copy", copy_of="home", epoch=1, serial=4)
@@ -224,7 +267,7 @@ async def test_a_held_pass_is_applied_before_a_copy_is_renamed(copies, then):
         ({"data": ("", 2, 5)}, {}, None),
         ({"data": ("", 0, 0), "data.copy": ("home", 2, 9)}, {"epoch": 2}, None),
         ({"data": ("", 2, MOVE_SERIALS)}, {"undo": True}, {"data.copy": ("home", 1, MOVE_SERIALS)}),
-        ({"data": ("", 2, LAST_PASS)}, {"undo": True, "serial": LAST_PASS}, {"data.copy": ("home", 1, 0)}),
+        ({"data": ("", 2, LAST_PASS)}, {"undo": True, "serial": LAST_PASS}, {"data.copy": ("home", 1, LAST_PASS)}),
         ({"data": ("", 2, 5)}, {"undo": True, "serial": 6}, None),
         ({"data": ("", 2, 0)}, {"undo": True}, None),
         ({"data": ("", 3, 5)}, {"undo": True}, None),

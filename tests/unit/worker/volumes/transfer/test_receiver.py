@@ -98,7 +98,7 @@ def test_a_held_pass_is_applied_only_after_the_managers_have_recorded_it(copy, r
         assert state_of(copy) == (2, 5, "5")
         os.setxattr(copy.parent / "source", "user.history", b"7")
         send(7)
-    assert (state_of(copy), journal.held_serial(copy), journal.held_attribute(copy, "user.history")) == (
+    assert (state_of(copy), journal.held_serial(copy), journal.pending_attribute(copy, "user.history")) == (
         (2, 6, "6"),
         7,
         b"7",
