@@ -2,8 +2,8 @@
 
 A situation lists how its objects differ from the normal one, as in `web=job task=failed,unwanted n1=down`. Normally the
 service `web` has one replica, whose `task` has run on `n1` from the time 900 until now, which is 1000. These objects
-exist only if they are named: `n2`, the later tasks `task2` and `task3`, the service `db` with its `db-task`, and the
-`home` of the volume `data` on `n1`. A line that is indented further continues its row.
+exist only if they are named: `n2`, the later tasks `task2` and `task3`, the service `db` with its `db-task` and
+`db-task2`, and the `home` of the volume `data` on `n1`. A line that is indented further continues its row.
 """
 
 import re
@@ -44,6 +44,8 @@ _TASK_SPEC = {
     "needs-n2": "placement.constraints='node.id==n2'",
     "needs-arm": "placement.platforms={architecture:'arm64'}",
     "beside-db": "placement.constraints='service.db==same-node'",
+    "avoids-db": "placement.constraints='service.db!=same-node'",
+    "together": "placement.constraints='service.web==same-node'",
     "alone": "placement.constraints='service.web!=same-node'",
     "cpu": "resources.reservations.nano_cpus=1000000000",
     "memory": "resources.reservations.memory_bytes=1024",
@@ -63,6 +65,7 @@ _SERVICE = {name: f"spec.task.{trait}" for name, trait in _TASK_SPEC.items()} | 
     "asleep": "asleep_since={}",
     "start-first": "spec.update.order=ORDER_START_FIRST",
     "serial": "spec.update.parallelism=1",
+    "slow": "spec.update={parallelism:1,delay:{seconds:60}}",
     "continues": "spec.update.failure_action=FAILURE_ACTION_CONTINUE",
     "rolls-back": "spec.update.failure_action=FAILURE_ACTION_ROLLBACK",
     "reopened": "update_status.completed_at.seconds=700",
@@ -74,6 +77,7 @@ _SERVICE = {name: f"spec.task.{trait}" for name, trait in _TASK_SPEC.items()} | 
     "short-deadline": "spec.update.deadline.seconds=10",
     "never-lost": "spec.lost_after.never=true",
     "updating": "update_status={state:STATE_UPDATING,started_at:{seconds:800}}",
+    "pull-failed": "update_status.prefetch={spec_version:2,failed:{key:'n1',value:'full'}}",
     "retried": "update_status.retried_at.seconds=990",
     "long-updating": "update_status.state=STATE_UPDATING",
     "rolling-back": "update_status={state:STATE_ROLLBACK_STARTED,started_at:{seconds:800}}",
@@ -104,6 +108,7 @@ _TASK = (
         "stopped": "status.state=TASK_STATE_SHUTDOWN desired_state=TASK_STATE_SHUTDOWN",
         "retired": "status.state=TASK_STATE_SHUTDOWN desired_state=TASK_STATE_REMOVE interrupted=true node_id='n3'",
         "serves": r"target_ports={key:'tcp\x2080',value:80}",
+        "host-port": "endpoint.ports={publish_mode:PUBLISH_MODE_HOST,published_port:80}",
         "with-service": "decisions={by:'stop'}",
         "unhealthy": "status.unready=true",
         "lost": "status={state:TASK_STATE_FAILED,lost:true}",
@@ -143,6 +148,7 @@ _TASK = (
 )
 _NODE = {
     "rebooted": "reboot={phase:PHASE_RETURNING,restores_spread:true,ready_before:{key:'web',value:1}}",
+    "prefetches": "description.prefetches_images=true",
     "roomy": "description.resources.nano_cpus=8000000000",
     "has-data": "description.volumes={name:'data'}",
     "left": "status.state=NODE_STATE_DOWN",
@@ -180,6 +186,7 @@ class Situation:
         self.task, self.task2, _ = (self._task(id, self.web) for id in ("task", "task2", "task3"))
         if self.db is not None:
             self._task("db-task", self.db)
+            self._task("db-task2", self.db)
         self.tasks, self.nodes = tables.tasks.by("service", "web"), tables.nodes
         assert not self._traits, f"unknown objects in {text!r}"
 

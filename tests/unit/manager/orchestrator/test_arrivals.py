@@ -81,3 +81,19 @@ def test_a_removed_node_is_forgotten() -> None:
     nodes.put()
     nodes.arrivals.forget("n1")
     assert nodes.arrivals.due_at is None
+
+
+def test_a_node_that_leaves_before_it_has_settled_is_no_arrival() -> None:
+    nodes = Nodes()
+    nodes.put()
+    nodes.put(DOWN)
+    assert (nodes.arrivals.due_at, nodes.write(came=True), nodes.write(came=False)) == (None, [], [])
+
+
+def test_a_node_is_marked_only_if_the_store_still_needs_the_mark() -> None:
+    nodes = Nodes()
+    nodes.put()
+    nodes.tables.nodes.get("n1").arrival_handled = True
+    assert nodes.write(came=True) == []
+    nodes.tables.nodes.delete("n1")
+    assert nodes.write(came=True) == []

@@ -6,6 +6,7 @@ from flota.manager.orchestrator import one_offs, reaper, runs
 from flota.manager.orchestrator.rollout import gate_status
 from flota.specs.schedules import RETRIES
 from flota.v1.releases_pb2 import Gate
+from flota.v1.task_states import CANARY_SLOTS
 from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.tables import SHUTDOWN
 
@@ -38,6 +39,10 @@ def test_a_release_command_runs_once_and_within_its_limits():
         web=release,updating,short-deadline task=old task2=release,starting n1=unknown | * does not answer*
         web=release,updating task=old task2=release,gate_attempt:9       | waits for the previous release command to end
         web=release,updating,short-deadline task=old task2=release,gate_attempt:9 | * has not ended within 5m10s
+        web=release,updating task=old task2=release,unwanted                | * did not end within 5m0s
+        web=release,updating task=old task2=release,pending                 |
+        web=release,updating task=old task2=release,complete,gate_attempt:9 | the release command runs
+        web=release,updating,short-deadline task=old task2=release,starting | * did not start within 10s:
     """
     check(table, Situation.update_message)
 
@@ -85,6 +90,16 @@ def test_a_canary_step_starts_and_ends():
         web=canary,updating,spec.update.monitor.seconds:60 task=old task2=canary,complete  | * exited with status 0
         web=canary,updating task=old,failed,unwanted task2=old task3=canary,failed         | the canary: its tasks start
         web=canary,updating,short-deadline task=old task2=canary,on_trial,confirmation_asked_at:{} | * that it runs
+        web=canary,updating,two,spec.canary.steps.percent:100,gate.step:1 task=old task2=canary | *: its tasks start
+        web=canary,updating,two,spec.canary.steps.percent:100,gate.step:1,short-deadline task=old task2=canary
+            | *: its tasks start
+        web=canary,updating,two,spec.canary.steps.percent:100,gate.step:1,counting task=old task2=canary
+            | * gets 100 % *
+        web=canary,counting,updating,after-db db task=old task2=canary            | the canary gets *
+        web=canary,updating,short-deadline task=old task2=canary,on_trial n1=unknown,just-back | * was not ready *
+        web=canary,updating,short-deadline task=old task2=canary,young n1=unknown | the canary: its tasks start
+        web=canary,updating task=old,failed,unwanted task2=old task3=canary,failed,status.timestamp.seconds:925
+            | the canary: its tasks start
     """
     check(table, Situation.update_message)
 
@@ -148,6 +163,11 @@ def test_history_that_a_decision_needs_is_kept():
         task=unwanted,exited-early,failed,moves task2=young           |
         task=unwanted,exited-early,failed,moves task2=meta.created_at.seconds:1250 | task
         task=unwanted,exited-early task2                              | task
+        task=unwanted,pending task2                                        | task
+        task=unwanted,failed task2 web=job                                 | task
+        task=unwanted,failed,moves,status.timestamp.seconds:910 task2      | task
+        task=unwanted,failed task2 web=completed                           | task
+        task=unwanted,failed task2 web=update_status.failed_task_id:'task' |
     """
     check(table, lambda case: " ".join(task.id for task in reaper.surplus(case.tasks, 0, case.tables)))
 
@@ -213,3 +233,25 @@ def test_a_run_keeps_its_spec_knows_its_name_and_has_limited_retries():
         web=job,runs,schedule_status.active_spec.task.container.image:'old' | old 0 {RETRIES} FLOTA_RUN=*
     """
     check(table, job_of)
+
+
+def test_a_canary_says_why_it_stops():
+    table = """
+        web=canary,failed task=old task2=canary                  | task2 SHUTDOWN (its update has ended)
+        web=canary,paused task=old task2=canary,old task3=canary | web, task2 SHUTDOWN (it cannot go on as a canary)
+    """
+    check(table, Situation.writes)
+
+
+def test_a_new_canary_takes_an_unused_slot():
+    table = """
+        web=canary,paused task=old                      | 1
+        web=canary,paused task=old task2=canary,stopped | 2
+    """
+    check(table, lambda case: case.tables.decide().groups[0].create[0].slot - CANARY_SLOTS)
+
+
+def test_a_step_that_fails_starts_no_more_canaries():
+    case = Situation("web=canary,counting,updating,short-deadline,two task=old task2=old,slot2 task3=canary,starting")
+    case.web.spec.canary.steps[0].percent = 100
+    assert case.task_writes() == "task3 SHUTDOWN"

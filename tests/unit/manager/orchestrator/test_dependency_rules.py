@@ -78,3 +78,11 @@ def test_a_release_does_not_wait_for_a_service_that_it_updates_later():
         web=after-db,in-stack,at-barrier db=stopped task=none | * it is stopped
     """
     check(table, waits_in_release)
+
+
+def test_a_release_waits_for_a_service_that_it_will_not_update():
+    case = Situation("web=after-db,in-stack,at-barrier db")
+    case.tables.stacks.put(Stack(id="shop", name="shop", run_id="run"))
+    for run in (StackRun(id="run"), StackRun(id="run", pending_services=["db"], finished=True)):
+        case.tables.stack_runs.put(run)
+        assert dependencies.waits_for(case.web, case.tables) == "service db to start"

@@ -154,6 +154,7 @@ def test_the_reaper():
         web -> db                                                        | False
         cluster -> cluster=feature_level:6                               | True
         cluster=none -> cluster                                          | False
+        task=attachment_of:'c',starting -> task=attachment_of:'c' | False
     """
     check(table, wakes(TaskReaper))
 
@@ -167,6 +168,7 @@ def test_the_rebalancer():
         task -> task=proven             | False
         task=preparing -> task=starting | False
         web -> web=two                  | True
+        task=starting -> task=unhealthy | True
     """
     check(table, wakes(idle_rebalancer))
 
@@ -200,6 +202,7 @@ def test_a_decision_names_the_events_that_it_waits_for():
         web=after-db db -> web=after-db db db-task                       | False
         web=two n1=drained n2 task2=slot2,n2,starting -> web=two n1=drained n2 task2=slot2,n2 | True
         web=two task2=slot2,starting -> web=two task2=slot2              | False
+        web=after-db,waits_for:'db' db task=returned -> web=after-db,waits_for:'db' db task=returned db-task | True
     """
     check(table, decides_again)
 

@@ -100,6 +100,11 @@ def test_a_returned_task_runs_on_unless_its_replacement_is_the_better_one():
         task=returned,starting task2=starting                         | task RUNNING (*), task2 SHUTDOWN (*)
         task=presumed-lost,starting,young n1=just-back task2=pending  | task2 READY
         task=returned task2=job_iteration.index:0,complete web=job    | task RUNNING (*)
+        task=presumed-lost,failed n1=down         | task SHUTDOWN
+        task=presumed-lost,preparing,status.applied_at.seconds:990 n1=just-back task2=pending | task2 READY
+        task=returned n1=drained n2 task2=pending | task RUNNING (*), task2 REMOVE (*)
+        task=returned task2 web=job n1=flapping   | task RUNNING (*), task2 SHUTDOWN (*)
+        task=returned n1=unknown task2=pending    | task2 READY
     """
     check(table, Situation.writes)
 
@@ -136,3 +141,24 @@ def test_only_some_changes_of_a_node_concern_its_tasks():
         n1=status.replace_after.seconds:1 | True
     """
     check(table, lambda case: is_news_for_tasks(Situation("").n1, case.n1))
+
+
+def test_a_global_task_says_why_it_stops():
+    table = """
+        web=global n1=down    | task SHUTDOWN (its node is unreachable)
+        web=global n1=drained | task SHUTDOWN (its node does not take *)
+    """
+    check(table, Situation.writes)
+
+
+def test_an_orphaned_task_says_why():
+    table = """
+        n1=none         | its node was removed from the swarm
+        n1=down,drained | its node has been down for 24 hours
+    """
+    check(table, lambda case: orphans.orphaned("n1", case.tables, 10**6)[0].update[0].status.message)
+
+
+def test_a_task_of_a_removed_service_waits_for_nothing():
+    case = Situation("n1=down")
+    assert not replacing.waiting_in_words(case.task, None, case.n1, case.cluster)

@@ -1,9 +1,10 @@
 """Which tasks move to another node, and how, as tables of situations."""
 
-from flota.manager.orchestrator import relocation_policy, restart, task_version
+from flota.manager.orchestrator import relocation, relocation_policy, restart, task_version
 from flota.manager.orchestrator.rebalance import movable
 from flota.manager.orchestrator.rebalance.tied_followers import requests_to_return
 from flota.manager.orchestrator.rollout import results
+from flota.manager.orchestrator.slots import by_slot
 from tests.unit.manager.orchestrator.situations import Situation, check
 
 
@@ -71,6 +72,12 @@ def test_the_steps_of_a_move():
         n2 task2=move,pending,n2,on_trial                     |
         n1=drained n2 task=old task2=starting,n2 web=failed   | task2 SHUTDOWN (its update is paused*)
         n1=drained n2 task=old task2=unschedulable web=paused | task2 SHUTDOWN (its update is paused*)
+        n2 task2=move,n2,failed task3=slot2 web=two | task2 SHUTDOWN (the move failed: *)
+        n2 task2=move,needs-room                    | task2 READY, task SHUTDOWN (moved: *)
+        n2 task2=move,n2,scaled,needs-n2            | task2 READY, task SHUTDOWN (moved: *)
+        n2 task2=moves,replacing,on_trial,pending   |
+        n1=drained n2 task2=move,unschedulable,n2   | task2 SHUTDOWN (the move is cancelled: full)
+        n2 task=unschedulable,n2                    |
     """
     check(table, Situation.writes)
 
@@ -197,6 +204,11 @@ def test_a_followed_service_returns_to_the_data_of_its_follower():
         web=volume,beside-db home=of-web n1=has-data db db-task=stopped  | 0
         web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true,stopped db db-task=stopped | 0
         web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true,canary db db-task=stopped | 0
+        web=volume,beside-db home=of-web n1=has-data task=follows db db-task=stopped,n2 | 0
+        web=volume,beside-db home=of-web n1=has-data task=follows,n2 n2 db db-task=stopped | 0
+        web=beside-db task=follows db db-task=stopped                     | 0
+        web=volume,avoids-db home=of-web n1=has-data task=follows db db-task=stopped | 0
+        web=volume,together home=of-web n1=has-data task=follows,unplaced | 0
     """
     check(table, lambda case: len(requests_to_return(case.tables)))
 
@@ -207,3 +219,14 @@ def test_only_a_volume_of_its_slot_moves_a_replica_alone():
         web=volume n1=has-data home=of-web                                               |
     """
     check(table, lambda case: movable.own_volume(case.task, case.tables))
+
+
+def test_a_move_pairs_a_new_task_with_the_running_task_that_it_replaces():
+    table = """
+        task2=move                  | True
+        task2=replacing             | False
+        task2=move,replaces:'other' | False
+        task2=move task=held        | False
+        task2=move task=failed      | False
+    """
+    check(table, lambda case: bool(relocation.pair_of(by_slot(case.web, case.tasks, per_node=False)[1])))

@@ -3,7 +3,7 @@
 import pytest
 
 from flota.manager.orchestrator.rebalance.plan import Goal, Request, plan
-from tests.unit.manager.scheduler.objects import FLAPPING, node, service, task, view_of
+from tests.unit.manager.scheduler.objects import FLAPPING, PAUSED, node, service, task, view_of
 
 ZONES = {"spec__placement__preferences": [{"spread": {"descriptor": "node.labels.zone"}}]}
 START_FIRST = {"spec__update__order": "ORDER_START_FIRST"}
@@ -55,6 +55,10 @@ BESIDE_DB, BESIDE_WEB = "service.db==same-node", "service.web==same-node"
         (running("web", "a", BESIDE_DB) + running("db", "b") + running("side", "a", BESIDE_WEB), {}, "ab"),
         (running("web", "a", BESIDE_DB) + running("db", "b", BESIDE_WEB) + running("side", "a", BESIDE_WEB), {}, ""),
         (running("web", "abb", BESIDE_WEB), {}, "ab"),
+        ([*running("web", "aa"), node("a", **PAUSED)], {"needed_on": {"b"}}, ""),
+        (running("web", "a", BESIDE_DB) + running("db", "b"), {"target_id": "c"}, ""),
+        (running("web", "a", BESIDE_DB) + running("db", "b"), {"needed_on": {"a"}}, "ab"),
+        (running("web", "aaa", status__unready=True), {}, ""),
     ],
 )
 async def test_a_task_moves_only_for_a_gain_that_was_asked_for(objects, limits, expected):
@@ -83,3 +87,15 @@ async def test_the_largest_task_relieves_a_node():
 async def test_loads_are_compared_only_once_every_spread_is_final():
     objects = running("web", "a", gib=1) + running("db", "aaaaaaaa")
     assert [move.task.id for move in await planned(objects, ["web", "db"], max_moves=1)] == ["db.8"]
+
+
+async def test_a_plan_has_a_limited_size(monkeypatch):
+    monkeypatch.setattr("flota.manager.orchestrator.rebalance.plan.MAX_MOVES", 2)
+    assert len(await planned(running("web", "aaaaaa"))) == 2
+
+
+async def test_a_service_with_a_task_that_the_snapshot_lacks_is_left_alone():
+    web, first, second, third = running("web", "aaa")
+    view = view_of(node("a"), node("b"), web, first, second)
+    view.tables.tasks.put(third)
+    assert await plan([Request(web)], view.tables, view, 0) == []

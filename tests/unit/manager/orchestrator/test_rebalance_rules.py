@@ -51,6 +51,9 @@ def test_tasks_move_to_even_out_their_spread():
         n2=rebooted,reboot.restores_spread:false web=two task2=slot2     |
         n2=rebooted,reboot.phase:PHASE_QUEUED web=two task2=slot2        |
         n2 n1=rebooted web=two task2=slot2                               |
+        n2 web=two,asked task2=slot2 db=two,asked db-task db-task2=slot2,n2
+            | rebalance: moves task2 to n2, as 2 of its tasks are on n1, 0 on n2
+        n2 web=two,asked,spec.update.delay.seconds:100 task2=slot2,moves    | * task2 to n2, *
     """
     check(table, moves)
 
@@ -119,3 +122,26 @@ def test_a_batch_of_moves_follows_the_parallelism():
         n2 web=asked,start-first               | 3
     """
     check(table, batch)
+
+
+def test_loads_are_compared_only_between_moves():
+    table = """
+        n1=roomy n2=roomy web=asked,start-first,cpu db=asked,cpu db-task=starting | * task to n2, as the load *
+        n1=roomy n2=roomy web=asked,start-first,cpu db=asked,cpu db-task=starting,moves |
+    """
+    check(table, moves)
+
+
+def test_a_plan_is_dropped_if_its_service_changes_meanwhile():
+    async def started(case, after):
+        loop = rebalancer(case)
+        asyncio.get_running_loop().call_soon(case.tables.services.put, after.web)
+        asyncio.get_running_loop().call_soon(case.tables.tasks.put, after.task)
+        return len(await loop._moves(loop._due()))
+
+    table = """
+        n2 web=two,asked task2=slot2 -> web=two,asked                | 1
+        n2 web=two,asked task2=slot2 -> web=three,asked              | 0
+        n2 web=two,asked task2=slot2 -> web=two,asked task=unhealthy | 0
+    """
+    check(table, lambda *cases: asyncio.run(started(*cases)))

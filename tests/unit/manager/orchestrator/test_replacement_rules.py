@@ -61,6 +61,9 @@ def test_a_task_that_no_longer_fits_is_evicted():
         n1=has-data home web=reader                                   |
         task=assigned_generic.count:1 task2=assigned_generic.count:1 n1=description.resources.generic.count:1
             | RUNNING *
+        web=needs-n2 task=evicted                               | RUNNING * no longer meets constraints
+        n2=has-data home=node_id:'n2' web=reader task=host-port |
+        n2=has-data home=node_id:'n2' web=reader,together | RUNNING *
     """
     check(table, evictions)
 
@@ -106,6 +109,8 @@ def test_the_replacement_of_a_program_that_kept_running_must_keep_running():
         task=exited-early,unwanted,replaces_running                    | True
         task=exited-early,removed,replaces_running                     | False
         task=exited-early,unwanted,replaces_running,lost               | False
+        task=old,looping,restarts.after_success:true,running_since.seconds:990 | True
+        task=old,delayed,replaces_running,looping task2=slot2,earlier web=two  | True
     """
     check(table, lambda case: created(case).replaces_running)
 
@@ -155,6 +160,7 @@ def test_a_task_says_why_it_is_not_restarted():
         web=no-restart task=failed                                | * its restart condition is none
         web=one-attempt task=failed                               | * used up (1)
         web=one-attempt task=failed,spec.restart.window.seconds:9 | * used up (1 within 9 s)
+        web=one-attempt task=failed,spec.restart.window.nanos:500000000 | * used up (1 within 0.5 s)
     """
     check(table, lambda case: restart.no_restart_in_words(case.web, case.task))
 
@@ -221,6 +227,18 @@ def test_a_stop_waits_for_a_slot_that_is_back_soon():
         task2=slot2,n2,status.applied_at.seconds:991 n2=just-back web=slot-volume |
         task2=slot2,n2 n2=status.since.seconds:960 web=slot-volume       |
         task2=slot2,starting web=failed                                  | * (* --update-parallelism 2 web)
+        web=job task=held                                                         |
+        web=job                                                                   | its job to end, * (*)
+        task2=slot2,moves web=slot-volume                                         |
+        task2=slot2,complete web=slot-volume,no-restart                           |
+        task2=slot2 web=serial,spec.update.delay.seconds:200                      |
+        task2=slot2,n2,status.applied_at.seconds:990 n2=just-back web=slot-volume |
+        task2=slot2,starting,replacing,meta.created_at:{seconds:800;nanos:0} web=updating | service web * (*)
+        task2=slot2,starting web=previous_spec:{}                                 | * (* --update-parallelism 2 web)
+        task2=slot2,starting task3=slot:3,starting                                | * (* --update-parallelism 3 web)
+        task2=slot2,starting web=spec.update.parallelism:18446744073709551615     |
+        task2=slot2 task3=slot2,move                                              |
+        task2=slot2,n2,presumed-lost web=no-restart                               |
     """
     check(table, lambda case: disruption.waits_for([case.task], case.tables, 1000))
 
@@ -239,6 +257,13 @@ def test_a_scale_down_removes_the_least_useful_slot():
         task2=slot2,starting task=starting,looping    | task REMOVE (*)
         task2=slot2,starting task=pending             | task REMOVE (*)
         task2=slot2,starting task=unschedulable,n2 n2 | task REMOVE (*)
+        task2=slot2 task=looping,running_since.seconds:990                      | task2 REMOVE (*)
+        task2=slot2,unhealthy task=starting                                     | task REMOVE (*)
+        task2=slot2,starting task=n2,held                                       | task REMOVE (*)
+        task2=slot2,pending task=pending                                        | task2 REMOVE (*)
+        task2=slot2 web=volume                                                  | task2 REMOVE (*)
+        task2=slot2,n2 n2 web=slot-volume home=of-web,name:'data2',node_id:'n2' | task2 REMOVE (*)
+        task2=slot2 task=old task3=slot:3,n2 n2 web=two                         | task REMOVE (*)
     """
     check(table, Situation.writes)
 
@@ -250,6 +275,7 @@ def test_an_empty_slot_waits_for_its_earlier_task():
         task=unwanted n1=down                        | create new READY
         task=unwanted web=spec.sleep_after:{}        | create new RUNNING
         task=unwanted web=spec.sleep_after:{},volume | create new READY
+        task=unwanted n1=down web=spec.lost_after.duration.seconds:10 | create new RUNNING
     """
     check(table, Situation.writes)
 
@@ -268,6 +294,11 @@ def test_a_resumed_update_retries_the_slots_that_failed_in_it():
         web=no-restart,rolling-back task=failed,unwanted,old             | True
         web=no-restart,rolling-back task=stopped                         | True
         web=no-restart,rolling-back,retried task=failed,unwanted         | True
+        web=no-restart,updating,retried task=failed,unwanted,earlier | False
+        web=no-restart,updating,retried task=failed,unwanted,meta.created_at.seconds:800 | True
+        web=no-restart,updating,retried task=failed,unwanted,status.applied_at.seconds:990 | False
+        web=no-restart,rolling-back task=failed,unwanted,status.applied_at.seconds:800 | False
+        web=no-restart,rolling-back task=failed,unwanted,status.applied_at.seconds:799 | True
     """
     check(table, lambda case: not slots.by_slot(case.web, case.tasks, False)[1].live)
 
@@ -308,6 +339,13 @@ def test_a_version_that_ended_early_awaits_the_ports_that_are_in_use():
         task=metrics,slot2 task2=old,http,metrics web=two                        | [9100]
         task=stopped,metrics,status.timestamp.seconds:960 task2=old,http,metrics | [9100]
         task=unwanted,complete,metrics task2=old,http,metrics                    | [9100]
+        task=unwanted,lost,proven,metrics task2=http,slot2 web=two                | [80]
+        task=unwanted,lost,status.timestamp.seconds:2100 task2=http,slot2 web=two | []
+        task=unwanted,meta.updated_at.seconds:960 task2=http,slot2 web=two        | []
+        task=unwanted,meta.updated_at.seconds:959 task2=http,slot2 web=two        | [80]
+        task=presumed-lost,n2,meta.updated_at.seconds:990 n2=down task2=http,slot2 web=two | [80]
+        task=stopped,old,status.timestamp.seconds:990 task2=http,slot2 web=two    | [80]
+        task=stopped,serves,http task2=old,http,metrics web=published             | [80]
     """
     check(table, lambda case: created(case).awaited_ports)
 
@@ -358,6 +396,10 @@ def test_a_new_version_must_listen_only_if_every_replica_has_served():
         web=published task=old,http,{late}                                       | True
         web=published task=old,http,status:{{error:'late';container:{{started_at:{{seconds:899}}}}}} | True
         web=published task=old,http,status.error:'late'                          | True
+        web=published task=old,waiting,awaited_ports:80       | True
+        web=published task=stopped,serves,http task2=old,http | False
+        web=published task=stopped,http task2=old,http        | True
+        web=published task=stopped,serves task2=old,http      | False
     """
     check(table, lambda case: slots.new_slot_task(case.web, 1, case.world, case.task.desired_state, "").must_listen)
 
@@ -382,3 +424,56 @@ def test_an_update_begins_with_a_replacement_that_is_not_stable_yet():
         web=two,serial,spec.update.monitor.seconds:200 task=old task2=old,slot2,replacing | 2
     """
     check(table, lambda case: created(case).slot)
+
+
+def test_a_job_gives_each_completion_its_own_slot():
+    table = """
+        web=job,spec.replicated_job.total_completions:2 task=complete | 2
+        web=job,spec.replicated_job.total_completions:2               | 2
+    """
+    check(table, lambda case: created(case).slot)
+
+
+def test_workers_of_older_releases_get_the_ports_that_all_replicas_or_else_the_last_one_had():
+    table = """
+        web=three task=http task2=slot2,http,metrics | [80]
+        web=three task=http task2=slot2,metrics      | [9100]
+        web=three task2=slot2,http                   | []
+    """
+    check(table, lambda case: created(case).predecessor_ports)
+
+
+def test_only_a_served_port_gets_the_longer_of_the_explicit_deadlines():
+    table = """
+        web=published,short-deadline,spec.rollback.deadline.seconds:20 task=old,http | 20
+        web=published,short-deadline task=old,metrics | 0
+    """
+    check(table, lambda case: created(case).listen_deadline)
+
+
+def test_an_update_replaces_the_most_advanced_task_of_a_slot():
+    table = """
+        task=old,delayed,failed task2=old | task2
+        task=old,starting task2=old       | task2
+        task=old,on_trial task2=old       | task2
+    """
+    check(table, lambda case: created(case).replaces)
+
+
+def test_a_new_task_names_the_task_that_it_waits_for_and_the_order():
+    table = """
+        task=old                           | replaces task: spec version 1 → 2, stop-first
+        task=old web=start-first           | replaces task: spec version 1 → 2, start-first
+        task=failed                        | task failed: no reason given; starts 5 s later
+        n1=drained n2 task2=move,n2,failed | again, as task2 failed
+    """
+    check(table, lambda case: created(case).decisions[0].text)
+
+
+def test_only_a_task_without_a_successor_is_given_up():
+    table = """
+        task=failed                      | create new READY, task SHUTDOWN (failed: no reason given)
+        task=failed web=no-restart       | task SHUTDOWN (failed: no reason given; given up: *)
+        task=failed task2 web=no-restart | task SHUTDOWN (failed: no reason given)
+    """
+    check(table, Situation.writes)

@@ -1,10 +1,11 @@
 """What each leader loop writes and when, alone on a store and on virtual time.
 
-A loop starts in a row's first situation, which changes to the next one every 100 seconds.
+A loop starts in a row's first situation, which changes to the next one every 100 seconds by default.
 """
 
 import asyncio
 import copy
+from collections import Counter, defaultdict
 from functools import partial
 from itertools import pairwise
 from random import Random
@@ -12,21 +13,26 @@ from random import Random
 import pytest
 
 from flota.base.background import TaskGroup
+from flota.manager.allocator.loop import Allocator
 from flota.manager.confirmations import note_answer
 from flota.manager.orchestrator.confirmation_requests import unconfirmed
 from flota.manager.orchestrator.enforcer import ConstraintEnforcer
+from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.orchestrator.lost_nodes.orphans import ORPHAN_AFTER, Orphans
 from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.orchestrator.rebalance.loop import Rebalancer
 from flota.manager.orchestrator.rollout.results import RolloutRecorder, rollout_of
+from flota.manager.scheduler.loop import Scheduler
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.errors import Unavailable
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.store_pb2 import StoreAction
 from tests.simulation.scenes import on_virtual_time
 from tests.simulation.virtual_time import VirtualClock, run
 from tests.unit.manager.orchestrator.situations import Situation, check
+from tests.unit.manager.orchestrator.tables import REMOVE
 
 TABLES = "clusters", "nodes", "services", "tasks"
 SIGNS = {StoreAction.KIND_CREATE: "+", StoreAction.KIND_UPDATE: "", StoreAction.KIND_REMOVE: "-"}
@@ -66,7 +72,17 @@ def change(before: Situation, after: Situation, tx) -> None:
                 tx.remove(stored.get(obj.id))
 
 
-def writes_of(make_loop, *arguments, losses=0, seconds=100):
+def timeline(writes) -> str:
+    return ", ".join(
+        f"{round(at, 1):g} {SIGNS[event.kind]}{type(event.object).__name__.lower()}" for at, event in writes
+    )
+
+
+def transaction_sizes(writes) -> list[int]:
+    return list(Counter(event.index for _, event in writes).values())
+
+
+def writes_of(make_loop, *arguments, losses=0, seconds=100, interval=100, describe=timeline):
     """Return a rule that lists the loop's writes with their times. `+` creates an object, and `-` removes one."""
 
     async def play(cases):
@@ -81,17 +97,13 @@ def writes_of(make_loop, *arguments, losses=0, seconds=100):
                 loop = make_loop(leader.store, leader.clock, *arguments)
                 running = group.create_task(record(watch)), group.create_task(loop.run())
                 for before, after in pairwise(cases):
-                    await asyncio.sleep(100)
+                    await asyncio.sleep(interval)
                     changed.add(leader.store.index + 1)
                     await leader.store.update(partial(change, before, after))
                 await asyncio.sleep(seconds)
                 for work in running:
                     work.cancel()
-        return ", ".join(
-            f"{round(at, 1):g} {SIGNS[event.kind]}{type(event.object).__name__.lower()}"
-            for at, event in writes
-            if event.index not in changed
-        )
+        return describe([(at, event) for at, event in writes if event.index not in changed])
 
     return lambda *cases: run(play(cases))
 
@@ -157,6 +169,10 @@ def test_the_rebalancer_waits_for_a_node_to_settle_and_for_earlier_moves():
         {n2} {two},asked,spec.update.delay.seconds:200 task=moves | 100 +task
         {n2} {two},always task=starting -> {n2} {two},always | 100 +task
         {n2} {two},always task3=n2,exited-early,failed,unwanted,earlier,stale,running_since.seconds:909 | 300 +task
+        {n2} {two},asked,slow task=moves,young db=asked db-task=n2 | 59 +task
+        {n2} {two},asked task=moves,young db=two,asked,slow db-task=moves,young db-task2=slot2 | 4 +task, 59 +task
+        {n2} {two},asked task=moves,running_since.seconds:997 db=two,asked db-task=moves,young db-task2=slot2
+            | 2 +task, 4 +task
     """
     check(table, writes_of(Rebalancer, Random(0), seconds=400))
 
@@ -219,3 +235,131 @@ async def test_a_client_waits_a_limited_time_for_confirmations(answered, expecte
 async def test_a_request_for_confirmation_that_is_not_stored_is_an_error():
     with pytest.raises(Unavailable):
         await unconfirmed(Leader(Situation(""), losses=1).store, ["task"], 1000)
+
+
+ORCHESTRATOR, REBALANCER = partial(Orchestrator, rng=Random(0)), partial(Rebalancer, rng=Random(0))
+SETTLED = "n1=arrival_handled:true n2=arrival_handled:true"
+
+
+@pytest.mark.parametrize(
+    ("make_loop", "interval", "row"),
+    [
+        (ORCHESTRATOR, 0.1, "task -> task=none | 0.1 +task"),
+        (ConstraintEnforcer, 0.1, "web=cpu n1=roomy -> web=cpu | 0.1 task"),
+        (Orphans, 0.1, "n1 -> n1=none | 0.1 task"),
+        (REBALANCER, 0.1, f"{SETTLED} -> {SETTLED} web=asked | 1 service"),
+        (REBALANCER, 2, f"{SETTLED} web=two task2=slot2 -> {SETTLED} web=two,always task2=slot2 | 5 +task"),
+        (RolloutRecorder, 0.5, "task=preparing -> task=starting | 0.1 +rollout, 1.1 rollout"),
+        (RolloutRecorder, 0.01, "web=zero task=none db -> web=zero task=none | 0.1 +rollout"),
+        (TaskReaper, 0.1, "task -> task=removed,failed -> task=none |"),
+    ],
+)
+def test_only_work_that_can_wait_is_delayed_after_a_recent_pass(make_loop, interval, row):
+    check(row, writes_of(make_loop, interval=interval))
+
+
+def test_a_task_that_was_kept_beyond_a_day_is_orphaned_within_an_hour_of_its_replacement():
+    row = "n1=down task=presumed-lost -> n1=down task=presumed-lost task2=n2 n2 | 89995 task"
+    check(row, writes_of(Orphans, interval=ORPHAN_AFTER, seconds=7200))
+
+
+@pytest.mark.parametrize(
+    ("make_loop", "limit", "work", "situation"),
+    [
+        (ORCHESTRATOR, "loop._TASK_BATCH_SIZE", 1, "task=none db"),
+        (ORCHESTRATOR, "loop._TASK_BATCH_SIZE", 2, "task=stopped task2=held db"),
+        (ConstraintEnforcer, "enforcer._TASK_BATCH_SIZE", 2, "web=cpu n2 task2=n2"),
+        (RolloutRecorder, "rollout.results._TASK_BATCH_SIZE", 6, "task=starting db db-task=starting"),
+        (RolloutRecorder, "rollout.results.MAX_CHANGES_PER_TRANSACTION", 1, "task=starting db db-task=starting"),
+    ],
+)
+def test_a_pass_ends_when_its_batch_is_full(monkeypatch, make_loop, limit, work, situation):
+    for size, expected in ((work, [1, 1]), (work + 1, [2])):
+        monkeypatch.setattr(f"flota.manager.orchestrator.{limit}", size)
+        check(f"{situation} | {expected}", writes_of(make_loop, describe=transaction_sizes))
+
+
+def test_the_orchestrator_asks_whether_a_rollback_is_possible():
+    def status(writes):
+        return next(event.object.update_status.message for _, event in writes if isinstance(event.object, Service))
+
+    row = "web=updating,rolls-back,previous_spec:{} task=failed | update paused *: its secret is gone"
+    check(row, writes_of(partial(ORCHESTRATOR, rollback_refusal=lambda _: "its secret is gone"), describe=status))
+
+
+class WithScheduler:
+    """An orchestrator that schedules inline. It starts once the allocator and the scheduler have read the store."""
+
+    def __init__(self, store, clock, *, are_running=True):
+        helpers = Allocator(store, clock), Scheduler(store, clock, Random(0))
+        self._helpers = helpers if are_running else ()
+        self._orchestrator = Orchestrator(store, clock, Random(0), InlineScheduler(*helpers))
+
+    async def run(self):
+        async with TaskGroup() as group:
+            for helper in self._helpers:
+                group.create_task(helper.run())
+            await asyncio.sleep(1)
+            await self._orchestrator.run()
+
+
+def placements(writes) -> str:
+    """List the nodes of the tasks that the orchestrator creates or removes, with `;` between transactions."""
+    nodes = defaultdict(list)
+    for _, event in writes:
+        if isinstance(task := event.object, Task) and (event.old is None or task.desired_state == REMOVE):
+            nodes[event.index].append(task.node_id or "none")
+    return "; ".join(map(" ".join, nodes.values()))
+
+
+def test_the_orchestrator_uses_the_scheduler_once_it_has_read_the_store(monkeypatch):
+    monkeypatch.setattr("flota.manager.orchestrator.loop._INLINE_BATCH_SIZE", 2)
+    followed = "n2 task2=slot2,n2 db=spec.task.placement.constraints:'service.web==same-node' db-task=n2,follows"
+    table = f"""
+        web=three task=none           | n1 n1; n1
+        web=network task=none         | none
+        web=one-per-node task=evicted | n1
+        {followed}                    | n1
+    """
+    check(table, writes_of(WithScheduler, describe=placements))
+    table = f"""
+        task=none  | none
+        {followed} | n2
+    """
+    check(table, writes_of(partial(WithScheduler, are_running=False), describe=placements))
+
+
+def test_the_pause_between_complete_decisions_grows_with_the_tasks_that_they_read(monkeypatch):
+    monkeypatch.setattr("flota.manager.orchestrator.loop._PAUSE_PER_TASK", 10)
+    monkeypatch.setattr("flota.manager.orchestrator.replicated.BATCH_SIZE", 1)
+    table = """
+        task -> task=held                               | 10 task
+        web=two task2=slot2 -> web=two task2=slot2,held | 20 task
+        web=two task=none                               | 0 +task, 0 +task
+        web=after-db task=none db db-task=pending -> web=after-db task=none db db-task | 0 service, 10 +task, 10 service
+    """
+    check(table, writes_of(ORCHESTRATOR, interval=1))
+
+
+@pytest.mark.parametrize(
+    ("make_loop", "row"),
+    [
+        (ORCHESTRATOR, "task=held | 0 task, 0 task"),
+        (partial(WithScheduler, are_running=False), "task=held | 1 task, 1 task"),
+        (ConstraintEnforcer, "web=needs-n2 | 0 task, 0 task"),
+        (Orphans, "n1=none | 0 task, 0 task"),
+    ],
+)
+def test_a_decision_is_repeated_at_once_if_its_task_changed_before_the_commit(make_loop, row):
+    def with_conflict(store, clock):
+        async def update(write):
+            del store.update
+            task = copy.deepcopy(store.tasks.get("task"))
+            task.status.message = "reported meanwhile"
+            await store.update(lambda tx: tx.update(task))
+            return await store.update(write)
+
+        store.update = update
+        return make_loop(store, clock)
+
+    check(row, writes_of(with_conflict))

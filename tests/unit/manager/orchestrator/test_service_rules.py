@@ -5,7 +5,8 @@ import pytest
 from flota.manager.orchestrator import dependencies
 from flota.manager.orchestrator.enforcer import evicted
 from flota.manager.orchestrator.reaper import limit_for, surplus
-from flota.v1.objects_pb2 import Cluster, Task
+from flota.manager.volumes import bind_homes
+from flota.v1.objects_pb2 import BindHome, Cluster, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, TaskState
 from tests.unit.manager.orchestrator.tables import COMPLETE, FAILED, READY, REMOVE, RUNNING, SHUTDOWN, Tables
@@ -332,3 +333,15 @@ def test_scaling_down_keeps_the_spread_over_nodes_and_zones(places, zones, kept)
         tables.task(slot, node=name)
     tables.decide()
     assert [task.slot for task in tables.wanted()] == kept
+
+
+@pytest.mark.parametrize(("home", "kept"), [("", "n1"), ("n2", "n2")])
+def test_scaling_down_keeps_the_replica_beside_its_bound_directory(home, kept) -> None:
+    tables, mount = two_nodes(), Mount(type=Mount.TYPE_BIND, source="/srv/data", target="/data")
+    tables.service(replicas=1, spec=ServiceSpec(task={"container": {"mounts": [mount]}}))
+    for slot in (1, 2):
+        tables.task(slot, node=f"n{slot}").service_annotations.name = "web"
+    if home:
+        tables.bind_homes.put(BindHome(id=bind_homes._id_of("web", mount.source), node_id=home))
+    tables.decide()
+    assert [task.node_id for task in tables.wanted()] == [kept]

@@ -17,6 +17,14 @@ def test_a_global_service_has_a_task_on_each_node_that_takes_it():
         web=global n1=down                             | task SHUTDOWN aside
         web=global,never-lost n1=down                  |
         web=global n1=drained                          | task SHUTDOWN
+        web=global task=none n1=drained                           |
+        web=global task=starting n1=drained task2=starting,n2 n2  | task SHUTDOWN
+        web=global task=old n1=paused                             |
+        web=global,needs-n2                                       | task SHUTDOWN
+        web=global,needs-n2,failed task=old                       | task SHUTDOWN
+        web=global task=stopped                                   | create new
+        web=global n1=drained task2=on_trial task3=starting,n2 n2 | task2 SHUTDOWN
+        web=global n1=restarting,drained task2=starting,n2 n2     | task SHUTDOWN
     """
     check(table, Situation.task_writes)
 
@@ -45,6 +53,10 @@ def test_a_job_runs_until_it_is_complete():
         web=job,spec.replicated_job.total_completions:3 task2=slot2 | create new
         web=job,spec.replicated_job:{total_completions:3;max_concurrent:1} task2=slot2 |
         web=job,runs,schedule_status.history.started_at:{} task=stopped,job_iteration.index:0 | create new
+        web=job task=job_iteration.index:0,complete | task REMOVE, create new
+        web=job,spec.replicated_job.total_completions:2 task=complete,unwanted task2 | task2 SHUTDOWN, create new
+        web=global-job task=complete n1=drained     |
+        web=global-job task=none n1=down            |
     """
     check(table, Situation.task_writes)
 
@@ -61,6 +73,9 @@ def test_a_held_service_gets_no_tasks():
         web=after-db,job,scheduled db task=none       |
         web=recovery_hold.reason:'data' task=failed   | web
         web=recovery_hold.reason:'data',job,scheduled | task REMOVE, web
+        web=after-db,waits_for:'db' db db-task                     | web
+        web=job,spec.autoscale.target_cpu:50 task=delayed          |
+        web=recovery_hold.reason:'data',waits_for:'data' task=none |
     """
     check(table, Situation.writes)
 
@@ -167,6 +182,14 @@ def test_an_old_task_stops_when_the_new_one_may_take_over():
         web=updating,start-first,two,spec.update.parallelism:2 task=old task2=needs-room task3=slot2,starting |
         web=updating,start-first,continues task=old task2=rejected,unwanted task3=starting | task SHUTDOWN
         web=updating,start-first task=old,pending task2=starting         | task SHUTDOWN
+        web=updating,two n1=prefetches task=old,starting task2=held,standby task3=old,slot2 | task SHUTDOWN
+        web=updating,two n1=prefetches task=old,starting task2 task3=old,slot2 | task SHUTDOWN
+        web=updating,start-first task=old task2=moves,replacing                |
+        web=updating,start-first,continues task=old task2=rejected,unwanted task3=preparing |
+        web=updating,start-first,two,spec.update.parallelism:2 task=old task2=needs-room task3=slot2,old | create new
+        web=updating task=old task2=old,starting                               | create new, task2 SHUTDOWN
+        web=updating,no-restart task=old,failed,unwanted                       | create new
+        web=paused task=old task2=held,standby                                 | task SHUTDOWN
     """
     check(table, Situation.task_writes)
 
@@ -205,6 +228,9 @@ def test_a_canary_runs_only_during_its_attempt():
         web=canary,updating task=old task2=canary,old            | create new, task2 SHUTDOWN
         web=canary,failed task=old task2=canary                  | task2 SHUTDOWN
         web=gate:{} task2=canary                                 | task2 REMOVE
+        web=canary,updating task=old task2=canary task3=canary |
+        web=canary,updating task2=canary,old                   | task2 REMOVE
+        web=canary,updating task=old,stopped                   | create old, create new
     """
     check(table, Situation.task_writes)
 
@@ -225,5 +251,11 @@ def test_a_global_update_leaves_the_excluded_nodes_last():
         web=global,updating,serial,spec.update.delay.seconds:50 n2 task=old task2=n2,proven task3=retired
             | task SHUTDOWN
         web=global,updating n2 task=old,failed task2=n2,proven  | create old, task SHUTDOWN
+        web=global,updating,slow n2 task=old task2=n2,proven task3=retired,n2 | task SHUTDOWN
+        web=global,updating,slow n2 task=old task2=n2,proven task3=retired,meta.updated_at.seconds:799 | task SHUTDOWN
+        web=global,updating,slow n2 task=old task2=n2,proven task3=retired,meta.updated_at.seconds:800 |
+        web=global,updating,slow n2 task=old task2=n2,proven task3=retired,interrupted:false | task SHUTDOWN
+        web=global,updating,continues,no-restart n2 task=old task2=n2,failed,unwanted |
+        web=global,updating,start-first n2 task=old task2=n2,old              | create new
     """
     check(table, excluding_n1)

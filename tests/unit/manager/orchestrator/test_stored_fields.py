@@ -6,7 +6,7 @@ from google.protobuf import text_format
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.manager.orchestrator import decision_log, restart, task_version, tasks
+from flota.manager.orchestrator import decision_log, enforcer, restart, task_version, tasks
 from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.update import update_status
@@ -162,6 +162,13 @@ def test_a_task_records_each_step():
         task=waiting,must_listen:true        |
         task=waiting,status.error:'closed'   |
         task=waiting,must_listen:true,status.error:'closed',old web=failed |
+        web=published,failed task=waiting,serves,must_listen:true,status.error:'closed' task2=old,http |
+        web=updating,two task=confirmed task2=slot2,young               | task proven
+        web=updating task=young                                         |
+        web=updating,on-failure task=complete,unwanted,replaces_running | task proven
+        task=old,unhealthy task2=on_trial web=failed                    |
+        task=old,n2 task2=on_trial web=failed,no-restart                | task2 -on_trial
+        n2 task=starting task2=move,pending,n2,on_trial                 |
     """
     check(table, task_changes)
 
@@ -297,5 +304,17 @@ def test_the_decision_log_names_who_created_and_who_stopped_a_task():
         web=failed task=old task2=unschedulable            | update
         web=canary,failed task=old task2=canary            | update
         web=gate:{} task2=canary                           | update
+        web=release task=old          | update
+        web=canary task=old           | update
+        web=stopped task=returned     | stop
+        web=updating task=old,pending | update update
     """
     check(table, authors)
+
+
+def test_an_eviction_replaces_the_cause_of_an_earlier_error():
+    case = Situation("web=needs-n2 task=status.causes:CAUSE_OOM_ON_NODE")
+    [task] = enforcer.evicted(case.n1, case.tables, 1000)[0].update
+    assert (task.status.causes, task.decisions[-1].by) == ([], "enforcer")
+    case = Situation("task=evicted")
+    assert enforcer.evicted(case.n1, case.tables, 1000)[0].update[0].decisions[-1].by == "enforcer"

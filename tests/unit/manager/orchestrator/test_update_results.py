@@ -80,6 +80,27 @@ def test_an_update_ends_with_the_reason():
             | update completed
         web=updating,continues task=old task2=failed,unwanted            | * failed: no reason given
         web=updating,two,no-restart task=presumed-lost n1=down n2 task2=slot2,n2,proven | * 1 of 2 new tasks were lost *
+        web=updating,short-deadline,never-lost task=confirmed n1=unknown | * is on a node that does not answer
+        web=updating,published task=scaled,failed                        | update in progress
+        web=updating,retried task=failed,status.applied_at.seconds:990   | * failed: no reason given
+        web=updating,retried,on-failure task=exited-early,unwanted       | update completed
+        web=updating task=old,failed,unwanted task2=failed,status.timestamp.seconds:925 | update completed
+        web=updating task=old,failed,unwanted task2=failed,status.timestamp.seconds:924 | * failed: no reason given
+        web=updating task=old,failed,unwanted,status.container.exit_code:137 task2=failed | * failed: no reason given
+        web=updating task=old,failed,unwanted,one-off task2=failed       | * failed: no reason given
+        web=updating task=old,complete,unwanted task2=failed             | * failed: no reason given
+        web=updating task=old,failed,unwanted,status.timestamp.seconds:909 task2=failed | * failed: no reason given
+        web=updating task=old,failed,unwanted,status.timestamp.seconds:910 task2=failed | update completed
+        web=updating task=old,failed,unwanted,running_since_on_node.seconds:1 task2=failed,status.timestamp.seconds:960
+            | update completed
+        web=updating task=proven,stopped task2=failed                    | * failed: no reason given
+        web=updating task=proven n1=unknown                              | update completed
+        web=updating,two,continues,no-restart task=failed,unwanted task2=slot2,lost,unwanted | * failed: no reason given
+        web=updating,two,continues task=failed,unwanted task2=slot2,proven,stopped task3=slot2,young
+            | update in progress
+        web=updating,two,spec.update.max_failure_ratio:0.5 task=failed task2=slot2,old | update in progress
+        web=updating task=failed n1=none                                 | task web.1 failed: no reason given
+        web=updating,no-restart task=lost,unwanted n1=down               | * its restart policy allows no other
     """
     check(table, Situation.update_result)
 

@@ -2,6 +2,7 @@
 
 from flota.manager.orchestrator.loop import decide
 from tests.unit.manager.orchestrator.situations import Situation, check
+from tests.unit.manager.orchestrator.tables import READY
 
 
 def wake_time(case: Situation) -> str:
@@ -22,6 +23,8 @@ def test_a_replacement_waits_for_its_delay_and_its_predecessor():
         n1=drained n2 task2=slot2,n2,moves,young web=two | 1004
         web=job,runs task=removed,slot2,job_iteration.index:0 | 1020
         web=zero task=one-off,pending,young            | 1059
+        n1=drained n2 task2=slot2,n2,moves,running_since.seconds:997 task3=slot:3,n2,moves,young web=three | 1002
+        web=job,runs task=removed,slot2,job_iteration.index:0,meta.updated_at.seconds:930 | never
     """
     check(table, wake_time)
 
@@ -87,6 +90,16 @@ def test_the_deadline_of_an_update_counts_from_its_last_progress():
         web=updating,two task=old,starting task2=slot2,starting,pid,young | 1004
         web=updating,two,serial,spec.update.delay.seconds:70 task=old,waiting task2=slot2,waiting | 1020
         web=updating,no-restart,update_status.resumed_at.seconds:990 task=presumed-lost n1=down   | 1590
+        web=updating,update_status.resumed_at.seconds:990                   | 1590
+        web=updating n1=unknown                                             | 1001
+        web=updating,spec.update.monitor:{} n1=unknown                      | 1001
+        web=updating task=delayed,replaces:'pruned',not_before.seconds:2000 | 2000
+        web=updating task=old,unwanted,grace,volume task2=held,replacing    | 1640
+        web=updating,spec.depends_on.service:'removed',after-db task=old db | 1400
+        web=updating,after-job task=old db=job db-task=starting db-task2=slot2,starting,stale | 1550
+        web=updating,spec.update.delay.seconds:5 task=young,running_since.seconds:995 | 1001
+        web=updating,spec.update.delay.seconds:2 task=young,running_since.seconds:997 | 1002
+        web=updating,spec.update:{delay:{seconds:5};monitor:{}} task=running_since.seconds:995 | never
     """
     check(table, wake_time)
 
@@ -107,6 +120,9 @@ def test_each_stage_of_a_gate_has_a_deadline():
             task2=canary,on_trial,running_since.seconds:950,status.container.listen_timed_out:true | 1555
         web=canary,updating task=old task2=canary                             | 1060
         web=canary,counting,updating task=old task2=canary                    | 1560
+        web=canary,counting,updating,update_status.resumed_at.seconds:990 task=old task2=canary | 1590
+        web=canary,updating,gate.since.seconds:990 task=old task2=canary,on_trial,status.container.listen_timed_out:true
+            | 1595
     """
     check(table, wake_time)
 
@@ -144,5 +160,22 @@ def test_waits_begin_anew_if_the_time_that_has_passed_is_unknown():
         web=updating task=confirmed                        | 1003
         web=updating task=starting                         | 1598
         web=canary,counting,updating task=old task2=canary | 1058
+        web=updating,after-db task=old db                                   | 1598
+        web=release,updating,after-db task=old db                           | 1598
+        web=release,updating task=old task2=release                         | 1298
+        web=release,updating task=old task2=release,unwanted,gate_attempt:9 | 1898
+        web=canary,updating task=old task2=canary,pending                   | 1603
+        web=updating task=old task2=needs-room,standby,young n1=prefetches  | 1598
+        web=job,runs task=removed,slot2,job_iteration.index:0               | 1068
     """
     check(table, after_restart)
+
+
+def test_a_job_that_waits_for_another_job_shares_its_progress():
+    case = Situation("web=updating,after-job task=old db=job,waits_for:'seed'")
+    case.db.spec.depends_on.add(service="seed", condition="CONDITION_COMPLETED")
+    case.tables.service("seed")
+    case.tables.task(1, READY, service="seed")
+    assert wake_time(case) == "1550"
+    case.db.waits_for = ""
+    assert wake_time(case) == "1400"

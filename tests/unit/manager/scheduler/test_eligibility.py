@@ -5,7 +5,7 @@ import pytest
 from flota.manager.scheduler.eligibility import eligible_nodes, next_task, why_excluded
 from flota.v1.objects_pb2 import Cluster, Network, Service
 from flota.v1.types_pb2 import PortConfig, TaskState
-from tests.unit.manager.scheduler.objects import DOWN, node, service, store_of, task
+from tests.unit.manager.scheduler.objects import DOWN, HOST_PORT, node, service, store_of, task
 
 
 def store_with(moving, *others):
@@ -89,3 +89,9 @@ def test_another_replica_counts_towards_the_maximum_per_node():
 def test_a_followed_service_without_tasks_excludes_no_node():
     store = store_of(node("n2"), service("cache"))
     assert not why_excluded(task("t", "n1", constraints=["service.cache==same-node"]), store.nodes.get("n2"), store)
+
+
+def test_a_service_may_run_where_its_own_task_has_its_host_port():
+    web = service("web", spec__endpoint__ports=HOST_PORT["endpoint__ports"])
+    store = store_of(node("n1"), web, task("t", "n1", **HOST_PORT))
+    assert [found.id for found in eligible_nodes(web.spec, store.nodes, store)] == ["n1"]

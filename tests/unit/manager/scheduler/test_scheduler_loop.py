@@ -37,6 +37,7 @@ from tests.unit.manager.scheduler.objects import (
     changed,
     node,
     service,
+    store_of,
     task,
 )
 
@@ -292,6 +293,7 @@ def test_an_inline_assignment_to_a_changed_node_is_undone(fields):
         await leader.change("nodes", "a", fields)
         new, replaced = [task("new")], [task("old", "a", **UNWANTED), task("pruned", "a", **STOPPED)]
         assert not leader.scheduler.assign_new(new, replaced)
+        assert not leader.scheduler.view().nodes.holds("new")
         leader.scheduler.settle(new, replaced)
         nodes = leader.scheduler.view().nodes
         assert (nodes.by_service, nodes.leaving) == ({"web": {"a": 1}}, {})
@@ -511,3 +513,11 @@ def test_a_node_that_boots_under_this_leader_waits_for_the_others():
         assert (await leader.settled("new")).status.timestamp.seconds == START + 20
 
     lead(story, node("a"), EXPECTED, task("spare", "a", slot=3))
+
+
+async def test_a_scheduler_that_reads_the_store_again_forgets_what_was_removed():
+    store = store_of(node("a"), task("old", "a"))
+    scheduler = Scheduler(store, VirtualClock(), Random(1))
+    assert (await scheduler.read_tables()).nodes.holds("old")
+    store.tasks.delete("old")
+    assert not (await scheduler.read_tables()).nodes.holds("old")

@@ -13,6 +13,7 @@ from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
 from flota.manager.scheduler.filters import refusals
 from flota.manager.scheduler.placement import Group
 from flota.manager.scheduler.priority import Priorities
+from flota.manager.scheduler.shared_fate import ABOVE_TOLERANCE, SharedFate
 from flota.manager.store import Store
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
@@ -369,3 +370,18 @@ def test_a_former_node_is_preferred_only_for_the_task_that_was_there(anchors):
 def test_a_task_stays_on_a_node_below_its_limit():
     group = Group(Demand("web", memory_limit=2 * GIB), ["new"], {"new": "small"})
     assert SchedulerNodes(node("small", memory=1), node("large")).placement.best(group, 0).id == "small"
+
+
+def test_a_task_without_a_cpu_reservation_fits_a_node_whose_cpus_are_overcommitted():
+    nodes = SchedulerNodes(node("a", cpus=1))
+    nodes.put("a", service="db", cpu=2 * 10**9)
+    nodes.place(memory=MIB)
+    assert nodes.on() == {"a": 1}
+
+
+def test_the_tolerated_load_counts_a_single_replica_once_whether_or_not_it_has_a_node():
+    nodes, demand = SchedulerNodes(node("a", cpus=2), node("b", cpus=2)), Demand("web", 1, cpu=10**9)
+    for placed in (0, 1):
+        nodes.put("a", placed, cpu=demand.cpu)
+        fate = SharedFate(nodes.set, nodes.placement.scorer(demand, 0).candidates, demand, 0)
+        assert [fate.term(nodes.set.nodes["b"], load) for load in (0.29, 0.31)] == [(0,), ABOVE_TOLERANCE]

@@ -285,3 +285,14 @@ async def test_a_socket_of_systemd_is_named_by_its_unit(testbed, monkeypatch):
         listeners.read()
         assert listeners.current[0] == changed(own, program=program)
     assert len(listeners.current) == 3, "a UDP socket on an ephemeral port counts from its second reading"
+
+
+@in_testbed
+async def test_a_connection_outlasts_the_sweep_for_another_port(testbed):
+    node = await testbed.node(INGRESS, service("web", INGRESS, ports=[port(8080)]))
+    await node.run(task("web5", INGRESS))
+    connection = testbed.outside.connect(node.address, 8080)
+    await testbed.assign(service("db", INGRESS, ports=[port(5000, "udp")]))
+    # The server sends first, because a packet from the client would restore a deleted entry.
+    connection.accepted.send(b"x")
+    assert connection.client.recv(1) == b"x"

@@ -5,7 +5,7 @@ import errno
 import threading
 import time
 from contextlib import contextmanager, suppress
-from socket import create_server
+from socket import SHUT_WR, create_server, socketpair
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -138,3 +138,15 @@ async def test_a_short_timeout_is_kept_and_ends_the_connection_attempt():
     with pytest.raises(TimeoutError):
         await check_over_network(Check((), timeout=0.1, port=80), TASK, Mock(connect=lambda *_: asyncio.sleep(9)))
     assert (asyncio.get_running_loop().time(), asyncio.all_tasks()) == (pytest.approx(0.1), {asyncio.current_task()})
+
+
+async def test_a_check_reads_the_rest_of_the_response_so_that_the_server_sees_no_reset(monkeypatch):
+    monkeypatch.setattr("flota.worker.tasks.network_checks._MAX_BYTES", len(OK))
+    client, server = socketpair()
+    with client, server:
+        client.setblocking(False)
+        server.sendall(OK + b"body")
+        server.shutdown(SHUT_WR)
+        await check_over_network(Check((), port=80, path="/up"), TASK, Mock(connect=AsyncMock(return_value=client)))
+        assert server.recv(4096).startswith(b"GET /up")
+        assert server.recv(1) == b""

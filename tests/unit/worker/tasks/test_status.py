@@ -371,3 +371,25 @@ async def test_a_prepared_task_is_no_writer_yet():
     life = Life(Node(), task_with(desired_state=READY))
     await settle()
     assert not life.controller.may_write
+
+
+@virtual
+async def test_an_adopted_task_that_was_restarted_in_place_may_exit_before_its_check_passes():
+    node, prepared = Node(), PreparedTask(healthcheck=CHECKED | {"retries": 99})
+    node.health = lambda: Completed(1, "")
+    life = adopted(node, task(), prepared, unready=True, container={"local_restarts": 1})
+    await asyncio.sleep(5)
+    assert life.controller.status.unready
+    node.end(ID, 3)
+    await life.until("FAILED")
+    assert life.controller.status.container.exit_code == 3
+
+
+@virtual
+async def test_a_program_that_could_not_be_launched_has_no_start_time():
+    node = Node()
+    node.launch = AsyncMock(side_effect=BadProgram("app: not found", "not found"))
+    life = Life(node, task())
+    await asyncio.sleep(60)
+    assert life.controller.status.state > RUNNING
+    assert not life.controller.status.container.HasField("started_at")

@@ -109,6 +109,7 @@ async def test_a_task_is_marked_as_lost_once():
     await swarm.store.update(lambda tx: end(tx, task.id, "again", 200))
     status = swarm.store.tasks.get(task.id).status
     assert (status.state, status.error, status.lost) == (TaskState.TASK_STATE_FAILED, "expired", True)
+    assert status.causes == [status.CAUSE_LEASE_EXPIRED]
     assert status.timestamp.seconds == status.applied_at.seconds == 100
 
 

@@ -53,6 +53,8 @@ async def test_a_paths_mtu_and_the_ports_that_its_firewall_blocks_are_found(test
     assert not is_readable(server, 0)
     outside.drop("")
     assert packets.round_trip(OUTSIDE, 1501) is None
+    node.sysctl("ipv4.icmp_echo_ignore_all", 1)
+    assert packets.round_trip(node.address, 64) is None, "a probe's own request is no answer"
     assert probe_path(CheckedNode(address="192.0.2.9"), []).mtu == 0
     assert probe_path(CheckedNode(address="2001:db8:9::1"), []).error
 
