@@ -126,6 +126,7 @@ def allowed(store):
     one_off=([], "b", READER, task("", of=READER, kind=Task.KIND_RUN)),
     source_of_linked_service=(["b"], "b", service("db", "new"), service("web", "new,ro", "/srv,ro")),
     own_source_first=(["b"], "b", service("db", "new", "/srv,ro"), service("web", "new,ro", "/missing,ro")),
+    volume_lost=(["", "ab"], "b", WITH_VOLUME, ON_A, A_DOWN, home("c")),
 )
 @on_virtual_time
 async def test_a_task_goes_only_to_its_home_or_to_nodes_with_its_sources(expected, given):
@@ -231,3 +232,39 @@ async def test_a_search_is_stored_only_for_a_task_that_still_waits(event):
         await put(store, event)
         await asyncio.sleep(10)
     assert not any(stored.HasField("bind_search") for stored in store.tasks)
+
+
+def test_a_single_node_needs_no_search():
+    assert allowed(store_with(READER, task("", of=READER), Without(node("b")), Without(node("c")))) == []
+
+
+@cases(replicas=(["a", "b", "c"], READER), pinned=([], service("db", "/srv,ro", where="node.id==b")))
+@on_virtual_time
+async def test_replicas_share_a_search_which_needs_a_choice_of_nodes(expected, given):
+    async def check(target, checked):
+        asked.append(target.id)
+        await asyncio.sleep(0.1)
+        return CheckTaskResponse()
+
+    asked, store = [], store_with(*given, *(task("", of=given[0], id=name) for name in "123"))
+    async with running(bind_tracker.BindTracker(store, CLOCK, check)):
+        assert all(stored.HasField("bind_search") for stored in store.tasks)
+    # Storing the result is an event, which repeats the search once.
+    assert sorted(set(asked)) == expected
+    assert len(asked) <= 2 * len(expected)
+
+
+@on_virtual_time
+async def test_a_current_home_is_not_written_again():
+    index = (store := store_with(WRITER, ON_A, writer("a"))).index
+    async with running(bind_tracker.BindTracker(store, CLOCK, None)):
+        assert store.index == index
+
+
+@on_virtual_time
+async def test_a_new_service_on_the_same_volume_restricts_a_waiting_task_at_once():
+    store = store_with(owner := service("db", "new"), task("", of=owner))
+    async with running(bind_tracker.BindTracker(store, CLOCK, having("b"))):
+        await put(store, service("web", "new,ro", "/srv,ro"))
+        await asyncio.sleep(0.5)
+        assert allowed(store) == ["b"]

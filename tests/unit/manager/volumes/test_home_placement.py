@@ -3,10 +3,10 @@
 import pytest
 
 from flota.manager.scheduler.demand import Demand
-from flota.manager.volumes import homes
+from flota.manager.volumes import bind_homes, homes
 from flota.specs.ownership import STACK
 from flota.v1.backups_pb2 import BackupTarget
-from flota.v1.objects_pb2 import BackupSearch
+from flota.v1.objects_pb2 import BackupSearch, BindHome
 from flota.v1.recovery_pb2 import LostVolume
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun
 from tests.unit.manager.volumes.objects import (
@@ -159,6 +159,7 @@ UNREACHABLE = changed(A_DOWN, status={"state": DOWN, "silent_since": {"seconds":
     former_writer_down=([], SHARE, A_DOWN, task(of=OLD)),
     former_writer_given_up=([], SHARE, changed(UNREACHABLE, **DRAINED), task(of=OLD)),
     former_writer_not_awaited=([], SHARE, UPGRADED, UNREACHABLE, task(of=OLD)),
+    container_without_service=([], SHARE, task(of=OLD, service_id="")),
 )
 def test_a_volume_with_driver_options_keeps_its_disk_and_has_one_writer(expected, given):
     assert allowed(store_with(NO_HOME, *given)) == expected
@@ -167,6 +168,7 @@ def test_a_volume_with_driver_options_keeps_its_disk_and_has_one_writer(expected
 BOTH = service("web", "data,ro", "logs")
 STACKED = {"spec__annotations__labels": {STACK: "shop"}}
 CREATOR, PEER = (service(name, "/srv,bind-create-src", **STACKED) for name in ("db", "web"))
+LINK = service("web", "data,ro", "/srv,bind-create-src", **STACKED)
 READER_ON_B = service("web", "data,ro", where="node.id==b")
 
 
@@ -186,6 +188,14 @@ READER_ON_B = service("web", "data,ro", where="node.id==b")
     created_directory=(["b"], CREATOR, PEER, task("b", ASSIGNED, of=PEER), task("c", FAILED, of=PEER)),
     directory_of_replicas=([], CREATOR, changed(PEER, spec__replicated__replicas=2), task("b", ASSIGNED, of=PEER)),
     existing_directory=([], CREATOR, service("web", "/srv", where="node.id==b", **STACKED)),
+    stored_directory=(["c"], service(**STACKED), LINK, BindHome(id=bind_homes._id_of("web", "/srv"), node_id="c")),
+    directory_per_slot=(
+        [],
+        *(
+            service(name, "/srv/{{.Task.Slot}},bind-create-src", where=where, **STACKED)
+            for name, where in (("db", ""), ("web", "node.id==b"))
+        ),
+    ),
 )
 def test_new_storage_is_created_where_all_its_services_can_run(expected, given):
     assert allowed(store_with(*NEW, *given)) == expected
@@ -263,6 +273,8 @@ EMPTY_ON_B = node("b", volume(is_empty=True))
         node("c", volume(is_empty=True)),
         searched(time=1, hostname="c"),
     ),
+    no_target=([], *NEW, Without(BACKED_UP[0])),
+    deploy_ended=([], *NEW, *deploying("web"), Without(StackRun(id="run"))),
 )
 def test_a_waiting_task_names_the_commands_that_end_the_wait(expected, given):
     store, found = store_with(*BACKED_UP, task(""), *given), []
@@ -374,7 +386,33 @@ def test_a_home_replaces_the_affinity_of_its_volume():
     removed_service=(task(of=OLD),),
     no_mounts=(task(spec=None),),
     before_mount=(task(of=service("db", "/srv,ro")), DISK),
+    removed_during_recovery=(task(), NO_DB, recovering()),
+    path_of_removed_service=(task(of=service("old", "/srv")),),
 )
 def test_a_task_without_its_services_volumes_is_not_bound(expected, given):
     store = store_with(*given)
     assert (homes.follows_volumes(expected, store), homes.bindings(expected, store)) == (False, ())
+
+
+@cases(one_target=(True, "nas"), two_targets=(False, "usb"))
+def test_a_set_is_restored_together_only_from_one_target(expected, given):
+    owner = changed(SET, spec__backups=[{"to": "nas", "path": "/0"}, {"to": given[0], "path": "/1"}])
+    store = store_with(*BACKED_UP, owner, node("a"), home(name="logs"))
+    assert ["--set" in wait.fix for wait in homes.waits(task("", of=owner), store)] == [expected] * 2
+
+
+@cases(data=(["data"], DB), cache=([], CACHE), new=([], DB, NO_HOME))
+def test_only_a_stored_home_of_lasting_data_binds_a_task(expected, given):
+    assert [found.name for found in homes.binding_homes(task(of=given[0]), store_with(*given))] == expected
+
+
+def test_no_lineage_is_stored_for_managers_that_would_not_maintain_it():
+    tx = store_with(cluster(4), unused_home()).trial()
+    homes.write(tx, tx.volume_homes.get("data"), tx.nodes.get("a"))
+    assert not tx.writes
+    assert not homes.first_home("data", tx.nodes.get("a"), tx).HasField("lineage")
+
+
+def test_a_move_to_a_removed_node_still_binds_the_task():
+    [binding] = homes.bindings(task(""), store_with(home(move=move(target_id="z"))))
+    assert (binding.node_ids, binding.moves_to) == (("a",), "z")

@@ -1,4 +1,4 @@
-"""The worker's guards in restore tests and restores in place. Containers are in tests/cluster/backups."""
+"""The worker's guards in restore tests. Containers are in tests/cluster/backups."""
 
 import os
 import socket
@@ -7,17 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.specs.syntax.mounts import parse_mount
-from flota.v1.objects_pb2 import Task, VolumeSwap
-from flota.v1.types_pb2 import Driver, Mount
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import Mount
 from flota.worker.restore_tests.data_use import Activity, FileCounts, Observer, count_files, has_content, judge
 from flota.worker.restore_tests.isolation import isolate
 from flota.worker.runtime.container import ContainerError
-from flota.worker.volumes import copy_store
-from flota.worker.volumes.backups.swap import swap
-from flota.worker.volumes.copy_store import Copies
-from flota.worker.volumes.store import Volumes
 
 
 def test_a_restore_tests_task_is_isolated_from_the_live_service(tmp_path, monkeypatch):
@@ -106,51 +101,3 @@ def test_a_second_database_beside_the_restored_one_does_not_pass():
     before, after = FileCounts({"data": 1200, "conf": 1}), FileCounts({"data": 2170, "conf": 1})
     with pytest.raises(ContainerError, match="volume data had 1200 files"):
         judge(before, after, {"data": Activity(False, False), "conf": Activity(True, False)})
-
-
-SWAPS = [VolumeSwap(name=name, restored=f"{name}.restored", kept=f"{name}.kept") for name in ("rows", "wal")]
-
-
-async def volumes_to_swap(tmp_path) -> Volumes:
-    volumes = Volumes(tmp_path)
-    for name in (name for one in SWAPS for name in (one.name, one.restored)):
-        await volumes.create(name, Driver(), {"of": name})
-        (volumes.mountpoint(name) / "file").write_text(name)
-    return volumes
-
-
-def contents(volumes):
-    return {one.name: (volumes.mountpoint(one.name) / "file").read_text() for one in volumes.all()}
-
-
-@pytest.mark.parametrize("renames", range(4))
-async def test_an_interrupted_swap_is_finished_by_the_next_call(tmp_path, monkeypatch, renames):
-    volumes, rename, done = await volumes_to_swap(tmp_path), Path.rename, []
-
-    def failing(path, new):
-        if path.name == "_data":
-            done.append(path)
-            if len(done) == renames + 1:
-                raise OSError("interrupted")
-        return rename(path, new)
-
-    monkeypatch.setattr(Path, "rename", failing)
-    with pytest.raises(Unavailable):
-        await swap(Copies(volumes), SWAPS)
-    for _ in range(2):
-        await swap(Copies(volumes), SWAPS)
-    assert contents(volumes) == {"rows": "rows.restored", "wal": "wal.restored", "rows.kept": "rows", "wal.kept": "wal"}
-    assert volumes.get("rows").labels == {"of": "rows"}
-
-
-@pytest.mark.parametrize(("used", "released"), [("wal", False), ("wal.restored", True)])
-async def test_no_volume_is_swapped_if_one_is_in_use_or_was_changed(tmp_path, monkeypatch, used, released):
-    monkeypatch.setattr(copy_store, "_RELEASE_LIMIT", 0.0)
-    volumes = await volumes_to_swap(tmp_path)
-    before = contents(volumes)
-    await volumes.hold_existing("container", used)
-    if released:
-        await volumes.release("container")
-    with pytest.raises(FailedPrecondition, match=f"volume {used} "):
-        await swap(Copies(volumes), SWAPS)
-    assert contents(volumes) == before

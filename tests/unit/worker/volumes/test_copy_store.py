@@ -174,6 +174,8 @@ LAST_PASS = MOVE_SERIALS + 1
         ({"data.copy": ("home", 1, 6)}, 0, None),
         ({"data.copy": ("home", 2, 6)}, 2, None),
         ({"data": ("", 1, 4)}, 2, None),
+        ({}, 2, None),
+        ({"data.copy": ("home", 1, 4)}, 2, None),
     ],
 )
 async def test_an_adoption_can_be_repeated_and_only_a_promotion_takes_a_later_cycle(
@@ -438,3 +440,68 @@ async def test_a_retirement_waits_for_the_writer_and_then_checks_the_volume_agai
     await copies.volumes.hold_existing("writer", "data")
     await Copies(copies.volumes, only_reads).retire(RetireVolumeRequest(name="data", home_id="home", epoch=1))
     assert records(copies) == {"data": ("", 2, 0)}
+
+
+@pytest.mark.parametrize(
+    ("recorded", "expected"),
+    [((1, 0), (1, 5, 0)), ((1, LAST_PASS), (1, LAST_PASS, 5)), ((2, LAST_PASS), (2, LAST_PASS, 0))],
+)
+def test_an_overwritten_copy_reports_the_states_that_it_can_restore(copies, recorded, expected):
+    directory, earlier = overwrite_by_move(copies, 0)
+    later = copies.volumes.branches.advance(directory / "_data")
+    journal.record(directory, *recorded)
+    state = copies.state(copies.volumes.get("data.copy"))
+    assert (state.epoch, state.serial, state.fallback_serial) == expected
+    assert state.history == (later if recorded[1] else earlier)
+
+
+@pytest.mark.parametrize(("serial", "name"), [(5, "data.diverged-1"), (0, "data.copy")])
+async def test_a_copy_of_an_earlier_volume_is_kept_only_if_it_has_a_whole_state(copies, serial, name):
+    announced = fill(copies, {"data.copy": ("home", 1, serial)})
+    fallback.keep(directory := copies.volumes.directory / "data.copy")
+    journal.record(directory, 1, 0)
+    await copies._prepare(
+        ReceiveVolumeRequest(name="data", home_id="home", epoch=1, created="2026-02-02T00:00:00+00:00")
+    )
+    assert (contents(copies), announced[-1]) == ({name: "data.copy"}, copies.volumes.all())
+    assert not list(copies.volumes.directory.glob("*/fallback"))
+
+
+async def test_a_volume_from_a_read_only_disk_is_not_reported_as_retired(copies, monkeypatch):
+    fill(copies, {"data": ("", 2, 5), "data.copy": ("home", 1, 3)})
+    monkeypatch.setattr(copies.volumes, "is_read_only", lambda: True)
+    await copies.mark_as_sent("data", 2)
+    with pytest.raises(FailedPrecondition, match="could not mark"):
+        await copies.retire(RetireVolumeRequest(name="data", home_id="home", epoch=2))
+
+
+async def test_a_transfer_first_undoes_an_adoption_and_releases_the_recorded_pass(copies, monkeypatch):
+    monkeypatch.setattr(sessions, "receiving", lambda *_: nullcontext())
+    put(copies, "data", epoch=2, serial=4)
+    journal.stage(copies.volumes.directory / "data", 1, [Change(frames.END, "", 5)], held=True)
+    async with copies.receiving(
+        None, "", ReceiveVolumeRequest(name="data", home_id="home", epoch=1, recorded_serial=5)
+    ):
+        journal.replay(copies.volumes.directory / "data.copy")
+    assert records(copies) == {"data.copy": ("home", 1, 5)}
+
+
+async def test_a_path_is_refused_as_a_volume_name(copies):
+    put(copies, "data")
+    name = "../volumes/data"
+    for call in (
+        lambda: copies.adopt(AdoptCopyRequest(name=name)),
+        lambda: copies.retire(RetireVolumeRequest(name=name)),
+        lambda: copies.set_aside(name, 1),
+        lambda: copies.volumes.hold_existing("backup", name),
+        lambda: copies.volumes.remove(name),
+    ):
+        with pytest.raises((BadContainer, NotFound)):
+            await call()
+    assert contents(copies) == {"data": "data"}
+
+
+@pytest.mark.parametrize("field", ["home_id", "sender_node_id"])
+async def test_a_transfer_needs_a_home_and_a_sender(copies, field):
+    with pytest.raises(InvalidArgument):
+        await anext(TransferCalls(copies, None, None).ReceiveVolume(ReceiveVolumeRequest(**{field: "id"}), None))

@@ -7,6 +7,7 @@ import tempfile
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -339,3 +340,33 @@ async def test_an_invalid_received_or_unreadable_volume_is_neither_used_nor_prun
             await call()
     assert await volumes.prune(lambda volume: True) == []
     assert all_described(volumes)[0].trouble == Copies(volumes).obstacle(volumes.get("data")) != ""
+
+
+async def test_the_first_mark_of_shared_storage_stays(volumes, monkeypatch, synced):
+    def lose_race(size):
+        os.setxattr(volumes.mountpoint("data"), storage_markers.ATTRIBUTE, b"first 0")
+        return "second"
+
+    monkeypatch.setattr(storage_markers, "_VOLATILE", ())
+    monkeypatch.setattr(storage_markers, "secrets", SimpleNamespace(token_hex=lose_race))
+    for _ in range(2):
+        synced.clear()
+        storage_markers.advance(directory := volumes.directory / "data", is_shared=True)
+        assert (storage_markers.recorded(directory).token, storage_markers.fault(directory)) == ("first", "")
+    assert not synced
+
+
+async def test_an_unreadable_mark_is_not_mistaken_for_a_missing_one(volumes, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.EIO, "failed")
+
+    await volumes.mark_unmarked()
+    monkeypatch.setattr(os, "getxattr", fail)
+    with pytest.raises(OSError, match="failed"):
+        storage_markers.fault(volumes.directory / "data")
+
+
+async def test_a_disk_is_accepted_with_or_without_its_options(volumes):
+    options = {"type": "ext4", "device": "/dev/disk/by-label/data"}
+    for driver in (Driver(options=options), Driver()):
+        assert (await volumes.accept("disk", driver, {})).options == options

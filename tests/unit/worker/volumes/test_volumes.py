@@ -1,6 +1,7 @@
 """Creating, listing, mounting, removing and pruning named volumes."""
 
 import asyncio
+import json
 import os
 import subprocess
 import sys
@@ -11,7 +12,7 @@ from typing import Any, cast
 
 import pytest
 
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, Unsupported
 from flota.v1.local_pb2 import (
     CreateVolumeRequest,
     ListVolumesRequest,
@@ -27,7 +28,7 @@ from flota.worker.runtime.container import ContainerError
 from flota.worker.volumes import driver_mounts
 from flota.worker.volumes.calls import VolumeCalls, without_credentials
 from flota.worker.volumes.store import Volumes
-from flota.worker.volumes.users import service_users
+from flota.worker.volumes.users import ServiceUsers, service_users
 
 NO_CONTEXT = cast(Any, None)
 
@@ -468,3 +469,56 @@ async def test_only_the_helper_for_windows_shares_gets_a_credentials_file(
         await driver_mounts.mount("data", {"type": kind, "device": "//nas/a", "o": "user,pass=x"}, tmp_path)
     assert files[:-1] == ["password=x\n"] * is_split
     assert (" user,credentials=" if is_split else " user,pass=x ") in files[-1]
+
+
+async def test_a_new_record_has_only_the_fields_of_the_first_release(calls):
+    await create(calls, "data")
+    record = json.loads((calls.volumes.directory / "data/volume.json").read_text())
+    assert record.keys() == {"name", "created", "labels", "options"}
+
+
+async def test_a_directory_without_a_record_is_no_volume(calls):
+    (calls.volumes.directory / "lost+found").mkdir(parents=True)
+    assert await listed(calls) == {}
+
+
+@pytest.mark.parametrize(("error", "doubt"), [(Unsupported("too old"), ""), (TimeoutError(), "no manager answers")])
+async def test_without_the_managers_only_the_volumes_of_services_tasks_count(error, doubt):
+    async def ask(names):
+        raise error
+
+    tasks = Task(service_id="1", service_annotations={"name": "wiki"}), Task()
+    for task in tasks:
+        task.spec.container.mounts.add(type=Mount.TYPE_VOLUME, source="pages")
+        task.spec.container.mounts.add(type=Mount.TYPE_IMAGE, source="tools")
+    assert await service_users(["pages", "tools"], ask, lambda: tasks) == ServiceUsers({"pages": ["wiki"]}, doubt)
+
+
+async def test_anonymous_volumes_are_pruned_without_the_managers_unless_they_get_a_user(calls):
+    async def use_meanwhile(names):
+        await calls.volumes.hold_existing("container", used)
+        return ServiceUsers(doubt="no manager answers")
+
+    used, unused = [(await create(calls, "")).name for _ in range(2)]
+    calls.volumes.service_users = use_meanwhile
+    assert await calls.volumes.prune(lambda volume: True) == [unused]
+
+
+async def test_a_user_is_released_even_if_the_disk_is_read_only(calls, tmp_path, monkeypatch):
+    def fail(path, missing_ok):
+        raise OSError("read-only")
+
+    await use(calls, "task", "data", tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "unlink", fail)
+        with pytest.raises(OSError, match="read-only"):
+            await calls.volumes.release("task")
+    assert not calls.volumes.users("data")
+    await use(calls, "task", "data", tmp_path)
+    assert calls.volumes.users("data") == {"task"}
+
+
+async def test_a_containers_directory_becomes_an_anonymous_volume(calls, tmp_path):
+    (directory := tmp_path / "files").mkdir()
+    put(directory)
+    assert os.listdir(calls.volumes.mountpoint((await calls.volumes.adopt(directory)).name)) == ["file"]

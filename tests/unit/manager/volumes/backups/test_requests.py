@@ -31,6 +31,7 @@ from flota.v1.backups_pb2 import (
     RestoreVolumeRequest,
     RunTestMessage,
     RunTestRequest,
+    UndoRestoreRequest,
     VerifyRequest,
 )
 from flota.v1.objects_pb2 import BackupSearch, Config, Secret
@@ -263,6 +264,8 @@ WHOLE, IN_PLACE = {"whole_set": True}, {"whole_set": True, "in_place": True}
     moving=("being moved or restored", IN_PLACE, home(move=move())),
     other_restore=("being moved or restored", IN_PLACE, home(restore__active=True)),
     several_writers=("flota service stop db", IN_PLACE, service(replicas=2), task()),
+    invalid_name=("a/b", {"name": "a/b"}),
+    member_has_copy=("logs has a copy on b", WHOLE, LOST, home(name="logs"), node("b", "logs.copy")),
 )
 @on_virtual_time
 async def test_a_refused_restore_downloads_nothing(expected, given):
@@ -508,3 +511,104 @@ async def test_a_search_is_stored_only_for_a_task_that_still_waits(event):
         await put(store, event, node("new"))
         await asyncio.sleep(70)
     assert not any(stored.backup_searches for stored in store.tasks)
+
+
+@cases(
+    own_home=("b", "", home(writers=["web"]), home("b", id="other")),
+    restore_of_namesake=("b", "b", DB, home(restore__active=True)),
+)
+@on_virtual_time
+async def test_a_backup_does_not_follow_the_home_of_another_volume_of_its_name(expected, given):
+    leader = Leader(node("b", "data"), *given[1:])
+    await asyncio.wait_for(leader.calls.BackUp(BackUpRequest(location=DATA | {"node_id": given[0]}), None), 5)
+    assert leader.asked_nodes == expected
+
+
+@cases(
+    plain=(1,),
+    share=(0, node("a", volume(options=NFS))),
+    other_share=(1, node("a", "data", volume("logs", options=NFS))),
+    old_managers=(0, cluster(3)),
+)
+@on_virtual_time
+async def test_a_restored_volume_gets_a_home_only_if_it_can_move(expected, given):
+    await (leader := Leader(NO_HOME, *given)).calls.adopt("data", node("a"), with_home=True)
+    assert len(leader.store.volume_homes) == expected
+
+
+@pytest.mark.parametrize("ids", [[], [""], ["first", "unknown"]])
+@on_virtual_time
+async def test_no_backup_is_removed_unless_all_are_named(ids):
+    leader = Leader()
+    assert await refusal_of(leader.calls.RemoveBackups(RemoveBackupsRequest(location=DATA, ids=ids), None))
+    assert not leader.requests
+
+
+@cases(
+    never_failed=(3, {"passed_at": {"seconds": 1}}),
+    never_passed=(3, {"error": "bad"}),
+    failing=(0, {"error": "bad", "passed_at": {"seconds": 1}}),
+)
+@on_virtual_time
+async def test_retention_stops_while_the_last_backup_that_passed_is_unknown(expected, given):
+    leader = Leader(service(spec__backups=[{"to": "nas", "keep_last": 3}]), changed(STATUS, restore_test=given[0]))
+    await leader.jobs.back_up(*planned(leader.store).values(), Cause.SCHEDULE)
+    assert leader.requests[0][1].plan.keep_last == expected
+
+
+@cases(live=(True,), drill=(False, cluster(recovery__drill=True)))
+@on_virtual_time
+async def test_a_restore_in_a_drill_causes_no_backup(expected, given):
+    leader = Leader(STATUS, *given)
+    async with running(InPlaceRestores(leader.jobs, Random(0))):
+        await leader.restore(in_place=True)
+    assert bool(leader.store.backup_statuses.get(STATUS.id).unsaved_restore) == expected
+
+
+@cases(earlier_restore=("",), old_managers=("needs", cluster(4)))
+@on_virtual_time
+async def test_an_undo_needs_current_managers_but_not_the_data_of_a_later_restore(expected, given):
+    later = home(restore__swaps=[{"name": "data", "kept": "data.replaced-2"}])
+    leader = Leader(node("a", "data", "data.replaced-1"), later, *given)
+    async with running(InPlaceRestores(leader.jobs, Random(0))):
+        assert says(
+            await refusal_of(leader.calls.UndoRestore(UndoRestoreRequest(name="data.replaced-1"), None)), expected
+        )
+    assert leader.asked_nodes == ("" if expected else "a")
+
+
+@on_virtual_time
+async def test_a_restore_test_runs_no_command_of_a_volume_that_it_lacks():
+    leader = Leader(BOTH, node("a", "data", "logs"))
+    await leader.calls.VerifyBackup(VerifyRequest(location=DATA), None)
+    assert leader.requests[0][1].commands == ["check0"]
+
+
+@on_virtual_time
+async def test_a_volume_without_a_whole_copy_is_not_tested():
+    verify = Leader(service("db", "data,copies=2")).calls.VerifyCopy(VerifyRequest(location=DATA), None)
+    assert await refusal_of(verify) == "volume data has no whole copy"
+
+
+@on_virtual_time
+async def test_a_search_leaves_no_call_running_after_its_first_answer():
+    async def ask(node_id, method, request, kind):
+        calls.append(asyncio.current_task())
+        await asyncio.sleep(0.1 if node_id == "a" else 60)
+        return kind(snapshots=[BACKUP])
+
+    calls, store = [], Leader(*NEW, task("")).store
+    async with running(BackupSearches(store, CLOCK, SimpleNamespace(ask=ask))):
+        assert [call.done() for call in calls] == [True] * 3
+
+
+@on_virtual_time
+async def test_an_empty_directory_proves_nothing_while_its_known_backups_are_unreadable():
+    async def ask(node_id, method, request, kind):
+        if request.volume == "logs":
+            raise Unavailable("stale file handle")
+        return kind()
+
+    store = Leader(*NEW, task(""), OF_LOGS).store
+    async with running(BackupSearches(store, CLOCK, SimpleNamespace(ask=ask))):
+        assert [search.error for search in store.tasks.get("db@").backup_searches] == ["stale file handle"]

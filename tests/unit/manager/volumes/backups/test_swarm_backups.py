@@ -28,6 +28,7 @@ from tests.unit.manager.volumes.objects import (
     changed,
     cluster,
     node,
+    put,
     says,
     service,
     store_with,
@@ -166,3 +167,48 @@ async def test_only_the_local_images_of_services_are_saved(restic, expected, giv
     leader.built = given[0]
     made = await leader.back_up()
     assert (len(made.snapshot.images), made.error) == (expected, "")
+
+
+@cases(on_node=(1, "sha256:1"), on_no_node=(0, ""))
+@on_virtual_time
+async def test_a_backup_lists_no_image_that_the_target_has_lost(restic, expected, given):
+    await (leader := Leader()).back_up()
+    restic.kept["images"].clear()
+    leader.built = given[0]
+    assert len((await leader.back_up()).snapshot.images) == len(restic.kept["images"]) == expected
+
+
+@on_virtual_time
+async def test_an_image_that_no_service_needs_is_dropped(restic):
+    await (leader := Leader()).back_up()
+    await put(leader.store, service(spec__task__container__image="db:2"))
+    leader.built = ""
+    assert not (await leader.back_up()).snapshot.images
+
+
+@on_virtual_time
+async def test_the_state_is_saved_even_without_the_image_lists(restic):
+    leader = Leader()
+    leader.jobs = BackupJobs(
+        leader.store, CLOCK, leader, "removed", leader._state, images.ImageBackups(leader.store, leader, lambda: None)
+    )
+    assert "it lacks the images" in (await asyncio.wait_for(leader.back_up(), 60)).error
+    assert contents(restic.kept["swarm"]) == ["state"]
+
+
+@on_virtual_time
+async def test_backups_after_changes_keep_to_the_plans_count_and_displace_no_scheduled_one(restic):
+    leader = Leader(NO_DB)
+    made = [(await leader.back_up(cause)).snapshot.id for cause in (Cause.SCHEDULE, Cause.CHANGE, Cause.CHANGE)]
+    assert [snapshot.id for snapshot in restic.kept["swarm"]] == [made[0], made[2]]
+
+
+@on_virtual_time
+async def test_a_backup_has_no_history_until_all_managers_keep_one(restic):
+    assert (
+        await Leader(cluster(7), changed(NAS, meta__created_at=5)).back_up(Cause.REQUEST)
+    ).snapshot.branch_count == 0
+
+
+def test_a_manual_backup_of_the_swarm_goes_to_the_named_target():
+    assert on_request(Leader().store, "usb", "", "").plan.to == "usb"

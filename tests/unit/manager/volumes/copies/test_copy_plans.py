@@ -1,7 +1,14 @@
 """Which nodes get copies, when copies are behind, and which one may be promoted."""
 
+from random import Random
+
+import pytest
+
 from flota.manager.volumes.copies import plan, promotion
+from flota.manager.volumes.copies.rediscovery import common_serial
+from flota.manager.volumes.receive_requests import receive_request
 from flota.v1.types_pb2 import NodeState
+from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 from tests.unit.manager.volumes.objects import (
     ARRIVED,
     COMPLETE,
@@ -17,6 +24,7 @@ from tests.unit.manager.volumes.objects import (
     Without,
     cases,
     changed,
+    cluster,
     copy_on,
     ended,
     home,
@@ -71,6 +79,7 @@ def test_each_slot_has_a_group_and_each_volume_one():
     last_holder_paused=("c", ON_C, NO_B, node("c", **PAUSED)),
     only_paused=("", NO_B, node("c", **PAUSED)),
     only_excluded=("", service("db", "data,copies=2", where="node.id==a")),
+    holder_awaited_by_new_leader=("c", ON_C, node("c", state=UNKNOWN, status__since=1)),
 )
 def test_copies_stay_on_nodes_that_could_run_the_task(expected, given):
     assert "".join(holder.id for holder in plan.copy_holders(*copied(*given), NOW)) == expected
@@ -158,6 +167,9 @@ def test_a_failover_needs_a_lost_home_and_a_task(expected, given):
     at_limit=("", home(copies=[copy_on("b", age=600)]), NO_NODE_A),
     long_period=("", home(copies=[copy_on("b", age=1200)]), service("db", "data,copies=2,every=2m")),
     old_on_new_disk=("600 s old", home(copies=[copy_on("b", age=601)]), node("a", status__since=1)),
+    holder_removed=("does not answer", NO_B),
+    writer_on_removed_home=("may still write", NO_NODE_A, task()),
+    only_earlier_epoch_answers=("does not answer", NO_B, home(copies=[copy_on("b", epoch=2), copy_on("c")])),
 )
 def test_the_managers_promote_only_a_recent_copy_without_a_rival(expected, given):
     assert says(refusal(promotion.choose_unattended, *copied(ON_B, A_DOWN, *given), NOW), expected)
@@ -198,3 +210,49 @@ def test_a_promotion_ends_the_writer_and_drops_newer_copies():
 def test_a_promotion_is_checked_again_when_it_is_stored(expected, given):
     chosen = promotion.choose([ON_B], store_with(A_DOWN))
     assert expected in refusal(promotion.promote, store_with(*given).trial(), chosen, False, NOW)
+
+
+@cases(read_only=(SHUTDOWN, READ_ONLY), writable_again=(RUNNING,), removed=(RUNNING, READ_ONLY, NO_HOME))
+def test_a_writer_is_stopped_only_while_its_home_needs_a_promotion(expected, given):
+    chosen = promotion.choose([ON_B], store_with(READ_ONLY, task()))
+    promotion.stop_writers(tx := store_with(ON_B, task(), *given).trial(), chosen, NOW, Random(0))
+    assert tx.tasks.get("db@a").desired_state == expected
+
+
+@pytest.mark.parametrize("given", [(COPIED, ON_B), (), (NO_HOME,)], ids=["current", "no copies", "removed"])
+def test_a_repeated_or_late_cleanup_writes_nothing(given):
+    tx = store_with(*given).trial()
+    plan.tidy(tx, "data")
+    plan.set_problem(tx, copied()[0], "")
+    promotion.forget_former(tx, "data", copy_on("c"))
+    assert not tx.writes
+
+
+def test_a_removed_home_has_no_time_to_reboot():
+    assert promotion.reboot_deadline(*copied(FAILOVER, NO_NODE_A)) == 0
+
+
+def test_an_older_copy_is_kept_while_too_few_nodes_are_current():
+    group, store = copied(service("db", "data,copies=3"), ON_C)
+    plan.record(tx := store.trial(), group, [node("b")], "b", 9, NOW)
+    assert [found.node_id for found in tx.volume_homes.get("data").copies] == ["b", "c"]
+
+
+@cases(
+    journal=(9, {"serial": 8, "has_journal": True}),
+    journal_of_later_cycle=(0, {"serial": 10, "has_journal": True}),
+    fallback=(9, {"serial": 10, "fallback_serial": 9}),
+    held_on_one_side=(9, {"serial": 9, "held_serial": 10}),
+)
+def test_copies_share_only_a_cycle_that_each_can_reach(expected, given):
+    assert common_serial([MeasureVolumesResponse.Use(**fields) for fields in ({"serial": 9}, *given)]) == expected
+
+
+@cases(current=(True,), old_managers=(False, cluster(7)))
+def test_a_receiver_learns_all_that_protects_its_copy(expected, given):
+    sender = MeasureVolumesResponse.Use(created="today", labels={"a": "b"}, serial=9)
+    promoted = home(id="id", epoch=4, promoted=copy_on("a", 5, epoch=2), copies=[copy_on("c"), copy_on("b", 7)])
+    request = receive_request(promoted, sender, "b", store_with(*given))
+    assert (request.sender == sender, request.created, request.labels) == (expected, "today", {"a": "b"})
+    assert (request.home_id, request.epoch, request.sender_node_id, request.recorded_serial) == ("id", 4, "a", 7)
+    assert (request.promoted_epoch, request.promoted_serial, request.chosen_epoch) == (2, 5, 3)

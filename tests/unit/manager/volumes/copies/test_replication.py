@@ -1,6 +1,7 @@
 """The leader's loops for copies, and `volume promote`, against nodes that answer from tables."""
 
 import asyncio
+from contextlib import asynccontextmanager
 from random import Random
 
 import pytest
@@ -9,6 +10,7 @@ from flota.manager.volumes.copies.later_states import LaterStates
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.nodes import CalledNodes
 from flota.manager.volumes.copies.service import VolumeCopies
+from flota.manager.volumes.copies.sync_cycles import Rounds
 from flota.v1.volume_copies_pb2 import ListHomesRequest, PromoteVolumeRequest
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest
@@ -65,6 +67,7 @@ class Leader:
         await asyncio.sleep(self.delay)
         if kind is MeasureVolumesResponse:
             return kind(**self.measured.get(node_id, {}))
+        self.last_rename = request
         self.renames.append((node_id, request.name, getattr(request, "new_epoch", "aside")))
         return kind()
 
@@ -254,6 +257,26 @@ OTHERS = [
     later_state=((["data"], 9, 5), holding(data=state(9, epoch=3)), BEHIND),
     earlier_epoch=((["data"], 9, 7), holding(data=state(9)), changed(BEHIND, epoch=5, copies=[copy_on("c")]), DB),
     own_copy_of_lost_home=((["data"], 8, 2), {}, A_DOWN, changed(ON_B, later_states=[copy_on("c", 9)])),
+    later_state_on_removed_node=(
+        (["data"], 9, 3),
+        holding(data=state(9)),
+        home(later_states=[copy_on("z", 10), copy_on("b", 9)]),
+    ),
+    later_state_of_one_volume=(
+        (["data"], 9, 3),
+        holding(data=state(9)),
+        BEHIND,
+        service("db", "data", "logs"),
+        home(name="logs"),
+    ),
+    other_service_has_copies=(
+        (["data"], 9, 3),
+        holding(data=state(9)),
+        BEHIND,
+        service("app", "logs,copies=2"),
+        home(name="logs", writers=["app"]),
+    ),
+    latest_directory=((["data"], 9, 3), {"b": {"volumes": {"data": state(7)}, "copies": {"data": state(9)}}}, BEHIND),
 )
 @on_virtual_time
 async def test_a_user_promotes_the_volumes_of_one_sync_cycle(expected, given):
@@ -287,6 +310,15 @@ async def test_a_user_promotes_the_volumes_of_one_sync_cycle(expected, given):
         node("b", volume("data.copy", is_copy=True)),
     ),
     other_task_waits=("deploy its service first", {}, *FORGOTTEN, task("", of=service("db", "new"))),
+    copy_gone=("b has no whole copy", {}, *FORGOTTEN),
+    later_states_of_different_cycles=(
+        "no whole state",
+        holding(data=state(9), logs=state(8)),
+        BEHIND,
+        TWO_VOLUMES,
+        home(name="logs"),
+    ),
+    later_state_of_part=("no whole state", holding(data=state(9)), BEHIND, TWO_VOLUMES, home(name="logs")),
 )
 @on_virtual_time
 async def test_a_refused_promotion_renames_nothing(expected, given):
@@ -320,6 +352,8 @@ KNOWN = home(later_states=[copy_on("b", 3)])
     restoring=([], 8, home(restore__active=True)),
     home_down=([3], 9, KNOWN, A_DOWN),
     home_lost=([3], None, KNOWN),
+    other_holder_down=([9], 8, KNOWN, node("c", "data.copy", state=DOWN)),
+    home_removed=([3], 9, KNOWN, Without(node("a"))),
 )
 @on_virtual_time
 async def test_a_later_state_is_recorded_only_from_the_answers_of_both_nodes(expected, given):
@@ -408,3 +442,61 @@ async def test_a_comparison_is_dropped_if_the_home_changes_meanwhile(event):
         await put(leader.store, event, node("new"))
         await asyncio.sleep(5)
     assert not any(stored.later_states for stored in leader.store.volume_homes)
+
+
+@on_virtual_time
+async def test_the_named_node_adopts_the_state_of_its_own_copy():
+    leader = Leader(A_DOWN, home(epoch=2, copies=[copy_on("b", epoch=2), copy_on("c", 7)]))
+    await leader.promote(node_id="c")
+    assert (leader.renames, leader.last_rename.epoch, leader.last_rename.serial) == ([("c", "data", 3)], 1, 7)
+    assert (await leader.service.ListHomes(ListHomesRequest(), None)).homes == [leader.home]
+
+
+@on_virtual_time
+async def test_each_former_home_is_asked_once():
+    leader = Leader(DB, home(epoch=3, former_homes=[copy_on("b"), copy_on("c", epoch=2)]))
+    leader.delay = 1
+    await leader.run(5)
+    assert sorted(leader.renames) == [("b", "data", "aside"), ("c", "data", "aside")]
+
+
+@asynccontextmanager
+async def cycles_of(leader, holders="b"):
+    """Run sync cycles without the controller, which learns of a change only at its next poll."""
+    [group] = leader.copies.groups()
+    rounds = Rounds(leader.store, CLOCK, leader.nodes, group)
+    await rounds.follow(group, list(map(node, holders)))
+    try:
+        yield rounds
+    finally:
+        await rounds.stop()
+
+
+@cases(
+    new_epoch=("its home has changed", home(epoch=2)),
+    removed=("its home has changed", NO_HOME),
+    move_to_holder=("", home(move=move())),
+)
+@on_virtual_time
+async def test_a_cycle_is_not_recorded_after_its_home_has_changed(expected, given):
+    async with cycles_of(leader := Leader()) as rounds:
+        await asyncio.sleep(0.5)
+        await put(leader.store, *given)
+        await asyncio.sleep(6)
+    assert (rounds.fault, any(stored.copies for stored in leader.store.volume_homes)) == (expected, False)
+    assert {request.volumes[0].epoch for request in leader.requests} == {1}
+    assert expected or leader.cycles == ["b0"]
+
+
+@on_virtual_time
+async def test_a_failing_holder_causes_no_extra_freezes_and_is_avoided_for_five_minutes():
+    leader = Leader(service("db", "data,copies=3,every=10s"), home(copies=[copy_on("c", age=60)]))
+    leader.outcome.faults["c"] = "disk error"
+    async with cycles_of(leader, "bc") as rounds:
+        for expected in (set(), set(), {"c"}):
+            await asyncio.sleep(8)
+            assert rounds.failing == expected
+    assert leader.cycles == ["bc0", "bc10", "bc20"]
+    for seconds, expected in ((290, {"c"}), (10, set())):
+        await asyncio.sleep(seconds)
+        assert rounds.failing == expected

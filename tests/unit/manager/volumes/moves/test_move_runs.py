@@ -1,7 +1,7 @@
 """The choice of a move's target, and the calls that nodes get during a move."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from random import Random
 from types import SimpleNamespace
@@ -44,6 +44,7 @@ from tests.unit.manager.volumes.objects import (
     RUNNING,
     SHUTDOWN,
     STOPPING,
+    Without,
     cases,
     changed,
     cluster,
@@ -190,6 +191,7 @@ COPY_ON_B = {"copies": {"data": {"bytes": 100, "files": 2}}, "free_bytes": 0, "f
         node("b", "conf", release="0.2.0"),
     ),
     declared_share=("", {}, service("db", "data", "conf,ro,volume-opt=type=nfs"), CONF_ON_A),
+    recorded_copy_is_gone=("", {}, home(copies=[copy_on("b")])),
 )
 @on_virtual_time
 async def test_a_move_is_planned_only_if_the_data_and_its_tasks_fit(expected, given):
@@ -207,6 +209,7 @@ async def test_a_move_is_planned_only_if_the_data_and_its_tasks_fit(expected, gi
     failed_start=("c", {}, home(move=move(start_failure="exit 1"))),
     other_arrival=("c", {}, COMING),
     finished_arrival=("b", {}, changed(COMING, move__phase=VolumeMove.PHASE_DONE)),
+    unrelated_volume=("b", {}, node("c", "logs")),
 )
 @on_virtual_time
 async def test_the_best_target_is_chosen(expected, given):
@@ -399,3 +402,50 @@ async def test_a_failed_pass_names_the_receivers_own_error(failure, suffix):
     async with nodes.transfer("b", ReceiveVolumeRequest(name="data", sender_node_id="a"), 5) as run_pass:
         assert [progress.done async for progress in run_pass(9)] == [False, True]
         assert await refusal_of(anext(run_pass(9))) == f"a node has ended the transfer{suffix}"
+
+
+@cases(first_pass=("", False), last_pass=("no progress for 60 s", True))
+@on_virtual_time
+async def test_only_the_last_pass_may_not_stall_after_it_has_begun(expected, given):
+    async def run_pass(serial):
+        yield PassProgress(seen_files=1)
+        await asyncio.sleep(100 if bool(serial) == given[0] else 0)
+
+    leader = Leader(home(move=move()))
+    leader.transfer = lambda *_: nullcontext(run_pass)
+    async with running(leader.moves):
+        await asyncio.sleep(110)
+    assert says(leader.home.move.error, expected)
+    assert leader.home.node_id == ("a" if expected else "b")
+
+
+@on_virtual_time
+async def test_a_repeated_report_is_no_progress():
+    async def run_pass(serial):
+        while True:
+            yield PassProgress(seen_files=1)
+            await asyncio.sleep(5)
+
+    leader = Leader(home(move=move()))
+    leader.transfer = lambda *_: nullcontext(run_pass)
+    async with running(leader.moves):
+        await asyncio.sleep(20)
+        assert round(leader.moves.progress_times()["move"]) == NOW
+
+
+@on_virtual_time
+async def test_a_volume_without_a_home_moves():
+    leader = Leader(NO_HOME, NO_DB)
+    async with running(leader.moves):
+        await leader.begin()
+        await asyncio.sleep(1)
+    assert [stored.node_id for stored in leader.store.volume_homes] == ["b"]
+
+
+@on_virtual_time
+async def test_a_drain_without_a_target_reports_its_latest_obstacle():
+    leader = Leader(A_DRAINED, node("b", **PAUSED), node("c", **PAUSED))
+    async with running(leader.moves):
+        await put(leader.store, Without(node("b")), Without(node("c")))
+        await asyncio.sleep(10)
+    assert leader.home.move.error == "there is no other node"

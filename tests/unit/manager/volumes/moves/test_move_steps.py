@@ -135,6 +135,18 @@ def test_no_task_stops_before_the_target_has_caught_up_and_the_service_can_spare
     promoted=("GO_BACK b was lost", changed(arrived(), node_id="c")),
     not_reported=("WAIT the report of its new home for 60 s", node("b")),
     never_reported=("FINISH", node("b"), arrived(since=NOW - 60)),
+    no_deadline=("WAIT db.1 to start for 600 s", service(spec__update__deadline=0), task("b", STARTING)),
+    short_deadline=("WAIT db.1 to start for 20 s", service(spec__update__deadline=20), task("")),
+    unconfirmed_with_short_deadline=(
+        "WAIT db.1 to start for 600 s",
+        service(spec__update__deadline=20),
+        task("b", running_since=NOW - 5),
+    ),
+    unconfirmed_with_long_deadline=(
+        "WAIT db.1 to start for 900 s",
+        service(spec__update__deadline=900),
+        task("b", running_since=NOW - 5),
+    ),
 )
 def test_the_next_step_at_the_new_home(expected, given):
     assert step_in(store_with(arrived(), node("b", "data"), *given)) == expected
@@ -244,6 +256,7 @@ def desired_states(tx):
     replaces_automatic=(move(), {}, moving(cause=DRAIN)),
     retry=(move(cause=DRAIN, failures=2), {"cause": DRAIN}, moving(MOVE_FAILED, failures=2)),
     refused=(move(MOVE_FAILED, error="full", failures=1), {"error": "full"}),
+    after_success=(move(cause=DRAIN), {"cause": DRAIN}, moving(DONE, failures=2)),
 )
 def test_a_new_move_is_stored_with_its_source_and_earlier_failures(expected, given):
     new = VolumeMove(id="move", target_id="b", **given[0])
@@ -365,3 +378,20 @@ def test_a_move_fails_only_before_the_home_changes(expected, given):
     tx, stored = written(lambda tx: writes.fail(tx, move(), "full", NOW), task(), STOPS(id="old"), *given)
     assert stored == expected
     assert [noted.id for noted in tx.tasks if noted.decisions] == ["db@a"] * bool(stored.error)
+
+
+def test_the_failure_of_a_users_move_is_not_forgotten():
+    assert not written(lambda tx: writes.forget(tx, group_in(tx)), moving(MOVE_FAILED))[0].writes
+
+
+def test_a_repeated_refusal_is_noted_once():
+    tx = store_with(task()).trial()
+    for second, error in enumerate(("full", "full", "down")):
+        writes.begin(tx, group_in(tx), move(error=error), NOW + second)
+    assert [noted.text.split()[-1] for noted in tx.tasks.get("db@a").decisions] == ["full", "down"]
+
+
+def test_a_task_of_a_removed_service_stops_without_a_replacement():
+    group = group_in(store_with(task()))
+    tx, _ = written(lambda tx: writes.replace_tasks(tx, group, "it moves", NOW, Random(0)), task(), NO_DB)
+    assert desired_states(tx) == [("a", False)]

@@ -8,8 +8,9 @@ import errno
 import mmap
 import os
 import shutil
+import struct
 import threading
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import count
 from random import Random
@@ -157,7 +158,7 @@ def own_file_system(tmp_path):
 
 @pytest.mark.needs("root", "CAP_SYS_ADMIN")
 def test_a_tracked_pass_finds_each_change_and_visits_idle_files_only_after_lost_events(
-    own_file_system, tmp_path, monkeypatch
+    own_file_system, tmp_path, monkeypatch, no_open_files
 ):
     def visits_idle_files():
         snapshot.run(settle=True)
@@ -307,3 +308,44 @@ def test_the_last_pass_reads_the_open_files_that_changed_without_an_event(tmp_pa
     with suppress(StopIteration):
         snapshot_program.main(iter(orders).__next__)
     assert ((tmp_path / "snapshot/rows").read_text(), closed.is_set()) == ("mapped", True)
+
+
+def test_a_disk_error_is_not_mistaken_for_a_lack_of_reflinks(tmp_path, monkeypatch):
+    def clone(*_):
+        raise OSError(errno.EIO, "failed")
+
+    monkeypatch.setattr(mirror, "fcntl", SimpleNamespace(ioctl=clone))
+    with pytest.raises(OSError, match="failed"):
+        mirror.has_reflinks(tmp_path)
+
+
+def test_a_network_file_system_is_not_tracked(group, tmp_path, monkeypatch):
+    monkeypatch.setattr(fanotify.system, "is_local", lambda root: False)
+    with closing(mirror.Mirror(group, tmp_path / "snapshot")) as snapshot:
+        snapshot.start_tracking()
+        snapshot.revisit([1])
+        assert not snapshot.is_tracking
+
+
+@pytest.mark.needs("root", "CAP_SYS_ADMIN")
+@pytest.mark.parametrize("loss", ["overflow", "read error", "inner mount"])
+def test_a_change_is_found_although_its_event_is_lost(own_file_system, tmp_path, monkeypatch, loss):
+    def read(queue, size):
+        if loss == "overflow":
+            # struct fanotify_event_metadata with FAN_Q_OVERFLOW, from fanotify(7).
+            return struct.pack("=IBBHQii", 24, 3, 0, 24, 0x4000, -1, 0)
+        raise OSError(errno.EIO if loss == "read error" else errno.EAGAIN, "no events")
+
+    monkeypatch.setattr(fanotify, "os", SimpleNamespace(**vars(os) | {"read": read}))
+    (inner := own_file_system / "inner").mkdir()
+    with ExitStack() as stack:
+        if loss == "inner mount":
+            mounts.mount("none", inner, "tmpfs", 0)
+            stack.callback(mounts.unmount, inner)
+        snapshot = stack.enter_context(closing(mirror.Mirror(own_file_system, tmp_path / "snapshot")))
+        snapshot.start_tracking()
+        assert snapshot.is_tracking
+        for text in ("old", "newer"):
+            (inner / "rows").write_text(text)
+            snapshot.run(settle=False)
+    assert (tmp_path / "snapshot/inner/rows").read_text() == "newer"

@@ -332,3 +332,36 @@ def test_an_unreadable_file_is_not_mistaken_for_a_missing_one(source, monkeypatc
         number = errno.EIO
         with pytest.raises(OSError, match="failed"):
             scan(source)
+
+
+@pytest.mark.parametrize(("call", "is_removed"), [("open", True), ("unlink", True), ("pwrite", False)])
+def test_a_change_that_the_disk_refuses_fails_the_pass(source, mirror, monkeypatch, call, is_removed):
+    def fail(*arguments, **options):
+        raise OSError(errno.EIO, "failed")
+
+    (file := source / "inner/file").parent.mkdir()
+    file.touch()
+    mirror.run()
+    file.write_text("new")
+    changes = [Change(frames.REMOVE, "inner/file")] if is_removed else list(mirror.differ.changes(False))
+    with closing(Applier(mirror.copy, mirror.index)) as applier, monkeypatch.context() as patch:
+        patch.setattr(os, call, fail)
+        with pytest.raises(TransferError, match="'inner/file' cannot be written: failed"):
+            journal.apply(applier, changes)
+
+
+def test_progress_includes_the_files_that_are_skipped(source, mirror, monkeypatch):
+    monkeypatch.setattr(system, "is_in_memory", lambda descriptor: False)
+    monkeypatch.setattr(differ, "_MARGIN_NS", -(10**9))
+    (source / "file").write_bytes(Random(0).randbytes(4 * BLOCK))
+    for _ in range(2):
+        mirror.run(settle=True)
+        assert mirror.differ.seen_bytes // BLOCK == 4
+
+
+def test_a_file_is_refused_as_the_root_of_a_tree(source):
+    (source / "file").touch()
+    with pytest.raises(NotADirectoryError), tree.opened(source / "file"):
+        pass
+    with pytest.raises(NotADirectoryError):
+        Applier(source / "file", Index())

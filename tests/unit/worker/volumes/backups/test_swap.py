@@ -1,0 +1,70 @@
+"""A restore in place swaps all its volumes or none."""
+
+from pathlib import Path
+
+import pytest
+
+from flota.rpc.errors import FailedPrecondition, Unavailable
+from flota.v1.objects_pb2 import VolumeSwap
+from flota.v1.types_pb2 import Driver
+from flota.worker.volumes import copy_store
+from flota.worker.volumes.backups.swap import swap
+from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.store import Volumes
+
+pytestmark = pytest.mark.usefixtures("synced")
+
+SWAPS = [VolumeSwap(name=name, restored=f"{name}.restored", kept=f"{name}.kept") for name in ("rows", "wal")]
+
+
+async def volumes_to_swap(tmp_path) -> Volumes:
+    volumes = Volumes(tmp_path)
+    for name in (name for one in SWAPS for name in (one.name, one.restored)):
+        await volumes.create(name, Driver(), {"of": name})
+        (volumes.mountpoint(name) / "file").write_text(name)
+    return volumes
+
+
+def contents(volumes):
+    return {one.name: (volumes.mountpoint(one.name) / "file").read_text() for one in volumes.all()}
+
+
+@pytest.mark.parametrize("renames", range(4))
+async def test_an_interrupted_swap_is_finished_by_the_next_call(tmp_path, monkeypatch, renames):
+    volumes, rename, done = await volumes_to_swap(tmp_path), Path.rename, []
+
+    def failing(path, new):
+        if path.name == "_data":
+            done.append(path)
+            if len(done) == renames + 1:
+                raise OSError("interrupted")
+        return rename(path, new)
+
+    monkeypatch.setattr(Path, "rename", failing)
+    with pytest.raises(Unavailable):
+        await swap(Copies(volumes), SWAPS)
+    for _ in range(2):
+        await swap(Copies(volumes), SWAPS)
+    assert contents(volumes) == {"rows": "rows.restored", "wal": "wal.restored", "rows.kept": "rows", "wal.kept": "wal"}
+    assert volumes.get("rows").labels == {"of": "rows"}
+
+
+@pytest.mark.parametrize(("used", "released"), [("wal", False), ("wal.restored", True)])
+async def test_no_volume_is_swapped_if_one_is_in_use_or_was_changed(tmp_path, monkeypatch, used, released):
+    monkeypatch.setattr(copy_store, "_RELEASE_LIMIT", 0.0)
+    volumes = await volumes_to_swap(tmp_path)
+    before = contents(volumes)
+    await volumes.hold_existing("container", used)
+    if released:
+        await volumes.release("container")
+    with pytest.raises(FailedPrecondition, match=f"volume {used} "):
+        await swap(Copies(volumes), SWAPS)
+    assert contents(volumes) == before
+
+
+async def test_a_swap_is_durable_and_announced(tmp_path, synced):
+    volumes, announced = await volumes_to_swap(tmp_path), []
+    volumes.changed = lambda: announced.append(contents(volumes))
+    synced.clear()
+    await swap(Copies(volumes), SWAPS[:1])
+    assert (synced[0], synced[-1], announced[-1]["rows"]) == (tmp_path.name, "rows", "rows.restored")
