@@ -197,13 +197,17 @@ class Copies:
             raise FailedPrecondition(f"it has a later state of volume {request.name}, which is kept: see flota status")
 
     def _is_irreplaceable(self, copy: Volume, request: ReceiveVolumeRequest) -> bool:
-        """Whether the copy belongs to an earlier volume of this name, or has writes that the sender lacks."""
-        if lacks(request.sender, self.state(copy)):
+        """Whether the copy may have data that the sender lacks."""
+        if self._has_other_data(copy, request.sender, request.created):
             return True
-        is_whole = bool(copy.serial) or fallback.exists(self.volumes.directory / copy.name)
-        is_other = bool(request.created) and copy.created != request.created
         was_passed_over = copy.epoch == request.promoted_epoch and copy.serial > request.promoted_serial > 0
-        return copy.epoch > request.epoch or (is_other and is_whole) or was_passed_over
+        return copy.epoch > request.epoch or was_passed_over
+
+    def _has_other_data(self, copy: Volume, replacement: MeasureVolumesResponse.Use, created: str) -> bool:
+        """Whether the copy has writes that its replacement lacks, or is a whole copy of another volume of this name."""
+        is_whole = bool(copy.serial) or fallback.exists(self.volumes.directory / copy.name)
+        is_other = bool(created) and copy.created != created
+        return lacks(replacement, self.state(copy)) or (is_other and is_whole)
 
     async def adopt(self, request: AdoptCopyRequest) -> str:
         """Turn the copy into the volume. Returns the new name of any conflicting volume that had to be renamed."""
@@ -260,7 +264,8 @@ class Copies:
             if volume is None or not await asyncio.to_thread(self._may_retire, request):
                 return
             if (older := await asyncio.to_thread(self._plain, copy_name(name), as_copy=True)) is not None:
-                if lacks(await asyncio.to_thread(self.state, volume), await asyncio.to_thread(self.state, older)):
+                state = await asyncio.to_thread(self.state, volume)
+                if await asyncio.to_thread(self._has_other_data, older, state, volume.created):
                     await self._keep_as_diverged(older, name)
                 else:
                     await asyncio.to_thread(mounts.delete, self.volumes.directory / older.name)

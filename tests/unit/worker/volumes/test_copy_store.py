@@ -80,6 +80,15 @@ async def test_a_copy_with_data_that_the_sender_lacks_is_renamed_before_a_transf
     assert contents(copies) == {"data.diverged-2" if is_kept else "data.copy": "data.copy"}
 
 
+@pytest.mark.parametrize(("serial", "kept"), [(5, {"data.diverged-1": "data.copy"}), (0, {})])
+async def test_a_move_keeps_the_sources_whole_copy_of_an_earlier_volume_of_that_name(copies, serial, kept):
+    put(copies, "data.copy", copy_of="home", epoch=1, serial=serial)
+    copies.volumes.create_files(Volume("data", "2026-02-02T00:00:00+00:00"))
+    await copies.mark_as_sent("data", 2)
+    await copies.retire(RetireVolumeRequest(name="data", home_id="home", epoch=2, serial=9))
+    assert contents(copies) == kept
+
+
 async def test_a_users_volume_with_the_name_of_a_copy_is_not_overwritten(copies):
     put(copies, "data.copy")
     with pytest.raises(FailedPrecondition, match="is no copy"):
