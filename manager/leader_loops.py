@@ -48,9 +48,9 @@ from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.loop import BackupLoop, RestoreTestLoop
 from flota.manager.volumes.backups.restore_tests import RestoreTests
 from flota.manager.volumes.backups.search import BackupSearches
-from flota.manager.volumes.bind_sources import CheckTask
-from flota.manager.volumes.bind_tracker import BindTracker
-from flota.manager.volumes.home_tracker import Homes
+from flota.manager.volumes.preflight.bind_sources import CheckTask
+from flota.manager.volumes.tracking.bind_tracker import BindTracker
+from flota.manager.volumes.tracking.home_tracker import Homes
 from flota.specs.recovery import is_isolated, is_restoring
 
 

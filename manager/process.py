@@ -63,6 +63,7 @@ from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.restore_tests import RestoreTests
+from flota.manager.volumes.commands.node_calls import VolumeCalls
 from flota.manager.volumes.copies.later_states import LaterStates
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.nodes import CalledNodes
@@ -72,7 +73,6 @@ from flota.manager.volumes.leases.extensions import LeaseExtensions, ask_manager
 from flota.manager.volumes.moves.loop import Moves
 from flota.manager.volumes.moves.nodes import CalledTransferNodes
 from flota.manager.volumes.moves.service import VolumeMoves
-from flota.manager.volumes.node_calls import VolumeCalls
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FlotaError, Unavailable

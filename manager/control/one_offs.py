@@ -23,7 +23,7 @@ from flota.manager.operations.signatures import check_signed
 from flota.manager.orchestrator import one_offs
 from flota.manager.orchestrator.tasks import is_node_ready, make_command, new_task
 from flota.manager.store import Transaction, tasks_of
-from flota.manager.volumes.homes import follows_volumes, has_run, local_volumes, mounting
+from flota.manager.volumes.placement.homes import follows_volumes, has_run, local_volumes, mounting
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unsupported
 from flota.specs.constraints import constraints_hold
 from flota.specs.services.replicas import max_replicas

@@ -7,7 +7,8 @@ from posixpath import normpath
 
 from flota.manager.findings.change import Change
 from flota.manager.store import ReadTables
-from flota.manager.volumes import forecast, lineages
+from flota.manager.volumes.preflight import forecast
+from flota.manager.volumes.states import lineages
 from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity
 from flota.specs.node_names import node_name

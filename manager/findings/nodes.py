@@ -11,7 +11,7 @@ from flota.manager.findings import data, drain_sources, interruptions, task_file
 from flota.manager.findings.failures import checking
 from flota.manager.scheduler.eligibility import next_task, why_excluded
 from flota.manager.store import Store
-from flota.manager.volumes.bind_sources import CheckTask
+from flota.manager.volumes.preflight.bind_sources import CheckTask
 from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity, by_severity
 from flota.specs.node_names import node_name

@@ -10,7 +10,7 @@ from flota.manager.findings.change import Change
 from flota.manager.findings.failures import checking
 from flota.manager.operations import Operation
 from flota.manager.store import Transaction
-from flota.manager.volumes import bind_sources, forecast
+from flota.manager.volumes.preflight import bind_sources, forecast
 from flota.specs.findings import Finding, Severity, by_severity
 
 

@@ -6,7 +6,7 @@ from itertools import chain, islice
 
 from flota.manager.findings.change import Change
 from flota.manager.store import ReadTables
-from flota.manager.volumes.bind_sources import TIMEOUT, CheckTask
+from flota.manager.volumes.preflight.bind_sources import TIMEOUT, CheckTask
 from flota.rpc.errors import FlotaError
 from flota.specs.findings import Finding, Severity
 from flota.specs.services.replicas import has_one_replica

@@ -18,8 +18,8 @@ from flota.manager.operations.rules import check_image
 from flota.manager.operations.signatures import Proofs, Unproven, Wanted, prove
 from flota.manager.store import Conflict, NameTaken, Store, Transaction, TransactionTooLarge
 from flota.manager.store.transaction import Write
-from flota.manager.volumes.bind_sources import CheckTask
-from flota.manager.volumes.forecast import Measure
+from flota.manager.volumes.preflight.bind_sources import CheckTask
+from flota.manager.volumes.preflight.forecast import Measure
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, FlotaError, InvalidArgument, OutOfSequence, TurnedAway, Unsupported
 from flota.v1.ids import new_id

@@ -19,7 +19,7 @@ from flota.manager.orchestrator.task_version import fits_its_node
 from flota.manager.orchestrator.tasks import is_active, is_news_for_tasks, with_desired_state
 from flota.manager.scheduler.demand import GenericPool
 from flota.manager.store import Event, ReadTables, Store
-from flota.manager.volumes.homes import read_elsewhere
+from flota.manager.volumes.placement.homes import read_elsewhere
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.constraints import node_fits
 from flota.specs.rollout.lifecycle import is_at_work, is_down, is_in_service, may_run, should_run

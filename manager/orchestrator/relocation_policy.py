@@ -9,7 +9,7 @@ from flota.manager.orchestrator.tasks import is_active, must_leave
 from flota.manager.scheduler.demand import followed_volumes, host_ports
 from flota.manager.scheduler.eligibility import why_excluded
 from flota.manager.store import ReadTables
-from flota.manager.volumes.homes import binding_homes, bindings
+from flota.manager.volumes.placement.homes import binding_homes, bindings
 from flota.specs.constraints import affinities_of
 from flota.specs.defaults import mode_of
 from flota.specs.rollout.lifecycle import is_down, is_in_service, should_run

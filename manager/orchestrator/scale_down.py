@@ -11,8 +11,8 @@ from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.scheduler.candidates import Zone
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.time_slicing import do_at_once
-from flota.manager.volumes.bind_homes import paths_of, stored_home
-from flota.manager.volumes.homes import local_volumes, own_home
+from flota.manager.volumes.placement.bind_homes import paths_of, stored_home
+from flota.manager.volumes.placement.homes import local_volumes, own_home
 from flota.specs.rollout.lifecycle import Phase, classify, is_in_service
 from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.restart_policy import STABLE_AFTER

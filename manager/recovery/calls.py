@@ -17,11 +17,11 @@ from flota.manager.operations.backup_targets import repository_of
 from flota.manager.recovery import drills, held_services, planning, replacements
 from flota.manager.recovery.placement import name_for, node_for
 from flota.manager.store import Transaction, WatchClosed
-from flota.manager.volumes import lineages
 from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.jobs import NODE_SERVICE
 from flota.manager.volumes.copies.nodes import CalledNodes
 from flota.manager.volumes.copies.rediscovery import common_serial
+from flota.manager.volumes.states import lineages
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
 from flota.specs.node_names import node_name

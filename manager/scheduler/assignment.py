@@ -16,7 +16,7 @@ from flota.manager.scheduler.priority import Priorities
 from flota.manager.scheduler.replacement_fit import predecessor, stops_first
 from flota.manager.scheduler.slot_reservations import SlotReservations
 from flota.manager.store import ReadTables
-from flota.manager.volumes import homes
+from flota.manager.volumes.placement import homes
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Task
 from flota.v1.reboots_pb2 import NodeReboot

@@ -32,7 +32,7 @@ from flota.manager.scheduler.replacement_fit import Successions, waits_for_addre
 from flota.manager.scheduler.slot_reservations import SlotReservations
 from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.time_slicing import go_through, sorted_in_steps
-from flota.manager.volumes import homes
+from flota.manager.volumes.placement import home_writes, homes
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.node_names import node_name
@@ -348,12 +348,16 @@ class Scheduler(WatchLoop):
                     dropped.append(task_id)
                     continue
                 node = tx.nodes.get(info.id)
-                if node is None or node.meta.version.index != versions[node.id] or not homes.claim(tx, stored, node):
+                if (
+                    node is None
+                    or node.meta.version.index != versions[node.id]
+                    or not home_writes.claim(tx, stored, node)
+                ):
                     dropped.append(task_id)
                     continue
                 tx.require(node)
                 assigned = copy.deepcopy(stored)
-                homes.expect_volumes(assigned, node, tx)
+                home_writes.expect_volumes(assigned, node, tx)
                 _assign(assigned, placed, now)
                 tx.update(assigned)
             return dropped

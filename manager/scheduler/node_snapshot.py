@@ -14,7 +14,7 @@ from flota.manager.scheduler.nodes import NodeSet
 from flota.manager.scheduler.placement import Placement
 from flota.manager.store import ReadTables
 from flota.manager.time_slicing import go_through
-from flota.manager.volumes import homes
+from flota.manager.volumes.placement import homes
 from flota.specs.defaults import mode_of
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Cluster, Task

@@ -12,7 +12,7 @@ from dataclasses import replace
 from flota.manager.scheduler.demand import host_ports, reserves_resources
 from flota.manager.scheduler.nodes import Held, NodeSet
 from flota.manager.store import ReadTables
-from flota.manager.volumes import homes
+from flota.manager.volumes.placement import homes
 from flota.specs.constraints import constraints_hold
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Task

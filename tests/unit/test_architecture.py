@@ -58,13 +58,13 @@ LAYERS = {
         ca access bootstrap
         scheduler.demand scheduler.failures scheduler.network_partitions scheduler.nodes scheduler.affinity
         scheduler.filters scheduler.eligibility
-        volumes.users volumes.external_volumes volumes.lineages volumes.lost_volumes
-        volumes.forgotten_copies volumes.planned_targets volumes.recovered_volumes volumes.bind_homes
-        volumes.common_homes volumes.bind_placement volumes.forecast volumes.bind_sources volumes.homes scheduler
+        volumes.states volumes.placement volumes.preflight scheduler
         orchestrator.decision_log orchestrator.update.update_status orchestrator.rollout.gate_status
         allocator.addresses allocator.networks
         controllers.acme.dns_command controllers.acme.certificate_info controllers.acme.settings
-        operations changes allocator orchestrator dispatcher nodecalls logbroker volumes recovery
+        operations changes allocator orchestrator dispatcher nodecalls logbroker
+        volumes.tracking volumes.leases volumes.handover volumes.copies volumes.moves volumes.backups volumes.commands
+        volumes recovery
         controllers.reboots findings controllers
         problems controllers.notifications control metrics
         stored_times clock_steps leader_loops leadership process __main__
@@ -308,8 +308,8 @@ PLACEMENT_QUESTIONS = {
     "scheduler/slot_reservations findings/data findings/nodes moves/decide moves/loop",
     "which nodes may keep a service's images": "images/replicator images/rights images/service_copies update/prefetch "
     "stacks/build_architectures",
-    "which nodes may keep a service's data": "copies/plan volumes/homes volumes/common_homes volumes/bind_homes "
-    "volumes/bind_placement volumes/external_volumes volumes/forecast control/one_offs",
+    "which nodes may keep a service's data": "copies/plan placement/homes placement/common_homes "
+    "placement/bind_homes placement/bind_placement placement/external_volumes preflight/forecast control/one_offs",
     "what managers of earlier releases do not report": "provisioning/uninstall_impact",
 }
 

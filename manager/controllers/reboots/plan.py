@@ -19,10 +19,10 @@ from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables, Store
-from flota.manager.volumes import homes
+from flota.manager.volumes.handover.groups import Group, groups_on
 from flota.manager.volumes.moves import targets
 from flota.manager.volumes.moves.decide import cause_of
-from flota.manager.volumes.moves.groups import Group, groups_on
+from flota.manager.volumes.placement import homes
 from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import is_job
 from flota.v1.objects_pb2 import Node, Service, Task

@@ -5,7 +5,7 @@ inherits labels only if the managers also see it at the former node's address. O
 report the duplicate hostname, and an operator decides (`flota node replace`).
 
 The former node is removed as by `flota node rm`. The homes of its volumes move to the new node only if that node has
-the volumes (volumes/home_tracker.py).
+the volumes (tracking/home_tracker.py).
 """
 
 import asyncio

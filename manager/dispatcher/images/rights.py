@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from flota.manager.store import ReadTables
-from flota.manager.volumes.homes import mounting
+from flota.manager.volumes.placement.homes import mounting
 from flota.specs.constraints import placement_selects
 from flota.specs.services.task_images import images_of
 from flota.v1.image_references import ImageReference

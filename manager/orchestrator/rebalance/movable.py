@@ -5,7 +5,7 @@ from flota.manager.orchestrator.relocation_policy import starts_first
 from flota.manager.orchestrator.restart import stopping
 from flota.manager.orchestrator.slots import by_slot
 from flota.manager.store import ReadTables
-from flota.manager.volumes import homes
+from flota.manager.volumes.placement import homes
 from flota.specs.defaults import mode_of
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.updates import is_under_way

@@ -2,7 +2,7 @@
 
 from flota.manager.orchestrator.rebalance.plan import Goal, Request
 from flota.manager.store import ReadTables
-from flota.manager.volumes import homes
+from flota.manager.volumes.placement import homes
 from flota.specs.constraints import affinities_of
 from flota.v1.task_states import is_replica, is_wanted
 

@@ -9,7 +9,7 @@ from flota.manager.orchestrator.tasks import is_news_for_tasks
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, ReadTables, Store, StoreError, Transaction
 from flota.manager.time_slicing import result_of
 from flota.manager.timers import Timers
-from flota.manager.volumes.homes import homes_of
+from flota.manager.volumes.placement.homes import homes_of
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.incremental import Steps, at_once

@@ -19,7 +19,7 @@ from flota.manager.orchestrator.restart import STOP_TIMEOUT, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.tasks import is_node_ready, must_leave
 from flota.manager.orchestrator.update.plan import UpdatePlan
-from flota.manager.volumes.homes import homes_of
+from flota.manager.volumes.placement.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import (

@@ -3,8 +3,10 @@
 import shlex
 
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_node, each_service
-from flota.manager.volumes import bind_homes, forecast, homes, lineages
-from flota.manager.volumes.lost_volumes import Cause
+from flota.manager.volumes.placement import bind_homes, homes
+from flota.manager.volumes.placement.lost_volumes import Cause
+from flota.manager.volumes.preflight import forecast
+from flota.manager.volumes.states import lineages
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import is_live
 from flota.specs.services.replicas import has_one_replica

@@ -18,7 +18,7 @@ from flota.manager.problems.model import (
 from flota.manager.problems.rules.stalls import STALL_TIMEOUT
 from flota.manager.volumes.backups.verification import open_failure
 from flota.manager.volumes.copies.plan import is_wanted_copied
-from flota.manager.volumes.homes import awaited_copies
+from flota.manager.volumes.placement.homes import awaited_copies
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import is_live
 from flota.specs.volumes import backup_status

@@ -15,13 +15,14 @@ from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import find_target, remove_target, repository_of, set_target
 from flota.manager.scheduler.eligibility import next_task
 from flota.manager.store import ReadTables, Transaction, WatchClosed
-from flota.manager.volumes import homes, lineages
 from flota.manager.volumes.backups import in_place, ownership
 from flota.manager.volumes.backups.finder import Finder, not_found, restore_request, services_of
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs, Cause
 from flota.manager.volumes.backups.restore_tests import RestoreTests, copied_group
 from flota.manager.volumes.backups.series import on_request, planned, running_task
 from flota.manager.volumes.copies.plan import is_ready, why_no_failover
+from flota.manager.volumes.placement import home_writes, homes
+from flota.manager.volumes.states import lineages
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable
 from flota.specs.errors import SpecError
@@ -371,7 +372,7 @@ def _take_home(tx: Transaction, name: str, node: Node) -> None:
     if not stored and homes.is_stored(tx) and not any(one.name == name and one.options for one in reported):
         # Create a home, without which the volume could not move to a node that may run its service. A volume with
         # driver options never moves.
-        tx.create(homes.first_home(name, node, tx))
+        tx.create(home_writes.first_home(name, node, tx))
     for home in stored:
         changed = copy.deepcopy(home)
         # Raise the epoch even on the same node, so that copies of the former data count as older.

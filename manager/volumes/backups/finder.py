@@ -7,9 +7,9 @@ from flota.base.restic.access import ResticError
 from flota.base.restic.repository import choose
 from flota.manager.operations.backup_targets import repository_of
 from flota.manager.store import ReadTables
-from flota.manager.volumes import homes
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
-from flota.manager.volumes.users import services_naming
+from flota.manager.volumes.placement import homes
+from flota.manager.volumes.placement.users import services_naming
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.restore_results import state_of

@@ -16,13 +16,14 @@ from google.protobuf.empty_pb2 import Empty
 
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, ReadTables, Store, Transaction, WatchClosed
-from flota.manager.volumes import homes, lineages
 from flota.manager.volumes.backups import ownership
 from flota.manager.volumes.backups.finder import Finder, restore_request, services_of
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
-from flota.manager.volumes.moves.groups import Group, groups_on
-from flota.manager.volumes.moves.readers import is_global_reader, replace_readers
-from flota.manager.volumes.moves.writes import replace_tasks
+from flota.manager.volumes.handover.groups import Group, groups_on
+from flota.manager.volumes.handover.readers import is_global_reader, replace_readers
+from flota.manager.volumes.handover.writers import replace_tasks
+from flota.manager.volumes.placement import home_writes, homes
+from flota.manager.volumes.states import lineages
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.specs.node_names import node_name
 from flota.specs.recovery import is_isolated
@@ -161,7 +162,7 @@ def _begin(tx: Transaction, restore: VolumeRestore, node: Node) -> None:
     for swap in restore.swaps:
         # A home without writers may be on another node, if each node has its own volume of this name.
         stored = min(tx.volume_homes.by("name", swap.name), key=lambda home: home.node_id != node.id, default=None)
-        home = copy.deepcopy(stored) if stored is not None else homes.first_home(swap.name, node, tx)
+        home = copy.deepcopy(stored) if stored is not None else home_writes.first_home(swap.name, node, tx)
         if stored is None and (volume := lineages.reported(node, swap.name)) is not None and volume.is_empty:
             # If the restore is abandoned, a waiting task must not mistake the empty volume for its data.
             lineages.start_anew(home)

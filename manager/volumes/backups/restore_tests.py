@@ -20,7 +20,7 @@ from flota.manager.volumes.backups.finder import Finder, services_of
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.series import Series, planned
 from flota.manager.volumes.copies import plan
-from flota.manager.volumes.homes import mounting
+from flota.manager.volumes.placement.homes import mounting
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.node_names import node_name

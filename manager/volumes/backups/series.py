@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from flota.manager.store import ReadTables, tasks_of
-from flota.manager.volumes.homes import last_run, mounting, own_home
-from flota.manager.volumes.lineages import reported
+from flota.manager.volumes.placement.homes import last_run, mounting, own_home
+from flota.manager.volumes.states.lineages import reported
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.ownership import queue_owner
 from flota.specs.services.replicas import replicas_of

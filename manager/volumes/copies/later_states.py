@@ -11,10 +11,10 @@ from functools import partial
 from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, ReadTables, Store, Transaction
-from flota.manager.volumes import lineages
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.rediscovery import common_serial
+from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.node_names import node_name
 from flota.specs.volumes.history import head, needs_choice

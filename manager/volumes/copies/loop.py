@@ -14,11 +14,11 @@ from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import ANY_COPIED
-from flota.manager.volumes import lineages
 from flota.manager.volumes.copies import later_states, plan, promotion, rediscovery
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.sync_cycles import Rounds
-from flota.manager.volumes.moves.groups import group_of
+from flota.manager.volumes.handover.groups import group_of
+from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.volumes.copies import lease_of
 from flota.v1.objects_pb2 import Node, VolumeHome

@@ -9,8 +9,8 @@ from flota.base.background import cancel
 from flota.base.deadlines import MAX_DELAY
 from flota.manager.nodecalls import NodeCalls
 from flota.manager.store import ReadTables
-from flota.manager.volumes.free_space import transfer_shortage
-from flota.manager.volumes.receive_requests import receive_request
+from flota.manager.volumes.handover.free_space import transfer_shortage
+from flota.manager.volumes.handover.receive_requests import receive_request
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
 from flota.v1.volume_moves import MOVE_SERIALS, newest_state

@@ -8,8 +8,8 @@ from itertools import islice
 from flota.manager.clock import seconds, timestamp
 from flota.manager.scheduler.eligibility import next_task, why_excluded
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes import lineages
-from flota.manager.volumes.homes import own_home
+from flota.manager.volumes.placement.homes import own_home
+from flota.manager.volumes.states import lineages
 from flota.specs.constraints import placement_selects
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.copies import every, is_copied

@@ -13,13 +13,13 @@ from flota.manager.availability import is_restarting
 from flota.manager.clock import seconds
 from flota.manager.scheduler.eligibility import next_task
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes import lineages
 from flota.manager.volumes.copies import plan
-from flota.manager.volumes.homes import mounting
+from flota.manager.volumes.handover.groups import group_of
+from flota.manager.volumes.handover.readers import replace_readers
+from flota.manager.volumes.handover.writers import replace_tasks
 from flota.manager.volumes.leases import rules as leases
-from flota.manager.volumes.moves.groups import group_of
-from flota.manager.volumes.moves.readers import replace_readers
-from flota.manager.volumes.moves.writes import replace_tasks
+from flota.manager.volumes.placement.homes import mounting
+from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import every, lease_of

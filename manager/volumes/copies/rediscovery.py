@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from flota.manager.store import ReadTables
-from flota.manager.volumes import homes
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.copies.nodes import CopyNodes
+from flota.manager.volumes.placement import home_writes, homes
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import is_live
@@ -34,7 +34,7 @@ async def lost_homes(name: str, node_id: str, tables: ReadTables, nodes: CopyNod
     states = (
         VolumeCopy(node_id=node.id, hostname=node_name(node), epoch=copies[one].epoch, serial=serial) for one in names
     )
-    return [homes.lost_home(one, writer, state, tables) for one, state in zip(names, states, strict=True)]
+    return [home_writes.lost_home(one, writer, state, tables) for one, state in zip(names, states, strict=True)]
 
 
 def _awaited(name: str, tables: ReadTables) -> tuple[str, list[str], list[Node]]:

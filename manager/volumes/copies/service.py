@@ -4,9 +4,9 @@ from typing import Any
 
 from flota.manager.clock import Clock, timestamp
 from flota.manager.store import Store, Transaction
-from flota.manager.volumes import lineages
 from flota.manager.volumes.copies import plan, promotion
 from flota.manager.volumes.copies.loop import Copies
+from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.volume_copies_pb2 import ListHomesRequest, ListHomesResponse, PromoteVolumeRequest, PromoteVolumeResponse

@@ -12,10 +12,10 @@ from flota.manager.orchestrator import disruption
 from flota.manager.orchestrator.restart import STOP_TIMEOUT
 from flota.manager.scheduler.eligibility import why_excluded
 from flota.manager.store import ReadTables
-from flota.manager.volumes import homes
+from flota.manager.volumes.handover.groups import Group, group_of
 from flota.manager.volumes.moves import readiness
-from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.targets import name_of, slot_name
+from flota.manager.volumes.placement import homes
 from flota.specs.constraints import constraints_hold
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.rollout.lifecycle import is_live

@@ -11,12 +11,12 @@ from flota.manager.keyed_controller import KeyedController
 from flota.manager.orchestrator.tasks import is_news_for_tasks
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store, Transaction
-from flota.manager.volumes import bind_homes, homes
+from flota.manager.volumes.handover.groups import Group, group_of, groups_on
 from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import cause_of, has_turn, retry_at
-from flota.manager.volumes.moves.groups import Group, group_of, groups_on
 from flota.manager.volumes.moves.nodes import TransferNodes
 from flota.manager.volumes.moves.runner import Runner
+from flota.manager.volumes.placement import bind_homes, homes
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.constraints import constraints_hold

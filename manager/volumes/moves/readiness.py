@@ -7,7 +7,7 @@ from flota.manager.clock import seconds
 from flota.manager.confirmations import is_confirmed
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.store import ReadTables
-from flota.manager.volumes.moves.groups import Group
+from flota.manager.volumes.handover.groups import Group
 from flota.manager.volumes.moves.targets import name_of, slot_name
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.rollout.monitoring import CRASH_LOOP_FAILURES, is_crash_looping, ran_since, ready_since, started_at

@@ -15,11 +15,11 @@ from flota.base.background import cancel
 from flota.manager.clock import Clock
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Store, StoreError, Transaction
+from flota.manager.volumes.handover.groups import Group, group_of
+from flota.manager.volumes.handover.receive_requests import receive_request
 from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import Action, Step, decide, homes_in
-from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.nodes import Pass, TransferNodes, images_of
-from flota.manager.volumes.receive_requests import receive_request
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.specs.services.task_images import for_node

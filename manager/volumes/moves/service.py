@@ -6,13 +6,13 @@ from typing import Any
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operations
 from flota.manager.store import Transaction
-from flota.manager.volumes import homes
+from flota.manager.volumes.handover.groups import group_of, groups_on
 from flota.manager.volumes.moves import writes
 from flota.manager.volumes.moves.decide import cause_of
-from flota.manager.volumes.moves.groups import group_of, groups_on
 from flota.manager.volumes.moves.loop import Moves, Refused
 from flota.manager.volumes.moves.targets import name_of
-from flota.manager.volumes.users import services_naming
+from flota.manager.volumes.placement import home_writes
+from flota.manager.volumes.placement.users import services_naming
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.rules.cluster import SLOWEST_MOVE
@@ -119,7 +119,7 @@ class VolumeMoves(volume_transfers_pb2_grpc.VolumeMovesServicer):
                     f"volume {name} of service {', '.join(sorted(users))} has no home: only a volume without driver "
                     "options and with one writer can move"
                 )
-            found = [homes.first_home(name, node, store) for node in store.nodes.by("volume", name)]
+            found = [home_writes.first_home(name, node, store) for node in store.nodes.by("volume", name)]
         found = [home for home in found if source in ("", home.node_id)]
         if not found:
             raise NotFound(f"no such volume{f' on {request.from_node}' if source else ''}: {name}")

@@ -9,11 +9,11 @@ from flota.manager.scheduler.filters import first_refusal
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.nodes import NodeInfo
 from flota.manager.store import ReadTables
-from flota.manager.volumes import lineages
-from flota.manager.volumes.free_space import transfer_shortage
-from flota.manager.volumes.homes import external_bindings
-from flota.manager.volumes.moves.groups import Group, group_of
-from flota.manager.volumes.moves.readers import is_global_reader
+from flota.manager.volumes.handover.free_space import transfer_shortage
+from flota.manager.volumes.handover.groups import Group, group_of
+from flota.manager.volumes.handover.readers import is_global_reader
+from flota.manager.volumes.placement.homes import external_bindings
+from flota.manager.volumes.states import lineages
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Node, Task

@@ -1,28 +1,24 @@
 """The store transactions of a move. Each rechecks its preconditions, so a late or repeated one is a no-op. Pure."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from random import Random
 
 from flota.manager.clock import timestamp
 from flota.manager.confirmations import asked, is_asked
-from flota.manager.orchestrator.decision_log import MOVE, note, short
-from flota.manager.orchestrator.restart import schedule
-from flota.manager.orchestrator.slots import World, new_replacement_task
-from flota.manager.orchestrator.task_version import awaits_gate
-from flota.manager.orchestrator.tasks import with_desired_state
+from flota.manager.orchestrator.decision_log import MOVE, note
 from flota.manager.store import Transaction
 from flota.manager.volumes.copies.plan import is_wanted_copied
+from flota.manager.volumes.handover.groups import Group, group_of
+from flota.manager.volumes.handover.readers import replace_readers
+from flota.manager.volumes.handover.writers import replace_tasks
 from flota.manager.volumes.moves import readiness
 from flota.manager.volumes.moves.decide import Action, decide, homes_in, why_no_return
-from flota.manager.volumes.moves.groups import Group, group_of
-from flota.manager.volumes.moves.readers import replace_readers
 from flota.manager.volumes.moves.targets import name_of
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.rollout.lifecycle import is_in_service, is_live
 from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
-from flota.v1.task_states import is_one_off, is_terminal
-from flota.v1.types_pb2 import TaskState
+from flota.v1.task_states import is_terminal
 from flota.v1.volume_moves import MOVE_SERIALS, is_moving, is_unfinished, recorded_serial
 
 _MAX_ERROR, _MAX_START_FAILURE = 500, 300
@@ -70,33 +66,6 @@ def stop_tasks(tx: Transaction, move: VolumeMove, now: float, rng: Random) -> No
                 stopping.stopped.add(service_id=task.service_id, slot=task.slot, created_index=task.meta.created_index)
     _write(tx, stored, stopping)
     replace_tasks(tx, group, f"volume {', '.join(group.names)} moves to {name_of(move.target_id, tx)}", now, rng)
-
-
-def replace_tasks(
-    tx: Transaction, group: Group, why: str, now: float, rng: Random, failed: Sequence[Task] = ()
-) -> None:
-    """Stop the group's tasks and create their replacements. This does not count as a restart.
-
-    The `failed` tasks have ended already. Their slots start afresh, even if their restart policy has given up.
-    """
-    world, afresh = World(tx, now, rng), {(task.service_id, task.slot) for task in failed}
-    replaced_slots = {(task.service_id, task.slot) for task in group.tasks if is_live(task) and not task.node_id}
-    for task in (*filter(is_live, group.placed), *failed):
-        if task.desired_state < TaskState.TASK_STATE_SHUTDOWN:
-            tx.update(with_desired_state(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))
-        service = tx.services.get(task.service_id)
-        # The job orchestrator creates a job's replacement tasks itself.
-        if service is None or task.HasField("job_iteration") or (task.service_id, task.slot) in replaced_slots:
-            continue
-        if is_one_off(task) or awaits_gate(service, task, tx):
-            continue
-        replaced_slots.add((task.service_id, task.slot))
-        successor = new_replacement_task(service, task, world, f"replaces {short(task.id)}: {why}", MOVE)
-        schedule(successor, task, now)
-        if (task.service_id, task.slot) in afresh:
-            successor.restarts.Clear()
-            successor.not_before.CopyFrom(timestamp(now))
-        tx.create(successor)
 
 
 def start_again(tx: Transaction, move: VolumeMove, now: float) -> None:

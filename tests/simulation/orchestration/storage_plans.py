@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from flota.manager import leader_loops
 from flota.manager.controllers.stacks import release
-from flota.manager.volumes import bind_tracker
+from flota.manager.volumes.tracking import bind_tracker
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.stack_pb2 import DeployInput, StackEvent
 from flota.v1.volume_transfers_pb2 import CheckTaskResponse

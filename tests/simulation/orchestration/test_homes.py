@@ -11,7 +11,7 @@ import pytest
 
 from flota.manager.orchestrator.lost_nodes import replacing
 from flota.manager.orchestrator.update import plan as update_plan
-from flota.manager.volumes import homes
+from flota.manager.volumes.placement import homes
 from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy, UpdateConfig, UpdateStatus, Volume
 from flota.worker.tasks.tasks import Tasks
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm

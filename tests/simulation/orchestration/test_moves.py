@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from flota.manager.store import StoreError
+from flota.manager.volumes.handover.groups import group_of
 from flota.manager.volumes.moves import writes
-from flota.manager.volumes.moves.groups import group_of
 from flota.manager.volumes.moves.loop import Moves, Refused
 from flota.manager.volumes.moves.nodes import images_of
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable

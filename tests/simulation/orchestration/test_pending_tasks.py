@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from flota.manager.volumes.bind_tracker import BindTracker
+from flota.manager.volumes.tracking.bind_tracker import BindTracker
 from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 from tests.examples import EXPLORED, slow, soak

@@ -10,7 +10,7 @@ import pytest
 from flota.manager.control.services import update_as_requested
 from flota.manager.operations import services
 from flota.manager.operations.sleep import put_to_sleep
-from flota.manager.volumes.moves.groups import group_of
+from flota.manager.volumes.handover.groups import group_of
 from flota.specs.docker_api import responses
 from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.types_pb2 import NodeAvailability

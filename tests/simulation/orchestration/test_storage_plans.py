@@ -10,7 +10,7 @@ from flota.manager.controllers.stacks import release
 from flota.manager.controllers.stacks.findings import of_deploy
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.recovery.state import prepare_state
-from flota.manager.volumes import bind_tracker
+from flota.manager.volumes.tracking import bind_tracker
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.networks.shared_mode import LABEL
 from flota.v1.objects_pb2 import Service

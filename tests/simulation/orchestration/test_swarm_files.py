@@ -12,8 +12,8 @@ from flota.manager.findings.nodes import of_drain
 from flota.manager.orchestrator.relocation_policy import moves_before_reboot
 from flota.manager.problems import model
 from flota.manager.problems.rules.services import repeating
-from flota.manager.volumes.bind_sources import missing
-from flota.manager.volumes.bind_tracker import BindTracker
+from flota.manager.volumes.preflight.bind_sources import missing
+from flota.manager.volumes.tracking.bind_tracker import BindTracker
 from flota.rpc.errors import Unavailable
 from flota.v1.objects_pb2 import Task
 from flota.v1.stack_pb2 import DeployInput

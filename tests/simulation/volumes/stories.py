@@ -3,8 +3,8 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+from flota.manager.volumes.handover.groups import group_of
 from flota.manager.volumes.moves import writes
-from flota.manager.volumes.moves.groups import group_of
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 from tests.simulation.orchestration.homes import set_swarm

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.volumes.node_calls import VolumeCalls
+from flota.manager.volumes.commands.node_calls import VolumeCalls
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import PermissionDenied
 from flota.specs.ownership import STACK

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.volumes.users import services_naming
+from flota.manager.volumes.placement.users import services_naming
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import Mount
 

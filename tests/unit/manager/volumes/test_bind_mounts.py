@@ -5,7 +5,9 @@ from functools import partial
 
 import pytest
 
-from flota.manager.volumes import bind_homes, bind_sources, bind_tracker, homes
+from flota.manager.volumes.placement import bind_homes, homes
+from flota.manager.volumes.preflight import bind_sources
+from flota.manager.volumes.tracking import bind_tracker
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.ownership import STACK
 from flota.v1.objects_pb2 import (

@@ -8,7 +8,7 @@ import pytest
 from flota.manager.findings.change import Change
 from flota.manager.findings.services import of_changes
 from flota.manager.operations import Operations
-from flota.manager.volumes import forecast
+from flota.manager.volumes.preflight import forecast
 from flota.rpc.auth.callers import Caller
 from flota.specs.ownership import STACK
 from flota.v1.auth_pb2 import Caller as Kind

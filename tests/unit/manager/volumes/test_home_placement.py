@@ -3,7 +3,7 @@
 import pytest
 
 from flota.manager.scheduler.demand import Demand
-from flota.manager.volumes import bind_homes, homes
+from flota.manager.volumes.placement import bind_homes, home_writes, homes
 from flota.specs.ownership import STACK
 from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.objects_pb2 import BackupSearch, BindHome
@@ -319,7 +319,7 @@ def listed(tables):
 )
 def test_a_placement_records_the_home(expected, given):
     tx = store_with(*given).trial()
-    assert homes.claim(tx, task("", of=given[0]), tx.nodes.get("b"))
+    assert home_writes.claim(tx, task("", of=given[0]), tx.nodes.get("b"))
     assert listed(tx) == expected
     assert tx.actions or not expected
 
@@ -330,7 +330,7 @@ def test_a_placement_records_the_home(expected, given):
 def test_a_placement_during_a_move_depends_on_the_unchanged_home(phase, target, is_placed):
     tx = store_with(home(move=move(phase)), node("b", description__hostname="new")).trial()
     assert [binding.moves_to for binding in homes.bindings(task(""), tx)] == ["new"]
-    assert homes.claim(tx, task(""), tx.nodes.get(target)) == is_placed
+    assert home_writes.claim(tx, task(""), tx.nodes.get(target)) == is_placed
     assert (len(tx.actions), len(tx.writes)) == (is_placed, 0)
 
 
@@ -339,7 +339,7 @@ def test_a_placement_during_a_move_depends_on_the_unchanged_home(phase, target, 
 )
 def test_a_home_keeps_its_lineage_only_with_its_data(expected, given):
     tx = store_with(*given[1:]).trial()
-    homes.write(tx, tx.volume_homes.get("data"), tx.nodes.get(given[0]))
+    home_writes.write(tx, tx.volume_homes.get("data"), tx.nodes.get(given[0]))
     assert tx.volume_homes.get("data").HasField("lineage") == expected
 
 
@@ -352,7 +352,7 @@ def test_a_home_keeps_its_lineage_only_with_its_data(expected, given):
 )
 def test_a_writer_that_settles_elsewhere_leaves_the_homes_of_others(expected, given):
     tx = store_with(*given).trial()
-    homes.settle(tx, "data", "db", node("b"), "task")
+    home_writes.settle(tx, "data", "db", node("b"), "task")
     assert listed(tx) == expected
 
 
@@ -372,7 +372,7 @@ def test_a_writer_that_settles_elsewhere_leaves_the_homes_of_others(expected, gi
 )
 def test_a_task_tells_its_node_which_volume_must_exist_and_with_which_lineage(expected, given):
     store, placed = store_with(*given), task(of=given[0])
-    homes.expect_volumes(placed, store.nodes.get("a"), store)
+    home_writes.expect_volumes(placed, store.nodes.get("a"), store)
     assert (placed.existing_volumes == ["data"], "data" in placed.expected_volumes) == expected
     assert homes.follows_volumes(placed, store) == (given[0] != AGENT or expected[0])
 
@@ -408,9 +408,9 @@ def test_only_a_stored_home_of_lasting_data_binds_a_task(expected, given):
 
 def test_no_lineage_is_stored_for_managers_that_would_not_maintain_it():
     tx = store_with(cluster(4), unused_home()).trial()
-    homes.write(tx, tx.volume_homes.get("data"), tx.nodes.get("a"))
+    home_writes.write(tx, tx.volume_homes.get("data"), tx.nodes.get("a"))
     assert not tx.writes
-    assert not homes.first_home("data", tx.nodes.get("a"), tx).HasField("lineage")
+    assert not home_writes.first_home("data", tx.nodes.get("a"), tx).HasField("lineage")
 
 
 def test_a_move_to_a_removed_node_still_binds_the_task():

@@ -5,8 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.manager.volumes import acceptance, home_tracker, lineages, users
-from flota.manager.volumes.node_calls import VolumeCalls
+from flota.manager.volumes.commands import acceptance
+from flota.manager.volumes.commands.node_calls import VolumeCalls
+from flota.manager.volumes.placement import users
+from flota.manager.volumes.states import lineages
+from flota.manager.volumes.tracking import home_tracker
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import PermissionDenied, Unavailable
 from flota.specs.ownership import STACK

@@ -6,7 +6,7 @@ import pytest
 
 from flota.manager.volumes.copies import plan, promotion
 from flota.manager.volumes.copies.rediscovery import common_serial
-from flota.manager.volumes.receive_requests import receive_request
+from flota.manager.volumes.handover.receive_requests import receive_request
 from flota.v1.types_pb2 import NodeState
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 from tests.unit.manager.volumes.objects import (

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from flota.manager.operations import Operations
-from flota.manager.volumes.moves.groups import group_of
+from flota.manager.volumes.handover.groups import group_of
 from flota.manager.volumes.moves.loop import Moves
 from flota.manager.volumes.moves.nodes import CalledTransferNodes
 from flota.manager.volumes.moves.service import VolumeMoves

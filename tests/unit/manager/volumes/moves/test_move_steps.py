@@ -3,8 +3,8 @@
 from functools import partial
 from random import Random
 
+from flota.manager.volumes.handover.groups import group_of, groups_on
 from flota.manager.volumes.moves import decide, writes
-from flota.manager.volumes.moves.groups import group_of, groups_on
 from flota.v1.objects_pb2 import Task, VolumeMove
 from flota.v1.volume_moves import MOVE_SERIALS
 from tests.unit.manager.volumes.objects import (

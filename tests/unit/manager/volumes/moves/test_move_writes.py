@@ -4,8 +4,8 @@ import copy
 
 import pytest
 
+from flota.manager.volumes.handover.groups import group_of
 from flota.manager.volumes.moves import writes
-from flota.manager.volumes.moves.groups import group_of
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove

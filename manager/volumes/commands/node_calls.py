@@ -6,7 +6,7 @@ from flota.manager.access.permissions import check_stack, known_stacks
 from flota.manager.access.volume_rights import admit_volume, stack_of_volume
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store
-from flota.manager.volumes import acceptance
+from flota.manager.volumes.commands import acceptance
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
 from flota.specs.ownership import STACK

@@ -7,7 +7,7 @@ from itertools import chain, islice, starmap
 
 from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.store import ReadTables
-from flota.manager.volumes.forecast import Changes, listed
+from flota.manager.volumes.preflight.forecast import Changes, listed
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.findings import Finding, Severity
 from flota.specs.services.replicas import has_one_replica

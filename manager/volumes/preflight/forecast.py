@@ -6,7 +6,7 @@ from itertools import islice
 
 from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.store import ReadTables
-from flota.manager.volumes import lineages
+from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FlotaError
 from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity

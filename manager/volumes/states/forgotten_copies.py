@@ -3,7 +3,7 @@
 import copy
 
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes import lineages
+from flota.manager.volumes.states import lineages
 from flota.specs.volumes.copies import is_copied
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import Mount

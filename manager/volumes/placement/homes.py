@@ -1,40 +1,35 @@
 """Homes of local volumes. A home is the node on which a task must run to find the volume's data. Pure.
 
-The scheduler calls `bindings` before it chooses a node, and `claim` in the transaction that assigns the task.
-volumes/home_tracker.py keeps the homes up to date afterwards. Below feature level 4 no home is stored, and a task is
-bound by its service's history and by the nodes that report the volume.
+The scheduler calls `bindings` before it chooses a node, and home_writes.py stores its choice. Below feature level 4
+no home is stored, and a task is bound by its service's history and by the nodes that report the volume.
 
 See docs/reference/volumes.md.
 """
 
-import copy
-import hashlib
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from flota.manager.availability import availability
 from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.scheduler.eligibility import why_excluded
-from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes import (
+from flota.manager.store import ReadTables
+from flota.manager.volumes.placement import (
     bind_homes,
     bind_placement,
     common_homes,
     external_volumes,
-    forgotten_copies,
-    lineages,
     lost_volumes,
     recovered_volumes,
 )
-from flota.manager.volumes.planned_targets import backup_targets
+from flota.manager.volumes.placement.planned_targets import backup_targets
+from flota.manager.volumes.states import forgotten_copies, lineages
 from flota.specs.constraints import constraints_hold
 from flota.specs.node_names import node_name
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.sort_keys import slot_order
-from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volumes, on_loss, written_alone
 from flota.v1 import features
-from flota.v1.objects_pb2 import BackupSearch, Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
+from flota.v1.objects_pb2 import BackupSearch, Node, Service, Task, VolumeHome, VolumeMove
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
 from flota.v1.volume_moves import is_moving
@@ -105,7 +100,8 @@ def own_home(name: str, service_name: str, tables: ReadTables) -> VolumeHome | N
     return next((home for home in tables.volume_homes.by("name", name) if service_name in home.writers), None)
 
 
-def _home_for(name: str, service: Service, tables: ReadTables) -> VolumeHome | None:
+def home_for(name: str, service: Service, tables: ReadTables) -> VolumeHome | None:
+    """Return the service's own home of the volume, or else the newest home of that name."""
     homes = tables.volume_homes.by("name", name)
     newest = max(homes, key=lambda home: (home.epoch, home.id), default=None)
     return own_home(name, service.spec.annotations.name, tables) or newest
@@ -127,7 +123,7 @@ def _names_written_alone(service: Service) -> set[str]:
     return {expand(mount.source, first, None) for mount in written_alone(service.spec)}
 
 
-def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mount, list[str]]]:
+def followed_volumes(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mount, list[str]]]:
     """Yield (service, volume name, mount, writers) for each volume whose home node determines the task's placement.
 
     Yields nothing for a task of a global service.
@@ -146,16 +142,16 @@ def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mo
 def follows_volumes(task: Task, tables: ReadTables) -> bool:
     """Whether the task's mounts affect its placement, through a current or future home node or through a binding."""
     return bool(task.spec.container.mounts) and (
-        any(_followed(task, tables))
+        any(followed_volumes(task, tables))
         or any(external_bindings(task, tables))
-        or any(_kept_from_global(task, tables))
+        or any(kept_from_global(task, tables))
         or any(bind_homes.homes_of(task, tables))
         or common_homes.is_linked(task, tables)
         or bind_placement.is_restricted(task, tables)
     )
 
 
-def _kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
+def kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
     """Yield the volumes that a global service's task must not create if they are missing.
 
     The service that writes to such a volume would mistake the new, empty directory for its lost data.
@@ -165,8 +161,8 @@ def _kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
         return
     for name, mount in local_volumes(task, tables).items():
         for home in tables.volume_homes.by("name", name):
-            rule = _rule(name, mount, service, list(home.writers), tables)
-            if home.node_id == task.node_id and _is_irreplaceable(home, rule, tables):
+            rule = loss_rule(name, mount, service, list(home.writers), tables)
+            if home.node_id == task.node_id and is_irreplaceable(home, rule, tables):
                 yield name
 
 
@@ -186,16 +182,16 @@ def external_bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
 
 def homes_of(task: Task, tables: ReadTables) -> list[VolumeHome]:
     """Return the stored homes of the volumes that determine the task's placement."""
-    return [home for service, name, _, _ in _followed(task, tables) if (home := _home_for(name, service, tables))]
+    return [home for service, name, _, _ in followed_volumes(task, tables) if (home := home_for(name, service, tables))]
 
 
 def binding_homes(task: Task, tables: ReadTables) -> list[VolumeHome]:
     """Like `homes_of`, but without cache volumes, which may start empty on another node."""
     return [
         home
-        for service, name, mount, writers in _followed(task, tables)
-        if _rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY
-        and (home := _home_for(name, service, tables))
+        for service, name, mount, writers in followed_volumes(task, tables)
+        if loss_rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY
+        and (home := home_for(name, service, tables))
     ]
 
 
@@ -205,12 +201,12 @@ def read_elsewhere(task: Task, tables: ReadTables) -> VolumeHome | None:
     A task that was placed before the home existed may be on another node, where it sees no writes. The task moves only
     if the home node can run it and it leaves no data of its own behind.
     """
-    for service, name, mount, writers in _followed(task, tables):
-        home = _home_for(name, service, tables)
+    for service, name, mount, writers in followed_volumes(task, tables):
+        home = home_for(name, service, tables)
         if home is None or home.node_id == task.node_id or not _has_data(home) or is_moving(home):
             continue
         if (
-            _rule(name, mount, service, writers, tables) in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY)
+            loss_rule(name, mount, service, writers, tables) in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY)
             and all(one.read_only for one in local_volumes(task, tables).values())
             and (node := tables.nodes.get(home.node_id))
             and _may_take(task, node)
@@ -236,7 +232,7 @@ def last_run(name: str, service: Service, tables: ReadTables) -> Task | None:
 
 def _places(name: str, service: Service, writers: list[str], tables: ReadTables) -> dict[str, str]:
     """Id → hostname of the nodes that have the volume's data; empty if none has any."""
-    home = _home_for(name, service, tables)
+    home = home_for(name, service, tables)
     is_own = home is not None and service.spec.annotations.name in home.writers
     if not is_own:
         for writer in filter(None, map(tables.services.by_name, writers)):
@@ -282,9 +278,9 @@ def _may_take(task: Task, node: Node | None) -> bool:
 
 def awaited_copies(task: Task, tables: ReadTables) -> Iterator[tuple[str, Mount, list[Node]]]:
     """Yield each of the task's volumes that exists only as untracked copies, with the nodes that hold the copies."""
-    for service, name, mount, writers in _followed(task, tables):
+    for service, name, mount, writers in followed_volumes(task, tables):
         nodes = forgotten_copies.holders(name, mount, tables)
-        if nodes and is_stored(tables) and _rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY:
+        if nodes and is_stored(tables) and loss_rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY:
             yield name, mount, nodes
 
 
@@ -299,8 +295,10 @@ def backup_searches(task: Task, tables: ReadTables) -> Iterator[tuple[str, str, 
         # No search is made for a task that has a node, or for a hypothetical task that is not stored.
         return
     results = {(one.volume, one.target): one for one in task.backup_searches}
-    for service, name, mount, writers in _followed(task, tables):
-        if _rule(name, mount, service, writers, tables) == OnLoss.ON_LOSS_EMPTY or lineages.data_holders(name, tables):
+    for service, name, mount, writers in followed_volumes(task, tables):
+        if loss_rule(name, mount, service, writers, tables) == OnLoss.ON_LOSS_EMPTY or lineages.data_holders(
+            name, tables
+        ):
             continue
         if any(_has_data(home) or _is_insured(home, tables) for home in tables.volume_homes.by("name", name)):
             continue
@@ -317,8 +315,8 @@ def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
     copied = {name: nodes for name, _, nodes in awaited_copies(task, tables)}
     yield from (lost_volumes.of_copies(name, nodes) for name, nodes in copied.items())
     lost: dict[str, tuple[VolumeHome, Service]] = {}
-    for service, name, mount, writers in _followed(task, tables):
-        home, rule = _home_for(name, service, tables), _rule(name, mount, service, writers, tables)
+    for service, name, mount, writers in followed_volumes(task, tables):
+        home, rule = home_for(name, service, tables), loss_rule(name, mount, service, writers, tables)
         if home is None or rule == OnLoss.ON_LOSS_EMPTY:
             continue
         is_removed = tables.nodes.get(home.node_id) is None and rule != OnLoss.ON_LOSS_UNSPECIFIED
@@ -348,10 +346,10 @@ def volume_bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
     """Return the allowed nodes for each existing volume that binds the task."""
     found = list(external_bindings(task, tables))
     found += [Binding(wait.volume, (), wait.places, obstacle=wait.obstacle) for wait in waits(task, tables)]
-    for service, name, mount, writers in _followed(task, tables):
+    for service, name, mount, writers in followed_volumes(task, tables):
         places = _places(name, service, writers, tables)
-        rule = _rule(name, mount, service, writers, tables)
-        home = _home_for(name, service, tables)
+        rule = loss_rule(name, mount, service, writers, tables)
+        home = home_for(name, service, tables)
         if home is not None and home.restore.active:
             found.append(Binding(name, (), (home.hostname,), obstacle="it is being restored from a backup"))
             continue
@@ -363,17 +361,17 @@ def volume_bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
             places = {id: places[id] for id in places if not _is_lost(name, tables.nodes.get(id), tables)}
         if places:
             binding = Binding(name, tuple(sorted(places)), tuple(sorted(places.values())))
-            found.append(_with_move(binding, _home_for(name, service, tables), tables))
+            found.append(_with_move(binding, home_for(name, service, tables), tables))
     return tuple(found)
 
 
-def _is_irreplaceable(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTables) -> bool:
+def is_irreplaceable(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTables) -> bool:
     """Whether an empty directory must not replace the volume on its own node."""
     return _is_insured(home, tables) or (_has_data(home) and rule in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY))
 
 
 def _is_gone(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTables) -> bool:
-    return _is_irreplaceable(home, rule, tables) and is_missing(home, tables)
+    return is_irreplaceable(home, rule, tables) and is_missing(home, tables)
 
 
 def _with_move(binding: Binding, home: VolumeHome | None, tables: ReadTables) -> Binding:
@@ -384,7 +382,7 @@ def _with_move(binding: Binding, home: VolumeHome | None, tables: ReadTables) ->
     return replace(binding, moves_to=hostname, held=home.move.phase == VolumeMove.PHASE_STOPPING)
 
 
-def _rule(name: str, mount: Mount, service: Service, writers: list[str], tables: ReadTables) -> "OnLoss.ValueType":
+def loss_rule(name: str, mount: Mount, service: Service, writers: list[str], tables: ReadTables) -> "OnLoss.ValueType":
     """Return the on-loss rule. A service that is not in `writers` inherits their rule, unless its mount sets one."""
     cluster = next(iter(tables.clusters), None)
     mounts = [mount]
@@ -399,7 +397,7 @@ def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
     """Return `demand` with the task's bindings added. A volume's home overrides its `affinity=node` option."""
     if not task.spec.container.mounts:
         return demand
-    followed = {name for _, name, _, _ in _followed(task, tables)}
+    followed = {name for _, name, _, _ in followed_volumes(task, tables)}
     others = tuple(name for name in demand.volumes if name not in followed)
     return replace(demand, homes=bindings(task, tables), volumes=others)
 
@@ -407,115 +405,3 @@ def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
 def is_stored(tables: ReadTables) -> bool:
     """Whether homes are stored, which needs the support of all managers."""
     return any(features.supports(cluster, features.VOLUME_HOMES) for cluster in tables.clusters)
-
-
-def claim(tx: Transaction, task: Task, node: Node) -> bool:
-    """Make `node` the home of the task's volumes. Return False, and write nothing, if the task may not run there."""
-    if any(node.id not in binding.node_ids or binding.held for binding in bindings(task, tx)):
-        return False
-    for service, name, _, writers in list(_followed(task, tx)) if is_stored(tx) else ():
-        home = _home_for(name, service, tx)
-        if service.spec.annotations.name in writers:
-            if home is not None and not _binds_elsewhere(home, service, node, tx):
-                write(tx, home, node, writers)
-            else:
-                settle(tx, name, service.spec.annotations.name, node, task.id)
-        elif home is None:
-            write(tx, _new_home(name, tx, task.id), node, writers)
-        else:
-            # Only a writer can change a volume's home.
-            tx.require(home)
-    return True
-
-
-def expect_volumes(task: Task, node: Node, tables: ReadTables) -> None:
-    """Record in the task which volumes must already exist, because the node may lose a disk before the task starts."""
-    names = list(_kept_from_global(task, tables))
-    for service, name, mount, writers in _followed(task, tables):
-        home, rule = _home_for(name, service, tables), _rule(name, mount, service, writers, tables)
-        if home is None or not (is_copied(mount) or _is_irreplaceable(home, rule, tables)):
-            continue
-        has_arrived = home.node_id == node.id and home.move.phase == VolumeMove.PHASE_ARRIVED
-        if lineages.reported(node, name) is not None or has_arrived:
-            names.append(name)
-            if home.HasField("lineage") and home.node_id == node.id and rule != OnLoss.ON_LOSS_EMPTY:
-                task.expected_volumes[name].CopyFrom(lineages.expected(home))
-    task.existing_volumes[:] = names
-
-
-def _binds_elsewhere(home: VolumeHome, service: Service, node: Node, tables: ReadTables) -> bool:
-    """Whether the home belongs to other services, and this service has always had its data on another node."""
-    if home.node_id == node.id or service.spec.annotations.name in home.writers:
-        return False
-    return last_run(home.name, service, tables) is not None
-
-
-def settle(tx: Transaction, name: str, writer: str, node: Node, salt: str) -> None:
-    """Record that the service `writer` has its data on `node`. Other writers keep their current homes."""
-    own = own_home(name, writer, tx)
-    if own is not None and own.node_id == node.id:
-        return
-    existing = next((home for home in tx.volume_homes.by("name", name) if home.node_id == node.id), None)
-    if own is not None:
-        others = [other for other in own.writers if other != writer and tx.services.by_name(other) is not None]
-        if others:
-            left = copy.deepcopy(own)
-            left.writers[:] = others
-            tx.update(left)
-        elif existing is not None:
-            tx.remove(own)
-        else:
-            existing = own
-    write(tx, existing or _new_home(name, tx, salt), node, [writer])
-
-
-def _new_home(name: str, tables: ReadTables, salt: str) -> VolumeHome:
-    """Return a new home. A name's first home has a deterministic id, so one of two concurrent creations fails."""
-    homes = tables.volume_homes.by("name", name)
-    id = hashlib.sha256(f"{name} {salt if homes else ''}".encode()).hexdigest()[:25]
-    return VolumeHome(id=id, name=name, epoch=max((home.epoch for home in homes), default=0))
-
-
-def first_home(name: str, node: Node, tables: ReadTables) -> VolumeHome:
-    """Return a new, not yet stored home for a volume that no task has claimed."""
-    home = _new_home(name, tables, "")
-    place(home, node)
-    lineages.take(home, tables)
-    return home
-
-
-def lost_home(name: str, writer: str, state: VolumeCopy, tables: ReadTables) -> VolumeHome:
-    """Return an unstored home with a placeholder node, so that the untracked copy `state` can be promoted."""
-    home = _new_home(name, tables, "")
-    home.node_id, home.hostname, home.epoch = "lost", "a lost node", state.epoch
-    home.writers.append(writer)
-    home.copies.append(state)
-    return home
-
-
-def write(tx: Transaction, home: VolumeHome, node: Node, writers: Iterable[str] = ()) -> None:
-    """Store `home` on `node`, and add `writers`. The node's volume of that name becomes the authoritative data."""
-    changed = copy.deepcopy(home)
-    if home.HasField("lineage") and (home.node_id != node.id or is_missing(home, tx)):
-        lineages.start_anew(changed)
-    place(changed, node)
-    if lineages.is_stored(tx):
-        lineages.follow(changed, node)
-    changed.writers.extend(writer for writer in writers if writer not in home.writers)
-    if tx.volume_homes.get(home.id) is None:
-        tx.create(changed)
-    elif changed != home:
-        tx.update(changed)
-    else:
-        tx.require(home)
-
-
-def place(home: VolumeHome, node: Node) -> None:
-    """Set the home's node in place.
-
-    The new epoch exceeds that of the node's volume, which another swarm may have set.
-    """
-    if home.node_id != node.id:
-        volume = lineages.reported(node, home.name)
-        home.epoch = max(home.epoch, volume.epoch if volume is not None else 0) + 1
-    home.node_id, home.hostname = node.id, node_name(node)

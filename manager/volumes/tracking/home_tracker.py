@@ -1,4 +1,4 @@
-"""Keeps the homes of volumes up to date after the placement that created them (volumes/homes.py).
+"""Keeps the homes of volumes up to date after the placement that created them (placement/homes.py).
 
 A home is the node on which the volume's writer ran last. This rule creates homes for the volumes of an upgraded swarm,
 and moves a home back if a presumed-lost task keeps running instead of its replacement. A node that was removed and has
@@ -12,8 +12,9 @@ import structlog
 
 from flota.manager.clock import Clock
 from flota.manager.store import Event, ReadTables, Store, StoreError, Transaction
-from flota.manager.volumes import forgotten_copies, homes, lineages
-from flota.manager.volumes.users import services_naming
+from flota.manager.volumes.placement import home_writes, homes
+from flota.manager.volumes.placement.users import services_naming
+from flota.manager.volumes.states import forgotten_copies, lineages
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.services.replicas import max_replicas
@@ -49,7 +50,7 @@ def follow_writer(tx: Transaction, task_id: str) -> None:
         # After a scale-down to one replica, wait until the others have stopped: only then is the survivor known.
         if is_last and len({other.slot for other in tasks if _is_live(other)}) <= 1:
             tx.require(task)
-            homes.settle(tx, name, writer, node, task.id)
+            home_writes.settle(tx, name, writer, node, task.id)
 
 
 def _is_live(task: Task) -> bool:
@@ -77,7 +78,7 @@ def tend(tx: Transaction, home_id: str) -> None:
         elif changed != home:
             (tx.remove if homes.is_void(changed, tx) else tx.update)(changed)
     elif (node := _joined_again(home, tx)) is not None:
-        homes.place(changed, node)
+        home_writes.place(changed, node)
         changed.lineage_node_id = node.id if home.HasField("lineage") else ""
         tx.update(changed)
     elif not services_naming({home.name}, tx.services, None):

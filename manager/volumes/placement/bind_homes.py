@@ -1,7 +1,7 @@
 """Keeps the only writer of a bind mount on the node that has its files. Pure.
 
 That node is the bind source's home. flota cannot tell a local directory from shared storage, so a task that has to
-leave its home goes only to a node on which the source exists. volumes/bind_tracker.py stores the homes and asks the
+leave its home goes only to a node on which the source exists. tracking/bind_tracker.py stores the homes and asks the
 nodes. See docs/reference/volumes.md.
 """
 

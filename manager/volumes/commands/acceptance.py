@@ -5,8 +5,9 @@ import copy
 from contextlib import suppress
 
 from flota.manager.store import ReadTables, Store, Transaction, WatchClosed
-from flota.manager.volumes import homes, lineages
-from flota.manager.volumes.users import is_written_alone, services_naming
+from flota.manager.volumes.placement import home_writes, homes
+from flota.manager.volumes.placement.users import is_written_alone, services_naming
+from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from flota.specs.node_names import node_name
 from flota.v1 import features
@@ -83,9 +84,9 @@ def _take_home(tx: Transaction, name: str, node_id: str) -> None:
     # Raises if the former home has returned meanwhile.
     is_needed(name, node_id, tx)
     node, stored = _node(node_id, tx), tx.volume_homes.by("name", name)
-    for home in [one for one in stored if one.node_id == node_id] or stored or [homes.first_home(name, node, tx)]:
+    for home in [one for one in stored if one.node_id == node_id] or stored or [home_writes.first_home(name, node, tx)]:
         changed = copy.deepcopy(home)
-        homes.place(changed, node)
+        home_writes.place(changed, node)
         lineages.take(changed, tx)
         (tx.update if stored else tx.create)(changed)
 

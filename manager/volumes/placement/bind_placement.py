@@ -1,6 +1,6 @@
 """Keeps a task that has no home off the nodes that lack its bind sources. Pure.
 
-volumes/bind_tracker.py asks the nodes. If none has the sources, the task is placed anyway, and its node reports which
+tracking/bind_tracker.py asks the nodes. If none has the sources, the task is placed anyway, and its node reports which
 one is missing.
 """
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from flota.manager.scheduler.demand import Binding
 from flota.manager.store import ReadTables
-from flota.manager.volumes import common_homes
+from flota.manager.volumes.placement import common_homes
 from flota.specs.constraints import constraints_hold
 from flota.specs.node_names import node_name
 from flota.specs.volumes.missing_source import DOCKER_SOCKETS, FLOTA_SOCKET

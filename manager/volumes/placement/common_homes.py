@@ -9,8 +9,9 @@ from collections.abc import Iterable, Iterator
 
 from flota.manager.scheduler.demand import Binding
 from flota.manager.store import ReadTables
-from flota.manager.volumes import bind_homes, lineages
-from flota.manager.volumes.planned_targets import pending_specs
+from flota.manager.volumes.placement import bind_homes
+from flota.manager.volumes.placement.planned_targets import pending_specs
+from flota.manager.volumes.states import lineages
 from flota.specs.constraints import constraints_hold, placement_selects
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK

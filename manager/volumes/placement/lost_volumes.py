@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from flota.manager.store import ReadTables
-from flota.manager.volumes import lineages
+from flota.manager.volumes.states import lineages
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import BackupSearch, Node, VolumeHome
 

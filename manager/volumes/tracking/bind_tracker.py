@@ -1,7 +1,7 @@
 """The leader's loop that stores the homes of bind mounts, and finds their sources on other nodes.
 
-A task that cannot run on its home is restricted to the nodes in Task.bind_search (volumes/bind_homes.py), and a
-task without a home avoids the nodes that lack its sources (volumes/bind_placement.py).
+A task that cannot run on its home is restricted to the nodes in Task.bind_search (placement/bind_homes.py), and a
+task without a home avoids the nodes that lack its sources (placement/bind_placement.py).
 """
 
 import asyncio
@@ -13,8 +13,8 @@ from weakref import WeakValueDictionary
 from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store, Transaction
-from flota.manager.volumes import bind_homes, bind_placement, homes
-from flota.manager.volumes.bind_sources import CheckTask, ask
+from flota.manager.volumes.placement import bind_homes, bind_placement, homes
+from flota.manager.volumes.preflight.bind_sources import CheckTask, ask
 from flota.rpc.errors import FlotaError
 from flota.specs.rollout.lifecycle import is_live
 from flota.specs.volumes.writers import placing_binds, required_sources

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from flota.manager.store import ReadTables
-from flota.manager.volumes import homes
+from flota.manager.volumes.placement import homes
 from flota.specs.rollout.lifecycle import is_live
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_templates import example_task

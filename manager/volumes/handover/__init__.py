@@ -1,0 +1,1 @@
+"""What moves and failovers share to give volumes a new home (docs/internals/volumes.md)."""

@@ -1,0 +1,1 @@
+"""Warnings about storage that a command gives before it changes a service."""
