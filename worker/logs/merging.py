@@ -28,8 +28,10 @@ _SEARCH_CHUNKS = 128
 BATCH = 500
 # The approximate overhead of a message in bytes.
 _FRAME = 100
-# Nanoseconds without output after which the unfinished line of a running task is shown.
-_STALLED_AFTER = 2 * 10**9
+# Nanoseconds from its beginning after which the unfinished line of a running task is shown.
+_SLOW_LINE = 2 * 10**9
+# The least number of seconds between two previews.
+PREVIEW_PERIOD = 0.25
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,12 @@ class Reader:
         parser, is_search = log.parser(), options.text or options.search.texts
         self._matches = matches = Matches(options, parser, tail, self._enqueue) if is_search else None
         self._chunks_at_once = _SEARCH_CHUNKS if matches and not matches.sees_all_lines else 1
+        self._lines = matches.source if matches else WholeLines(parser, is_search=False)
+        self._wants_previews = options.follow and options.previews and not is_search
+        self._streams = options.streams
+        # The last preview of each stream's current line.
+        self._previewed: dict[int, bytes] = {}
+        self._previewed_at = 0
         self._file = LogFile(
             log.path,
             tail=None if matches else tail,
@@ -93,7 +101,7 @@ class Reader:
             earlier_lines=options.search.after,
             streams=options.streams,
             parser=parser,
-            line_filter=matches.source if matches else WholeLines(parser, is_search=False),
+            line_filter=self._lines,
             moves_to=log.archive_path,
             ended=log.ended,
         )
@@ -156,16 +164,43 @@ class Reader:
                 if self._matches is not None:
                     self._matches.release_tail()
                 self.finished = ended or is_over
+                self._enqueue_previews()
                 return
             if len(self.waiting) >= BATCH:
                 return
 
     def _unfinished(self) -> list[LogEntry]:
-        """Return the text after the last newline. A running task's is left out while it is being written."""
+        """Return the text after the last newline. A running task's is left out if the line has only just begun."""
         lines = self._file.unfinished()
         if not self._is_live_snapshot:
             return lines
-        return [line for line in lines if abs(self._asked_at - line.time) > _STALLED_AFTER]
+        return [line for line in lines if self._is_slow(line, self._asked_at)]
+
+    def _is_slow(self, line: LogEntry, now: int) -> bool:
+        return abs(now - self._lines.began[line.stream]) > _SLOW_LINE
+
+    def pending_previews(self) -> list[LogEntry]:
+        """Return the previews that have not been sent. While there are any, wake the reader periodically."""
+        if not self._wants_previews or self.finished:
+            return []
+        selected = (line for line in self._lines.previews() if not self._streams or line.stream in self._streams)
+        return [
+            line
+            for line in selected
+            if self._file.since <= line.time <= self._until and line.data != self._previewed.get(line.stream)
+        ]
+
+    def _enqueue_previews(self) -> None:
+        now = wall_time_ns()
+        if abs(now - self._previewed_at) < PREVIEW_PERIOD * 1e9:
+            return
+        time, ordinal = self._last or self._file.before_tail
+        for line in self.pending_previews():
+            if self._is_slow(line, now):
+                # A preview has no ordinal of its own, so that a stream which resumes here still gets the whole line.
+                self._enqueue(line, ordinal if line.time == time else 0, preview=True)
+                self._previewed[line.stream] = line.data
+                self._previewed_at = now
 
     def _accept(self, entries: list[LogEntry]) -> bool:
         """Buffer the wanted entries. Returns False at the first entry past the requested time range."""
@@ -187,11 +222,13 @@ class Reader:
                 self._matches.skip(entry)
         return True
 
-    def _enqueue(self, entry: LogEntry, ordinal: int) -> None:
+    def _enqueue(self, entry: LogEntry, ordinal: int, *, preview: bool = False) -> None:
+        self._previewed.pop(entry.stream, None)
         self._newest = max(self._newest, entry.time)
         message = LogMessage(context=self._context, stream=entry.stream, data=entry.data, ordinal=ordinal)
         message.timestamp.FromNanoseconds(entry.time)
         message.unfinished = self._is_live_snapshot and not entry.ends
+        message.preview = preview
         self.waiting.append((self._newest, message))
 
     def close(self) -> None:

@@ -32,7 +32,7 @@ from flota.v1.logs_pb2_grpc import LogBrokerStub
 from flota.worker.logs.archive import Archive
 from flota.worker.logs.archive_reader import ArchiveReader
 from flota.worker.logs.changes import Changes
-from flota.worker.logs.merging import Reader, Source, TaskLog, merged, parts, positions_of
+from flota.worker.logs.merging import PREVIEW_PERIOD, Reader, Source, TaskLog, merged, parts, positions_of
 from flota.worker.logs.retention import ArchivedLog
 
 if TYPE_CHECKING:
@@ -224,11 +224,20 @@ class _Subscription:
                 await self._send(PublishLogsMessage(caught_up=True))
             try:
                 async with asyncio.timeout(self._time_left()):
-                    await self.tasks_changed.wait()
+                    await self._until_changed()
             except TimeoutError:
                 self._follows = False
                 for reader in self._readers.values():
                     reader.end()
+
+    async def _until_changed(self) -> None:
+        """Wait until a task or log has changed, or a preview may be due."""
+        pending = [reader for reader in self._readers.values() if reader.pending_previews()]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PREVIEW_PERIOD if pending else None):
+                await self.tasks_changed.wait()
+        for reader in pending:
+            reader.changed.set()
 
     async def _sync_readers(self) -> bool:
         """Create a reader for each current task, and return whether more tasks or lines may appear."""

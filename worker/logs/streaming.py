@@ -42,6 +42,7 @@ async def follow(changes: Changes, log: Callable[[], TaskLog], options: LogOptio
                     async with asyncio.timeout(_PERIOD):
                         await changed.wait()
                 except TimeoutError:
-                    pass
+                    if reader.pending_previews():
+                        reader.wake(changed)
     finally:
         reader.close()

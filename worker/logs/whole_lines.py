@@ -13,6 +13,8 @@ from flota.worker.logs.entries import LogEntry, Parser
 MAX_LINE = 1 << 20
 # The same for a progress bar, which redraws one line for a long time. This is Docker's limit for all lines.
 _MAX_REDRAWN_LINE = 16 << 10
+# Output that arrives in blocks of this size comes from a buffer, so its last line is cut at an arbitrary place.
+_BUFFER_SIZE = 4096
 
 
 class WholeLines:
@@ -24,7 +26,12 @@ class WholeLines:
         self._is_search = is_search
         # The content of each stream's unfinished line.
         self._split: dict[LogStream.ValueType, bytearray] = {}
+        # The time of each such line's first part.
+        self.began: dict[LogStream.ValueType, int] = {}
+        self._is_buffered: dict[LogStream.ValueType, bool] = {}
         self._last_time = 0
+        # The bytes with the timestamp `_last_time`, which conmon has read at once.
+        self._read_size = 0
 
     def start_after(self, parts: Iterable[LogEntry]) -> None:
         """Take the beginnings of the lines that are unfinished at the position where reading starts."""
@@ -45,11 +52,25 @@ class WholeLines:
         self._split.clear()
         return lines if self._last_time else []
 
+    def previews(self) -> list[LogEntry]:
+        """Return the text so far of the lines that may be prompts or progress indicators, unless nothing was read."""
+        return [
+            LogEntry(self._last_time, stream, bytes(data))
+            for stream, data in self._split.items()
+            if self._last_time and len(data) < _MAX_REDRAWN_LINE and not self._is_buffered[stream]
+        ]
+
     def _joined(self, entry: LogEntry) -> LogEntry | None:
         """The line that the entry completes, if any."""
-        self._last_time = entry.time
+        if entry.time != self._last_time:
+            self._last_time = entry.time
+            self._read_size = 0
+        self._read_size += len(entry.data)
         if entry.ends and entry.stream not in self._split:
             return entry
+        if entry.stream not in self._split:
+            self.began[entry.stream] = entry.time
+        self._is_buffered[entry.stream] = self._read_size >= _BUFFER_SIZE
         data = self._split.setdefault(entry.stream, bytearray())
         data += entry.data
         if not entry.ends:

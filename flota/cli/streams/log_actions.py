@@ -34,6 +34,7 @@ async def show_logs(
     """
     from flota.cli.streams.logs import Style, Writer
     from flota.client.logs import follow
+    from flota.specs.services.replicas import has_one_replica
     from flota.v1 import features
     from flota.v1.logs_pb2 import LogSelector
 
@@ -59,6 +60,9 @@ async def show_logs(
     selector = LogSelector(service_ids=service_ids, task_ids=[task.id for task in tasks])
     if archived is not None:
         selector.MergeFrom(archived)
+    # The previews of several tasks would interrupt each other, and a line's timestamp is that of its end.
+    is_one_log = len(services) + len(tasks) == 1 and all(has_one_replica(service.spec) for service in services)
+    options.previews = flags.follow and is_one_log and not (flags.timestamps or flags.form or flags.access)
     await follow(session, selector, options, Writer(session, style))
 
 

@@ -17,7 +17,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from flota.cli.output.screen import echo, escaped
 from flota.client.formatting import short_id
 from flota.client.logs import LineSink
-from flota.specs.line_breaks import LineBreaks
+from flota.specs.line_breaks import LineBreaks, Previews
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream
 from flota.v1.task_states import slot_name
 
@@ -51,6 +51,7 @@ class Writer(LineSink):
     _warned: set[str] = field(default_factory=set)
     _colours: itertools.cycle[int] = field(default_factory=lambda: itertools.cycle(_COLOURS))
     _breaks: LineBreaks = field(default_factory=LineBreaks)
+    _previews: Previews = field(default_factory=Previews)
     _last_stream: int = LogStream.LOG_STREAM_STDOUT
 
     def __post_init__(self) -> None:
@@ -60,6 +61,10 @@ class Writer(LineSink):
         """Print a message, or buffer it if its line is incomplete."""
         if self.style.flags.raw:
             self._out(message, self._breaks.before(message) + message.data)
+        elif message.preview:
+            _, buffered = self._parts.get((message.context.task_id, message.stream), (message, b""))
+            author, details = await self._author(message.context)
+            self._out(message, author + details + buffered + message.data)
         else:
             await super().write(message)
 
@@ -97,7 +102,7 @@ class Writer(LineSink):
             # Both streams may lead to one terminal or file, where the lines have to stay in order.
             self.flush()
             self._last_stream = message.stream
-        to.buffer.write(data)
+        to.buffer.write(self._previews.remainder(message, data))
 
     async def _origin(self, context: LogContext) -> dict[str, object]:
         """The fields of a JSON record that all lines of one log share."""

@@ -14,7 +14,8 @@ from flota.docker_api.http import Call, Route
 from flota.docker_api.streams import MULTIPLEXED, RAW, STDERR, STDOUT, Streaming, frame
 from flota.rpc.errors import InvalidArgument
 from flota.specs.docker_api.values import iso_time, parse_time
-from flota.specs.line_breaks import LineBreaks
+from flota.specs.line_breaks import LineBreaks, Previews
+from flota.specs.services.replicas import has_one_replica
 from flota.v1.control_pb2 import GetServiceRequest, GetTaskRequest
 from flota.v1.logs_pb2 import (
     LogContext,
@@ -33,6 +34,8 @@ Subscription: TypeAlias = "grpc.aio.UnaryStreamCall[Any, SubscribeLogsMessage]"
 def options(call: Call) -> LogOptions:
     """The options in the query. Raises InvalidArgument."""
     wanted = LogOptions(follow=call.flag("follow"))
+    # With a prefix, Docker's client expects one line in each frame.
+    wanted.previews = wanted.follow and not (call.flag("timestamps") or call.flag("details"))
     tail = call.query("tail")
     if tail not in ("", "all"):
         if not (tail.isascii() and tail.removeprefix("-").isdigit()):
@@ -64,7 +67,8 @@ def _time(call: Call, name: str) -> Timestamp:
 async def service(call: Call) -> web.StreamResponse:
     """Lines of all tasks of a service."""
     found = (await call.backend.control.GetService(GetServiceRequest(service_id=call.name()))).service
-    return await _subscribed(call, LogSelector(service_ids=[found.id]), found.spec.task.container.tty)
+    selector = LogSelector(service_ids=[found.id])
+    return await _subscribed(call, selector, found.spec.task.container.tty, is_one_log=has_one_replica(found.spec))
 
 
 async def task(call: Call) -> web.StreamResponse:
@@ -73,8 +77,9 @@ async def task(call: Call) -> web.StreamResponse:
     return await _subscribed(call, LogSelector(task_ids=[found.id]), found.spec.container.tty)
 
 
-async def _subscribed(call: Call, selector: LogSelector, tty: bool) -> web.StreamResponse:
+async def _subscribed(call: Call, selector: LogSelector, tty: bool, *, is_one_log: bool = True) -> web.StreamResponse:
     request = SubscribeLogsRequest(selector=selector, options=options(call))
+    request.options.previews &= is_one_log
     return await lines(call, call.backend.logs.SubscribeLogs(request), tty)
 
 
@@ -87,6 +92,7 @@ async def lines(
     """
     timestamps, details = call.flag("timestamps"), call.flag("details")
     breaks = LineBreaks()
+    previews = Previews()
     modern = call.version >= (1, 42)
     async with Streaming(call, (RAW if tty else MULTIPLEXED) if modern else RAW) as out:
         try:
@@ -95,7 +101,7 @@ async def lines(
                 for message in batch.messages:
                     text = _line(message, timestamps, details, attributes)
                     if not (timestamps or details):
-                        text = breaks.before(message) + text
+                        text = breaks.before(message) + previews.remainder(message, text)
                     elif message.unfinished:
                         # Docker's client expects every frame to begin with the prefix, so end the line at once.
                         text += b"\n"

@@ -91,6 +91,7 @@ class LogOptions(_message.Message):
     RESUMABLE_FIELD_NUMBER: _builtins.int
     SEARCH_FIELD_NUMBER: _builtins.int
     TAIL_IN_RANGE_FIELD_NUMBER: _builtins.int
+    PREVIEWS_FIELD_NUMBER: _builtins.int
     follow: _builtins.bool
     """Keep streaming new lines, including those of tasks that are created later."""
     tail: _builtins.int
@@ -107,6 +108,8 @@ class LogOptions(_message.Message):
     """The subscriber will resume a stream that breaks. It gets an empty message when the stream is open, and `starts`."""
     tail_in_range: _builtins.bool
     """Count `tail` back from `until`, also without a search. Workers before feature level 6 ignore it."""
+    previews: _builtins.bool
+    """With follow and without a search: also send LogMessage.preview. Workers before 0.7.0 ignore it."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -141,10 +144,11 @@ class LogOptions(_message.Message):
         resumable: _builtins.bool = ...,
         search: Global___LogSearch | None = ...,
         tail_in_range: _builtins.bool = ...,
+        previews: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "resume", b"resume", "search", b"search", "since", b"since", "tail", b"tail", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "archived", b"archived", "follow", b"follow", "ignore_case", b"ignore_case", "resumable", b"resumable", "resume", b"resume", "search", b"search", "since", b"since", "streams", b"streams", "tail", b"tail", "tail_in_range", b"tail_in_range", "text", b"text", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "archived", b"archived", "follow", b"follow", "ignore_case", b"ignore_case", "previews", b"previews", "resumable", b"resumable", "resume", b"resume", "search", b"search", "since", b"since", "streams", b"streams", "tail", b"tail", "tail_in_range", b"tail_in_range", "text", b"text", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tail: _TypeAlias = _typing.Literal["tail"]  # noqa: Y015
     _WhichOneofArgType__tail: _TypeAlias = _typing.Literal["_tail", b"_tail"]  # noqa: Y015
@@ -289,6 +293,7 @@ class LogMessage(_message.Message):
     DATA_FIELD_NUMBER: _builtins.int
     ORDINAL_FIELD_NUMBER: _builtins.int
     UNFINISHED_FIELD_NUMBER: _builtins.int
+    PREVIEW_FIELD_NUMBER: _builtins.int
     stream: Global___LogStream.ValueType
     data: _builtins.bytes
     """One line, or a part of a long one, with its newline if it had one."""
@@ -298,6 +303,8 @@ class LogMessage(_message.Message):
     """
     unfinished: _builtins.bool
     """Without follow: the task still runs, and `data` does not end its line. Unset before 0.6.0."""
+    preview: _builtins.bool
+    """`data` is the text so far of a slow line, such as a prompt. The stream's next message begins with it again."""
     @_builtins.property
     def context(self) -> Global___LogContext: ...
     @_builtins.property
@@ -311,10 +318,11 @@ class LogMessage(_message.Message):
         data: _builtins.bytes = ...,
         ordinal: _builtins.int = ...,
         unfinished: _builtins.bool = ...,
+        preview: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "data", b"data", "ordinal", b"ordinal", "stream", b"stream", "timestamp", b"timestamp", "unfinished", b"unfinished"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "data", b"data", "ordinal", b"ordinal", "preview", b"preview", "stream", b"stream", "timestamp", b"timestamp", "unfinished", b"unfinished"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,14 +1,17 @@
 """Every reader gets whole lines, wherever it starts."""
 
-from contextlib import closing
+import asyncio
+from contextlib import aclosing, closing
 
 import pytest
 
-from flota.specs.line_breaks import LineBreaks
+from flota.specs.line_breaks import LineBreaks, Previews
 from flota.specs.log_cursor import position_of
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs import merging
+from flota.worker.logs.changes import Changes
 from flota.worker.logs.merging import Reader, TaskLog, merged
+from flota.worker.logs.streaming import follow
 from tests.unit.worker.logs.conmon import BEGIN, Conmon
 
 LINES = [b"first\n", b"error\n", b"abc\n", b"warning\n", b"no end"]
@@ -47,7 +50,7 @@ def test_tail_since_and_resume_start_with_a_whole_line(conmon):
         assert data(conmon, after=position_of(message)) == LINES[index + 1 :]
 
 
-def test_a_running_tasks_unfinished_line_is_shown_only_when_it_has_stalled(conmon, monkeypatch):
+def test_a_running_tasks_unfinished_line_is_shown_unless_it_has_just_begun(conmon, monkeypatch):
     assert data(conmon, ended=False) == LINES
     assert data(conmon, ended=False, follow=True) == LINES[:-1]
     monkeypatch.setattr(merging, "wall_time_ns", lambda: BEGIN + 10**9)
@@ -66,3 +69,49 @@ def test_an_endless_line_arrives_in_pieces_without_added_bytes(conmon, part, cou
     conmon.write(*[part] * count, mark="P")
     pieces = data(conmon)[len(LINES) - 1 :]
     assert (len(pieces), b"".join(pieces).decode()) == (2, "no end" + part * count)
+
+
+def test_dots_that_keep_ticking_are_shown(conmon, monkeypatch):
+    conmon.lines = 3000
+    conmon.write(".", mark="P")
+    monkeypatch.setattr(merging, "wall_time_ns", lambda: BEGIN + 3100 * 10**6)
+    assert data(conmon, ended=False)[-1] == b"no end."
+
+
+FOLLOWING = {"ended": False, "follow": True, "previews": True}
+
+
+def test_a_follower_writes_each_part_of_a_slow_line_once_even_if_it_reconnects(conmon):
+    previews = Previews()
+    *_, last = read(conmon, **FOLLOWING)
+    assert previews.remainder(last, last.data) == b"no end"
+    for mark, written in (("P", b"."), ("F", b".\n")):
+        conmon.write(".", mark=mark)
+        (last,) = read(conmon, after=position_of(last), **FOLLOWING)
+        assert previews.remainder(last, last.data) == written
+    assert (last.data, last.preview) == (b"no end..\n", False)
+
+
+def test_a_line_is_repeated_as_a_whole_if_another_task_interrupts_its_preview(conmon):
+    other, *_, preview = read(conmon, **FOLLOWING)
+    other.context.task_id = "u"
+    conmon.write("!")
+    previews = Previews()
+    written = [previews.remainder(message, message.data) for message in (preview, other, read(conmon)[-1])]
+    assert b"".join(written) == b"no end\nfirst\nno end!\n"
+
+
+def test_a_line_that_a_buffer_has_cut_gets_no_preview(conmon):
+    conmon.write("x" * 4090)
+    conmon.lines -= 1
+    conmon.write('{"a":', mark="P")
+    assert not any(message.preview for message in read(conmon, **FOLLOWING))
+
+
+async def test_a_prompt_appears_without_further_output(conmon, monkeypatch):
+    monkeypatch.setattr(merging, "wall_time_ns", lambda: BEGIN + 10**9)
+    log = TaskLog("t", "s", conmon.path, ended=False)
+    async with aclosing(follow(Changes(), lambda: log, LogOptions(follow=True, previews=True))) as batches:
+        assert [message.data for message in await anext(batches)] == LINES[:-1]
+        asyncio.get_running_loop().call_later(0.1, monkeypatch.undo)
+        assert [message.data for message in await anext(batches)] == [b"no end"]
