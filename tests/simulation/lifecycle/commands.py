@@ -35,6 +35,7 @@ _MAX_FAILURES = 20
 _PORT_TIMEOUT = 305
 # Seconds. The default of ten minutes would take most of the simulation's processor time.
 _UPDATE_DEADLINE = 150
+_UNDER_WAY = ("updating", "rollback_started")
 # A remedy is a whole command, or flags for `service update`.
 _COMMAND = re.compile(r"(?<!as after): flota (?:service|task) (\w[\w -]*\w)")
 _FLAGS = re.compile(r"(repeat the change with|or|set) ((?:--[\w-]+ [\w-]+(?:, with | )?)+)")
@@ -100,7 +101,7 @@ class Operator:
         wanted = (run for run in record.runs if run.image == claim.image)
         if sum(record.commands[-1].start < run.failed < inf for run in wanted) > _MAX_FAILURES:
             return True
-        if claim.update_state in ("updating", "rollback_started"):
+        if claim.update_state in _UNDER_WAY:
             return False
         if record.during(now() - REST, now(), "disconnect", "power-off", "delay", "reboot", "shutdown"):
             return False
@@ -254,6 +255,12 @@ class Operator:
 
     async def sleep(self, seconds):
         await asyncio.sleep(float(seconds))
+
+    async def settle(self):
+        """Wait until no update is in progress, and then until a slow program has started."""
+        claims = self._record.claims
+        await self._swarm.wait(lambda: claims[-1].update_state not in _UNDER_WAY, _SETTLE_TIMEOUT)
+        await asyncio.sleep(REST)
 
     async def job(self, restart=""):
         spec = ServiceSpec(replicated_job={"total_completions": len(NODES), "max_concurrent": len(NODES)})

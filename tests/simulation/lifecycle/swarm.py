@@ -50,7 +50,7 @@ class ProgramKernel(Kernel):
         task, node = self._tasks[container_id], self._machine.name
         container = task.spec.container
         behaviour = behaviour_of(container.image).on(node)
-        if (container.image, str(task.slot)) in self._world.broken:
+        if (container.image, str(task.slot or node.removeprefix("n"))) in self._world.broken:
             behaviour = BROKEN
         port = int(dict(variable.split("=") for variable in container.env).get("PORT", 0))
         created = seconds(task.meta.created_at) - self._world.clock.EPOCH
@@ -169,7 +169,8 @@ class RoutingMachine(Machine):
         previous, current = self._routing, None
         if self._service is not None:
             targets = {id: self._target_port(peer) for id, peer in self._peers.items()}
-            starting = {id: targets.pop(id) for id, peer in self._peers.items() if peer.starting}
+            # The comparison runs this file on 0.5.0, which has no such field.
+            starting = {id: targets.pop(id) for id, peer in self._peers.items() if getattr(peer, "starting", False)}
             current = Routing(self.name, targets, not targets and self.holds_connections, now(), starting=starting)
             if previous is not None and replace(previous, start=now()) == current:
                 return

@@ -1,0 +1,61 @@
+"""Compares the outcomes of this tree with those of a release, and finds the reasons in reasons.toml."""
+
+import re
+import tomllib
+from collections import Counter
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.simulation.comparison.subjects import Outcome, Subject
+
+REASONS = tomllib.loads(Path(__file__).with_name("reasons.toml").read_text())
+
+
+@dataclass
+class Comparison:
+    """A history is worse if any measure is, whatever the others gain."""
+
+    subject: Subject
+    release: str
+    played: int = 0
+    better: int = 0
+    worse: int = 0
+    # The number of worse histories for each reason.
+    reasons: Counter[str] = field(default_factory=Counter)
+    unexplained: list[str] = field(default_factory=list)
+
+    def add(self, history: str, before: Outcome | None, now: Outcome) -> str:
+        """Count the history. Return its description if it got worse."""
+        if before is None:
+            return ""
+        self.played += 1
+        increases = self._increases(before, now)
+        if not increases:
+            self.better += bool(self._increases(now, before))
+            return ""
+        self.worse += 1
+        reasons = {self._reason(history, measure, increase) for measure, increase in increases.items()}
+        self.reasons.update(reasons - {""})
+        changes = ", ".join(f"{measure} {before.get(measure, 0):g} -> {now[measure]:g}" for measure in increases)
+        text = f"than {self.release}: '{history}': {changes}"
+        if "" in reasons:
+            self.unexplained.append(text)
+            return f"WORSE {text}"
+        return f"worse, with a reason, {text}"
+
+    def summary(self) -> str:
+        counts = f"{self.played} histories, {self.better} better, {self.worse} worse"
+        lines = [f"{self.subject.name} against {self.release}: {counts}, {len(self.unexplained)} without a reason"]
+        lines += [f"{count:5}  {reason}" for reason, count in self.reasons.most_common()]
+        return "\n".join(lines)
+
+    def _increases(self, before: Outcome, now: Outcome) -> Outcome:
+        changes = {measure: value - before.get(measure, 0) for measure, value in now.items()}
+        return {name: change for name, change in changes.items() if change > self.subject.tolerances.get(name, 0)}
+
+    def _reason(self, history: str, measure: str, increase: float) -> str:
+        for entry in REASONS.get(self.subject.name, ()):
+            applies = self.release in entry["releases"] and re.search(entry["histories"], history)
+            if applies and increase <= entry["at_most"].get(measure, 0):
+                return entry["reason"]
+        return ""

@@ -1,0 +1,39 @@
+"""The sets of histories that are compared with earlier releases. This module imports nothing from flota."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from tests.simulation.lifecycle import enumeration
+
+# What a user would notice, by the name of the measure. Less is better, and a measure that is left out is 0.
+Outcome = Mapping[str, float]
+
+
+@dataclass(frozen=True)
+class Subject:
+    """A history is one line of text, which only its player interprets."""
+
+    name: str
+    # A module with the function `outcome(history)`. It returns None if the code under test cannot play the history.
+    player: str
+    # The player's files, as patterns under tests/simulation. They replace those of a release, which supplies the rest.
+    files: Sequence[str]
+    histories: Sequence[str]
+    # The histories that CI plays.
+    in_ci: Sequence[str]
+    releases: Sequence[str]
+    # The differences that count as chance.
+    tolerances: Outcome
+
+
+SUBJECTS = (
+    Subject(
+        name="lifecycle",
+        player="tests.simulation.lifecycle.outcomes",
+        files=[f"lifecycle/{name}.py" for name in ("outcomes", "commands", "swarm", "record", "programs")],
+        histories=enumeration.HISTORIES,
+        in_ci=enumeration.IN_CI,
+        releases=("0.6.0", "0.5.0"),
+        tolerances={"seconds without an answer": 4},
+    ),
+)

@@ -1,0 +1,44 @@
+"""No outcome is worse than in an earlier release, unless reasons.toml says why."""
+
+import pytest
+
+from tests.simulation.comparison import trees
+from tests.simulation.comparison.differences import REASONS, Comparison
+from tests.simulation.comparison.subjects import SUBJECTS, Subject
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("subject", SUBJECTS, ids=lambda subject: subject.name)
+def test_no_outcome_is_worse_than_the_recorded_ones(subject):
+    outcomes = dict(trees.on_this_tree(subject, subject.in_ci))
+    for release in subject.releases:
+        recorded = trees.recorded(subject, release)
+        assert recorded.keys() == outcomes.keys(), "run: python -m tests.simulation.comparison --record"
+        comparison = Comparison(subject, release)
+        for history, outcome in outcomes.items():
+            comparison.add(history, recorded[history], outcome)
+        assert not comparison.unexplained, "\n".join(comparison.unexplained)
+
+
+@pytest.mark.parametrize(
+    ("release", "history", "now", "counts"),
+    [
+        # A difference within the tolerance is neither better nor worse.
+        ("1", "drain", {"seconds": 12}, (0, 0, 0)),
+        ("1", "drain", {"seconds": 7}, (1, 0, 0)),
+        # A gain in one measure does not make up for a loss in another.
+        ("1", "drain", {"rows": 1}, (0, 1, 1)),
+        # A reason covers only its releases, histories, measures and amounts.
+        ("1", "reboot", {"seconds": 15}, (0, 1, 0)),
+        ("2", "reboot", {"seconds": 15}, (0, 1, 1)),
+        ("1", "drain", {"seconds": 15}, (0, 1, 1)),
+        ("1", "reboot", {"seconds": 15, "rows": 1}, (0, 1, 1)),
+        ("1", "reboot", {"seconds": 16}, (0, 1, 1)),
+    ],
+)
+def test_histories_count_as_better_worse_and_unexplained(monkeypatch, release, history, now, counts):
+    reason = {"reason": "It waits.", "releases": ["1"], "histories": "reboot", "at_most": {"seconds": 5}}
+    monkeypatch.setitem(REASONS, "example", [reason])
+    comparison = Comparison(Subject("example", "", [], [], [], [], tolerances={"seconds": 2}), release)
+    comparison.add(history, {"seconds": 10}, now)
+    assert (comparison.better, comparison.worse, len(comparison.unexplained)) == counts

@@ -1,0 +1,72 @@
+"""The short histories that are compared with earlier releases. Random histories seldom reach their corners.
+
+The changes to a bad version are played in every layout. The other histories take the layouts in turn.
+"""
+
+from collections.abc import Iterator, Sequence
+from itertools import cycle, product
+from random import Random
+
+from tests.simulation.lifecycle.programs import BEHAVIOURS, UNUSUAL
+
+_SIZES = ("--replicas=2", "--replicas=1", "--global")
+_LAYOUTS = tuple(f"{size} --publish{order}" for order in ("", " --start-first") for size in _SIZES)
+_SEVERAL = tuple(layout for layout in _LAYOUTS if "--replicas=1" not in layout)
+# The first programs, with the layouts in which they work. `very-slow` is still starting at the first change.
+_SERVICES = {
+    "quick": (*_LAYOUTS, "--replicas=2 --route --on-failure=rollback", "--replicas=2"),
+    "very-slow": _LAYOUTS,
+    "needs-lock": (*_SEVERAL, "--replicas=2 --route --on-failure=rollback"),
+    "needs-peer": (*_SEVERAL, "--replicas=3 --publish --volume-per-slot"),
+    "recycles-with-1": ("--replicas=3 --publish", "--replicas=2 --publish --start-first"),
+}
+_INTERRUPTED = "update never-listens &; sleep 20"
+_BAD_UPDATES = ("update never-listens", _INTERRUPTED, "update crashes-late")
+_STEPS = ("update {program}", *_BAD_UPDATES, "rollback", "crash 1; sleep 7", "power-cut; sleep 20")
+_RARER_STEPS = ("update crashes", "update migrates", "restart", "stop; start", "drain n1", "failover", "scale 3")
+_SAMPLE_SIZE = 40
+
+
+def _history(program: str, layout: str, steps: Sequence[str]) -> str:
+    return "; ".join([f"create {program} --unusual {layout}", *steps]).format(program=program)
+
+
+def _after_a_bad_version() -> Iterator[str]:
+    sequences = (
+        (_INTERRUPTED, "rollback", "rollback"),
+        ("update never-listens", "update never-listens"),
+        ("update crashes-late", "update crashes-late"),
+    )
+    for steps, layout in product(sequences, (*_LAYOUTS, "--replicas=5 --publish")):
+        yield _history("quick", layout, steps)
+    for layout in _SERVICES["needs-peer"]:
+        yield _history("needs-peer", layout, ["corrupt 1 2 3; sleep 3", "update {program}"])
+
+
+def _each_program() -> Iterator[str]:
+    layouts = cycle(_SERVICES["quick"][:-1])
+    for name, behaviour in (BEHAVIOURS | UNUSUAL).items():
+        health = " --health" if behaviour.sick_after < behaviour.exits_after else ""
+        for _ in range(2):
+            yield _history("quick", next(layouts) + health, [f"update {name}"])
+
+
+def _each_pair() -> Iterator[str]:
+    for program, layouts in _SERVICES.items():
+        # A new service has no version to go back to.
+        pairs = (pair for pair in product(_STEPS, repeat=2) if pair[0] != "rollback")
+        for steps, layout in zip(pairs, cycle(layouts)):
+            yield _history(program, layout, steps)
+
+
+def _sample() -> Iterator[str]:
+    for seed in range(_SAMPLE_SIZE):
+        rng = Random(seed)
+        program = rng.choice(list(_SERVICES))
+        layout = rng.choice(_SERVICES[program])
+        choices = [step for step in (*_STEPS, *_RARER_STEPS) if "scale" not in step or "--global" not in layout]
+        yield _history(program, layout, rng.choices(choices, k=3 + seed % 2))
+
+
+HISTORIES = tuple(dict.fromkeys([*_after_a_bad_version(), *_each_program(), *_each_pair(), *_sample()]))
+IN_CI = HISTORIES[::5]
