@@ -37,7 +37,7 @@ def _command(name: str, help: str, module: str | None = None) -> tuple[str, Lazy
 COMMANDS = dict(
     [
         _command("status", "Show the swarm on one screen, and what needs attention"),
-        _command("problem", "Acknowledge the problems that status lists"),
+        _command("problem", "List past problems, and acknowledge current ones"),
         _command("service", "Manage services: containers that the swarm keeps running"),
         _command("stack", "Manage stacks: applications deployed from Compose files"),
         _command("node", "Manage nodes, the machines of the swarm"),

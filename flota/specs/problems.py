@@ -3,8 +3,10 @@
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from flota.v1.problems_pb2 import Problem
+from flota.v1.problems_pb2 import PastProblem, Problem
 
+# How long a problem stays in the history after its end.
+HISTORY_SECONDS = 7 * 86400
 NO_LEADER_CODE = "no-leader"
 # The problem code prefix for protections that an upgraded swarm has not enabled yet.
 PROTECTION = "protection-"
@@ -14,7 +16,7 @@ RESTORE_QUORUM = "start the managers that are down; if most are lost for good: f
 _MAX_ALIKE = 3
 
 
-def severity_word(problem: Problem) -> str:
+def severity_word(problem: Problem | PastProblem) -> str:
     """advice, warning or critical."""
     if problem.severity >= Problem.SEVERITY_CRITICAL:
         return "critical"
@@ -28,7 +30,7 @@ def state_word(problem: Problem) -> str:
     return "pending" if problem.pending else "active"
 
 
-def is_advice(problem: Problem) -> bool:
+def is_advice(problem: Problem | PastProblem) -> bool:
     return problem.severity == Problem.SEVERITY_ADVICE
 
 
@@ -37,7 +39,7 @@ def is_alarm(problem: Problem) -> bool:
     return not is_advice(problem) and state_word(problem) == "active"
 
 
-def may_see(problem: Problem, user: str, is_admin: bool) -> bool:
+def may_see(problem: Problem | PastProblem, user: str, is_admin: bool) -> bool:
     return is_admin or not problem.admin_only or (problem.kind == "user" and problem.name == user)
 
 

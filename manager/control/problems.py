@@ -1,22 +1,33 @@
 """Lists and acknowledges problems."""
 
+import math
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
 from flota.manager.access.permissions import is_admin
+from flota.manager.clock import seconds
 from flota.manager.control.base import ControlBase
 from flota.manager.operations import acknowledgements
 from flota.manager.problems.catalogue import CODES
+from flota.manager.problems.history import is_expired
 from flota.manager.problems.loop import Problems
 from flota.manager.problems.model import Facts
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import InvalidArgument, NotFound
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.rpc.staleness import AS_ASKED, why_stale
 from flota.specs.errors import did_you_mean
 from flota.specs.problems import is_advice, may_see, no_leader
+from flota.v1 import features
 from flota.v1.control_pb2 import GetSlowDisksRequest, GetSlowDisksResponse, ListProblemsRequest, ListProblemsResponse
-from flota.v1.problems_pb2 import AcknowledgeProblemsRequest, AcknowledgeProblemsResponse, Problem
+from flota.v1.problems_pb2 import (
+    AcknowledgeProblemsRequest,
+    AcknowledgeProblemsResponse,
+    ListPastProblemsRequest,
+    ListPastProblemsResponse,
+    PastProblem,
+    Problem,
+)
 
 
 class ProblemCalls(ControlBase):
@@ -41,6 +52,25 @@ class ProblemCalls(ControlBase):
             if not is_advice(one):
                 answer.problems.add(topic=one.topic, subject=one.id.partition("/")[2], text=one.text)
         return answer
+
+    async def ListPastProblems(self, request: ListPastProblemsRequest, context: Any) -> ListPastProblemsResponse:
+        """List the history of problems. Raises InvalidArgument, FailedPrecondition."""
+        since = seconds(request.since)
+        until = seconds(request.until) if request.HasField("until") else math.inf
+        if until < since:
+            raise InvalidArgument("since is later than until")
+        store = await self._fresh()
+        if not features.supports(store.cluster, features.PROBLEM_HISTORY):
+            raise FailedPrecondition(features.refusal(store.cluster, features.PROBLEM_HISTORY))
+        caller = current_caller()
+        now = self._clock.now()
+        found = []
+        for entry in store.table(PastProblem):
+            end = seconds(entry.end) if entry.HasField("end") else math.inf
+            overlaps = seconds(entry.start) <= until and since <= end
+            if overlaps and not is_expired(entry, now) and may_see(entry, caller.user, is_admin(caller)):
+                found.append(entry)
+        return ListPastProblemsResponse(problems=sorted(found, key=lambda entry: (seconds(entry.start), entry.id)))
 
     async def GetSlowDisks(self, request: GetSlowDisksRequest, context: Any) -> GetSlowDisksResponse:
         """Describe the slow disks that changes wait for."""

@@ -1,4 +1,4 @@
-"""The leader's loop that maintains the problem list, and stores problems that persist."""
+"""The leader's loop that maintains the problem list, and stores lasting problems and the history."""
 
 import asyncio
 import math
@@ -11,6 +11,7 @@ import structlog
 from flota.manager.clock import Clock
 from flota.manager.problems import causes
 from flota.manager.problems.evaluator import SWEEP_INTERVAL, Evaluator
+from flota.manager.problems.history import HistoryUpdate
 from flota.manager.problems.model import Facts, Undecided, View, each
 from flota.manager.problems.tracker import Tracker
 from flota.manager.store import Event, Store, StoreError, Transaction
@@ -20,11 +21,13 @@ from flota.rpc.errors import FlotaError
 from flota.specs.problems import by_urgency
 from flota.specs.services.service_tasks import is_idle
 from flota.v1 import features
-from flota.v1.problems_pb2 import Problem
+from flota.v1.problems_pb2 import PastProblem, Problem
 
 _log = structlog.get_logger("problems")
 # The pause between evaluations is one second per this many services and nodes, and at least one second.
 _OBJECTS_PER_SECOND = 1000
+# Seconds between removals of expired history while the list does not change.
+_EXPIRY_INTERVAL = 3600.0
 
 
 @dataclass(frozen=True)
@@ -47,6 +50,9 @@ class _State:
         self.list: ProblemList | None = None
         self.records_changed = self.needs_storing = False
         self.next_change = math.inf
+        # The list with which the history was last updated, and when.
+        self.in_history: ProblemList | None = None
+        self.history_updated_at = 0.0
         self._version, self._listed_at = -1, 0.0
 
     async def refresh(self, view: View) -> ProblemList:
@@ -76,7 +82,7 @@ class Problems(WatchLoop):
     """Maintains the problem list on the leader. On other managers, `current` evaluates all rules on demand."""
 
     name = "problems"
-    kinds = tuple(word for word in KINDS if word not in ("audit_page", "rollout"))
+    kinds = tuple(word for word in KINDS if word not in ("audit_page", "past_problem", "rollout"))
 
     def __init__(self, store: Store, clock: Clock, facts: Facts | None = None) -> None:
         super().__init__(store, clock)
@@ -123,10 +129,12 @@ class Problems(WatchLoop):
 
     async def _reconcile(self) -> float:
         self._has_events, self._ran_at = False, self._clock.now()
-        await self._refresh()
+        listed = await self._refresh()
         # Problems are stored only once all managers support them. Until then, start times are kept in memory.
         if features.supports(self._store.cluster, features.PROBLEM_LIST) and self._state.needs_storing:
             await self._store_records()
+        if features.supports(self._store.cluster, features.PROBLEM_HISTORY):
+            await self._update_history(listed)
         return self._pause()
 
     async def _refresh(self) -> ProblemList:
@@ -149,6 +157,25 @@ class Problems(WatchLoop):
             state.needs_storing = True
             _log.info("cannot store the problems yet", reason=str(error))
 
+    async def _update_history(self, listed: ProblemList) -> None:
+        state = self._state
+        now = self._clock.now()
+        if listed is state.in_history and now < state.history_updated_at + _EXPIRY_INTERVAL:
+            return
+        update = HistoryUpdate(self._store.table(PastProblem), now)
+        async for problem in each(listed.problems):
+            update.observe(problem)
+        changed, removed = update.finish()
+        changes = [partial(_put_past, entry) for entry in changed]
+        changes += [partial(_remove_past, id) for id in removed]
+        try:
+            await self._store.batch(changes)
+        except (StoreError, FlotaError) as error:
+            _log.info("cannot store the history of problems yet", reason=str(error))
+            return
+        state.in_history = listed
+        state.history_updated_at = now
+
     def _view(self) -> View:
         return View(self._store, self._clock.now(), self._facts)
 
@@ -170,4 +197,16 @@ def _put(record: Problem, tx: Transaction) -> None:
 
 def _remove(id: str, tx: Transaction) -> None:
     if (stored := tx.problems.get(id)) is not None:
+        tx.remove(stored)
+
+
+def _put_past(entry: PastProblem, tx: Transaction) -> None:
+    if tx.table(PastProblem).get(entry.id) is None:
+        tx.create(entry)
+    else:
+        tx.update(entry)
+
+
+def _remove_past(id: str, tx: Transaction) -> None:
+    if (stored := tx.table(PastProblem).get(id)) is not None:
         tx.remove(stored)

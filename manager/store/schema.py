@@ -35,7 +35,7 @@ from flota.v1.objects_pb2 import (
     VolumeHome,
 )
 from flota.v1.port_ranges import port_ranges
-from flota.v1.problems_pb2 import Problem
+from flota.v1.problems_pb2 import PastProblem, Problem
 from flota.v1.reverse_proxy import PURPOSE, place_of
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.specs_pb2 import TaskSpec
@@ -65,6 +65,7 @@ StoreObject = (
     | FollowedStack
     | VolumeHome
     | Problem
+    | PastProblem
     | Rollout
     | BindHome
 )
@@ -338,6 +339,7 @@ KINDS: dict[str, Kind] = {
         ),
         Kind("bind_home", BindHome, feature=features.BIND_HOMES),
         Kind("problem", Problem, feature=features.PROBLEM_LIST),
+        Kind("past_problem", PastProblem, feature=features.PROBLEM_HISTORY),
         Kind("rollout", Rollout, feature=features.ROLLOUTS, watchable=True),
         Kind(
             "backup_target",

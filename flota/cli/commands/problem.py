@@ -1,4 +1,4 @@
-"""`flota problem`: acknowledges problems that `flota status` lists."""
+"""`flota problem`: lists past problems, and acknowledges those that `flota status` lists."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ if TYPE_CHECKING:
 
 _LAZY = {
     "ack": Lazy("flota.cli.commands.problem", "ack", "Acknowledge a known problem for a time"),
+    "history": Lazy("flota.cli.commands.problem_history", "history", "List the problems of the last week"),
     "unack": Lazy("flota.cli.commands.problem", "unack", "Withdraw an acknowledgement"),
 }
 
 
 @click.group(cls=Group, lazy=_LAZY)
 def problem() -> None:
-    """Acknowledge the problems that flota status lists."""
+    """List past problems, and acknowledge those that flota status lists."""
 
 
 @click.command(

@@ -20,7 +20,7 @@ Control/ListServiceStatuses Control/ExplainService Control/GetServiceHistory Con
 Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Control/GetCluster
 Control/GetStack Control/PlanStack Control/WatchStackRun Control/ListFollowedStacks Control/StackWebhook
 Control/PlanMaintenance Control/ListUses Control/ListRoutes NodeDisks/ListImages VolumeMoves/ListVolumeMoves
-VolumeCopies/ListHomes Sessions/CreateLink Control/GetSlowDisks
+VolumeCopies/ListHomes Sessions/CreateLink Control/GetSlowDisks Control/ListPastProblems
 Backups/ListBackupTargets Backups/ListBackupStatuses
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
 NetworkChecks/ListRefusals Control/ListProblems Users/GetCaller Users/RenewCertificate Control/ConfirmTasks

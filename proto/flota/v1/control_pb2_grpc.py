@@ -171,6 +171,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_control__pb2.ListProblemsRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.ListProblemsResponse.FromString,
                 _registered_method=True)
+        self.ListPastProblems = channel.unary_unary(
+                '/flota.v1.Control/ListPastProblems',
+                request_serializer=flota_dot_v1_dot_problems__pb2.ListPastProblemsRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_problems__pb2.ListPastProblemsResponse.FromString,
+                _registered_method=True)
         self.GetSlowDisks = channel.unary_unary(
                 '/flota.v1.Control/GetSlowDisks',
                 request_serializer=flota_dot_v1_dot_control__pb2.GetSlowDisksRequest.SerializeToString,
@@ -556,6 +561,13 @@ class ControlServicer:
 
     def ListProblems(self, request, context):
         """The problems that the caller may see, including pending, acknowledged and muted ones.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListPastProblems(self, request, context):
+        """The problems of the last week that the caller may see. Feature level 9.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -963,6 +975,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ListProblems,
                     request_deserializer=flota_dot_v1_dot_control__pb2.ListProblemsRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.ListProblemsResponse.SerializeToString,
+            ),
+            'ListPastProblems': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPastProblems,
+                    request_deserializer=flota_dot_v1_dot_problems__pb2.ListPastProblemsRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_problems__pb2.ListPastProblemsResponse.SerializeToString,
             ),
             'GetSlowDisks': grpc.unary_unary_rpc_method_handler(
                     servicer.GetSlowDisks,
@@ -1887,6 +1904,33 @@ class Control:
             '/flota.v1.Control/ListProblems',
             flota_dot_v1_dot_control__pb2.ListProblemsRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.ListProblemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPastProblems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/ListPastProblems',
+            flota_dot_v1_dot_problems__pb2.ListPastProblemsRequest.SerializeToString,
+            flota_dot_v1_dot_problems__pb2.ListPastProblemsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,6 +73,8 @@ class ControlStub:
     ListServiceStatuses: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]
     ListProblems: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]
     """The problems that the caller may see, including pending, acknowledged and muted ones."""
+    ListPastProblems: _grpc.UnaryUnaryMultiCallable[_problems_pb2.ListPastProblemsRequest, _problems_pb2.ListPastProblemsResponse]
+    """The problems of the last week that the caller may see. Feature level 9."""
     GetSlowDisks: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetSlowDisksRequest, _control_pb2.GetSlowDisksResponse]
     """The slow disks that changes wait for. Ask for a stale read, to get an answer during an election too."""
     AcknowledgeProblems: _grpc.UnaryUnaryMultiCallable[_problems_pb2.AcknowledgeProblemsRequest, _problems_pb2.AcknowledgeProblemsResponse]
@@ -163,6 +165,8 @@ class ControlAsyncStub(ControlStub):
     ListServiceStatuses: _aio.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]  # type: ignore[assignment]
     ListProblems: _aio.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]  # type: ignore[assignment]
     """The problems that the caller may see, including pending, acknowledged and muted ones."""
+    ListPastProblems: _aio.UnaryUnaryMultiCallable[_problems_pb2.ListPastProblemsRequest, _problems_pb2.ListPastProblemsResponse]  # type: ignore[assignment]
+    """The problems of the last week that the caller may see. Feature level 9."""
     GetSlowDisks: _aio.UnaryUnaryMultiCallable[_control_pb2.GetSlowDisksRequest, _control_pb2.GetSlowDisksResponse]  # type: ignore[assignment]
     """The slow disks that changes wait for. Ask for a stale read, to get an answer during an election too."""
     AcknowledgeProblems: _aio.UnaryUnaryMultiCallable[_problems_pb2.AcknowledgeProblemsRequest, _problems_pb2.AcknowledgeProblemsResponse]  # type: ignore[assignment]
@@ -406,6 +410,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListProblemsResponse, _abc.Awaitable[_control_pb2.ListProblemsResponse]]:
         """The problems that the caller may see, including pending, acknowledged and muted ones."""
+
+    @_abc_1.abstractmethod
+    def ListPastProblems(
+        self,
+        request: _problems_pb2.ListPastProblemsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_problems_pb2.ListPastProblemsResponse, _abc.Awaitable[_problems_pb2.ListPastProblemsResponse]]:
+        """The problems of the last week that the caller may see. Feature level 9."""
 
     @_abc_1.abstractmethod
     def GetSlowDisks(

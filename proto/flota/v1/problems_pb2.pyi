@@ -168,6 +168,126 @@ class Problem(_message.Message):
 Global___Problem: _TypeAlias = Problem  # noqa: Y015
 
 @_typing.final
+class PastProblem(_message.Message):
+    """PastProblem is an entry of the history: one period in which a problem was listed. Feature level 9."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    META_FIELD_NUMBER: _builtins.int
+    PROBLEM_ID_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    STACK_FIELD_NUMBER: _builtins.int
+    ADMIN_ONLY_FIELD_NUMBER: _builtins.int
+    SEVERITY_FIELD_NUMBER: _builtins.int
+    TEXTS_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    OCCURRENCES_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    problem_id: _builtins.str
+    sequence: _builtins.int
+    """Orders the entries with the same problem id and code."""
+    code: _builtins.str
+    """As in Problem."""
+    kind: _builtins.str
+    name: _builtins.str
+    stack: _builtins.str
+    admin_only: _builtins.bool
+    severity: Global___Problem.Severity.ValueType
+    """The highest severity in this period."""
+    occurrences: _builtins.int
+    """More than 1 if the problem cleared and returned in this period."""
+    @_builtins.property
+    def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def texts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """One text for each of the first reasons that the problem named."""
+
+    @_builtins.property
+    def start(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def end(self) -> _timestamp_pb2.Timestamp:
+        """Unset while the problem lasts."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        meta: _types_pb2.Meta | None = ...,
+        problem_id: _builtins.str = ...,
+        sequence: _builtins.int = ...,
+        code: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        name: _builtins.str = ...,
+        stack: _builtins.str = ...,
+        admin_only: _builtins.bool = ...,
+        severity: Global___Problem.Severity.ValueType = ...,
+        texts: _abc.Iterable[_builtins.str] | None = ...,
+        start: _timestamp_pb2.Timestamp | None = ...,
+        end: _timestamp_pb2.Timestamp | None = ...,
+        occurrences: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "meta", b"meta", "start", b"start"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_only", b"admin_only", "code", b"code", "end", b"end", "id", b"id", "kind", b"kind", "meta", b"meta", "name", b"name", "occurrences", b"occurrences", "problem_id", b"problem_id", "sequence", b"sequence", "severity", b"severity", "stack", b"stack", "start", b"start", "texts", b"texts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PastProblem: _TypeAlias = PastProblem  # noqa: Y015
+
+@_typing.final
+class ListPastProblemsRequest(_message.Message):
+    """Selects the entries that overlap a period. An unset time does not limit it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def since(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def until(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        since: _timestamp_pb2.Timestamp | None = ...,
+        until: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since", "until", b"until"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["since", b"since", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListPastProblemsRequest: _TypeAlias = ListPastProblemsRequest  # noqa: Y015
+
+@_typing.final
+class ListPastProblemsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___PastProblem]:
+        """Ordered by their start, oldest first."""
+
+    def __init__(
+        self,
+        *,
+        problems: _abc.Iterable[Global___PastProblem] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["problems", b"problems"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListPastProblemsResponse: _TypeAlias = ListPastProblemsResponse  # noqa: Y015
+
+@_typing.final
 class Acknowledgement(_message.Message):
     """Acknowledgement says that a problem is known. The problem stays listed, and raises no alarm."""
 

@@ -54,6 +54,7 @@ class Object(_message.Message):
     BACKUP_STATUS_FIELD_NUMBER: _builtins.int
     VOLUME_HOME_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    PAST_PROBLEM_FIELD_NUMBER: _builtins.int
     ROLLOUT_FIELD_NUMBER: _builtins.int
     BIND_HOME_FIELD_NUMBER: _builtins.int
     @_builtins.property
@@ -95,6 +96,8 @@ class Object(_message.Message):
     @_builtins.property
     def problem(self) -> _problems_pb2.Problem: ...
     @_builtins.property
+    def past_problem(self) -> _problems_pb2.PastProblem: ...
+    @_builtins.property
     def rollout(self) -> _rollouts_pb2.Rollout: ...
     @_builtins.property
     def bind_home(self) -> _objects_pb2.BindHome: ...
@@ -120,14 +123,15 @@ class Object(_message.Message):
         backup_status: _backups_pb2.BackupStatus | None = ...,
         volume_home: _objects_pb2.VolumeHome | None = ...,
         problem: _problems_pb2.Problem | None = ...,
+        past_problem: _problems_pb2.PastProblem | None = ...,
         rollout: _rollouts_pb2.Rollout | None = ...,
         bind_home: _objects_pb2.BindHome | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "backup_status", b"backup_status", "backup_target", b"backup_target", "bind_home", b"bind_home", "cluster", b"cluster", "config", b"config", "followed_stack", b"followed_stack", "kind", b"kind", "network", b"network", "node", b"node", "notifier", b"notifier", "problem", b"problem", "rollout", b"rollout", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "backup_status", b"backup_status", "backup_target", b"backup_target", "bind_home", b"bind_home", "cluster", b"cluster", "config", b"config", "followed_stack", b"followed_stack", "kind", b"kind", "network", b"network", "node", b"node", "notifier", b"notifier", "past_problem", b"past_problem", "problem", b"problem", "rollout", b"rollout", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "backup_status", b"backup_status", "backup_target", b"backup_target", "bind_home", b"bind_home", "cluster", b"cluster", "config", b"config", "followed_stack", b"followed_stack", "kind", b"kind", "network", b"network", "node", b"node", "notifier", b"notifier", "problem", b"problem", "rollout", b"rollout", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "backup_status", b"backup_status", "backup_target", b"backup_target", "bind_home", b"bind_home", "cluster", b"cluster", "config", b"config", "followed_stack", b"followed_stack", "kind", b"kind", "network", b"network", "node", b"node", "notifier", b"notifier", "past_problem", b"past_problem", "problem", b"problem", "rollout", b"rollout", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["node", "service", "task", "network", "cluster", "secret", "config", "service_history", "audit_page", "notifier", "stack", "stack_revision", "stack_run", "stack_batch", "followed_stack", "backup_target", "backup_status", "volume_home", "problem", "rollout", "bind_home"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["node", "service", "task", "network", "cluster", "secret", "config", "service_history", "audit_page", "notifier", "stack", "stack_revision", "stack_run", "stack_batch", "followed_stack", "backup_target", "backup_status", "volume_home", "problem", "past_problem", "rollout", "bind_home"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 

@@ -11,7 +11,7 @@ from flota.manager.problems.loop import Problems
 from flota.manager.problems.model import each_service
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.problems import is_advice, state_word
-from flota.v1.problems_pb2 import AcknowledgeProblemsRequest
+from flota.v1.problems_pb2 import AcknowledgeProblemsRequest, PastProblem
 from tests.simulation.orchestration.scheduled import change_cluster, jobs
 from tests.simulation.scenes import on_virtual_time
 
@@ -131,3 +131,30 @@ async def test_a_rule_that_raises_is_a_problem_and_hides_no_other():
             await asyncio.sleep(100)
             assert [one.code for one in leader.listed()] == ["check-failed", "service-replicas"]
             assert "s3cret" not in str(leader.listed())
+
+
+@on_virtual_time
+async def test_the_history_keeps_start_and_end_through_changes_of_leader():
+    async with short_of_a_replica() as (world, leader):
+        began = world.clock.now()
+        await asyncio.sleep(100)
+        leader.take_over()
+        await asyncio.sleep(100)
+        await leader.scale(2)
+        await asyncio.sleep(5)
+        leader.take_over()
+        await asyncio.sleep(100)
+        (entry,) = world.store.table(PastProblem)
+        assert (entry.code, entry.name, entry.occurrences) == ("service-replicas", "web", 1)
+        assert (entry.start.seconds - began, entry.end.seconds - began) == pytest.approx((0, 200), abs=3)
+
+
+@on_virtual_time
+async def test_the_history_begins_at_feature_level_9():
+    async with short_of_a_replica() as (world, leader):
+        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 8))
+        assert await leader.states_after(100) == ["active"]
+        assert not len(world.store.table(PastProblem))
+        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 9))
+        await asyncio.sleep(10)
+        assert len(world.store.table(PastProblem)) == 1

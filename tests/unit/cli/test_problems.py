@@ -1,6 +1,7 @@
 """`flota status`, `--check` and `flota problem` against the real Control service."""
 
 import json
+import time
 
 import pytest
 
@@ -9,6 +10,7 @@ from flota.rpc.auth.callers import Caller
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import ListProblemsRequest, ListProblemsResponse
 from flota.v1.objects_pb2 import VolumeHome
+from flota.v1.problems_pb2 import PastProblem
 from flota.v1.types_pb2 import NodePressure
 from flota.v1.users_pb2 import UserRole
 from tests.unit.cli.conftest import with_defaults
@@ -111,3 +113,19 @@ def test_the_list_of_a_manager_of_release_0_2_is_marked_as_incomplete(earlier_ma
     assert "! critical node: node w1 is lost  → flota node ls" in shown.lines
     assert "does not report all problems" in shown.out
     assert check(flota)[0] == 2
+
+
+def test_the_history_lists_the_problems_that_overlap_a_period(swarm, flota):
+    now = int(time.time())
+    for name, start, end in (("expired", 300, 200), ("night", 7, 5), ("lasting", 2, None)):
+        entry = PastProblem(id=name, name=name, texts=[f"{name} is lost"], start={"seconds": now - 3600 * start})
+        if end is not None:
+            entry.end.seconds = now - 3600 * end
+        swarm.run(swarm.cluster.put(entry))
+    assert flota("problem", "history", "-q").lines == ["night", "lasting"]
+    assert flota("problem", "history", "-q", "--since", "1h").lines == ["lasting"]
+    (start,) = flota("problem", "history", "--filter", "name=night", "--format", "{{.Start}}").lines
+    assert flota("problem", "history", "-q", "--until", start).lines == ["night"]
+    assert "night is lost" in flota("problem", "history").out
+    assert "night" not in flota("status", "--all").out
+    assert "since is later than until" in flota("problem", "history", "--since", "1h", "--until", "2h").err
