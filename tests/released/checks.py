@@ -46,17 +46,17 @@ def services(node: LabNode) -> dict[str, str]:
     return dict(line.split("=", 1) for line in lines.splitlines())
 
 
-def page(address: str) -> str:
-    with urlopen(f"http://{address}:8080/", timeout=10) as answer:
+def page(address: str, port: int = 8080, path: str = "") -> str:
+    with urlopen(f"http://{address}:{port}/{path}", timeout=10) as answer:
         return str(answer.read().decode())
 
 
-def wait_for_page(address: str, expected: str) -> None:
+def wait_for_page(address: str, expected: str, port: int = 8080, path: str = "") -> None:
     """Wait out refused connections too: just after a boot, the store still lists the tasks from before it."""
 
     def is_served() -> bool:
         try:
-            return page(address) == expected
+            return page(address, port, path) == expected
         except OSError:
             return False
 

@@ -8,6 +8,7 @@ COMMITS = {
     "0.3.0": "04227a8",
     "0.4.0": "b2f4fab",
     "0.5.0": "80e6eb0",
+    "0.6.0": "234966e",
 }
 # The release that an upgrade to the current code usually starts from.
 PREVIOUS = list(COMMITS)[-1]
