@@ -7,10 +7,14 @@ import importlib
 import re
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
+from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from flota.former_names import MOVED as FORMER_NAMES
 
@@ -107,8 +111,8 @@ def statements(node: ast.AST) -> Iterator[ast.AST]:
 
 
 @functools.cache
-def imports_of(file: Path) -> set[str]:
-    """Every flota module a file imports, also within functions."""
+def all_imports_of(file: Path) -> set[str]:
+    """Every module a file imports, also within functions."""
     found: set[str] = set()
     for node in statements(ast.parse(file.read_text())):
         if isinstance(node, ast.Import):
@@ -116,7 +120,12 @@ def imports_of(file: Path) -> set[str]:
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{file}: imports are absolute"
             found |= {f"{node.module}.{alias.name}" for alias in node.names}
-    return {name for name in found if name.split(".")[0] == "flota"}
+    return found
+
+
+def imports_of(file: Path) -> set[str]:
+    """Every flota module a file imports."""
+    return {name for name in all_imports_of(file) if name.split(".")[0] == "flota"}
 
 
 @functools.cache
@@ -137,6 +146,24 @@ def test_every_package_is_in_may_import_and_in_the_architecture_page() -> None:
     table = (ROOT / "docs/architecture.md").read_text()
     for package in MAY_IMPORT:
         assert f"`{package}`" in table
+
+
+def test_every_imported_library_is_a_declared_dependency() -> None:
+    """A library that only another one requires can disappear with that one's next release."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    declared = {canonicalize_name(Requirement(line).name) for line in project["dependencies"]}
+    available = {"flota", *sys.stdlib_module_names}
+    for name, distributions in packages_distributions().items():
+        if declared.intersection(map(canonicalize_name, distributions)):
+            available.add(name)
+    undeclared = {
+        (module, name)
+        for module, file in modules().items()
+        if not module.startswith("flota.stacks.examples")
+        for name in all_imports_of(file)
+        if name.split(".")[0] not in available
+    }
+    assert sorted(undeclared) == []
 
 
 def test_former_import_names_give_the_current_modules() -> None:
