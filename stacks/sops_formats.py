@@ -16,6 +16,8 @@ from ruamel.yaml import YAML
 from ruamel.yaml import nodes as yaml_nodes
 from ruamel.yaml.events import AliasEvent
 
+from flota.specs.syntax.yaml_depth import limited_parser
+
 _TAG = "tag:yaml.org,2002:"
 # The forms in which SOPS writes YAML scalars that are not strings.
 _YAML_LITERALS = {
@@ -56,9 +58,9 @@ def read(text: str, ending: str) -> list[Value]:
         return [Mapping([(key, value.replace(r"\n", "\n")) for key, _, value in lines])]
     if ending in ("yaml", "yml"):
         # Reject aliases. SOPS never writes them, and a few nested ones can expand until memory runs out.
-        if any(isinstance(event, AliasEvent) for event in YAML(typ="safe", pure=True).parse(text)):
+        if any(isinstance(event, AliasEvent) for event in limited_parser().parse(text)):
             raise TypeError
-        return [_from_yaml(node) for node in YAML(typ="safe", pure=True).compose_all(text)]
+        return [_from_yaml(node) for node in limited_parser().compose_all(text)]
     return [_from_json(json.loads(text, object_pairs_hook=Mapping, parse_int=_integer, parse_float=_float))]
 
 

@@ -10,10 +10,10 @@ import json
 import re
 from typing import Any
 
-from ruamel.yaml import YAML
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
+from flota.specs.syntax.yaml_depth import MAX_DEPTH, TOO_DEEP, limited_parser
 from flota.stacks.compose.tree import Items, Map, Place, WrittenFloat, WrittenInt
 from flota.stacks.compose.value_warnings import NO_BREAK, WEB_SPACE, note_quotes
 from flota.stacks.compose.yaml_tabs import TabScanner
@@ -22,7 +22,6 @@ from flota.stacks.errors import ComposeError
 MAX_CHARACTERS = 4 << 20
 # The maximum number of values after all aliases are resolved.
 MAX_VALUES = 200_000
-MAX_DEPTH = 60
 
 _TAG = "tag:yaml.org,2002:"
 _KNOWN_TAGS = frozenset(
@@ -61,20 +60,14 @@ def read_document(text: str, file: str) -> Map:
 def parse_all(text: str) -> list[Node]:
     """The nodes of all documents, whose marks are positions in `text`. Raises ComposeError."""
     try:
-        return list(_parser().compose_all(text))
+        return list(limited_parser(TabScanner).compose_all(text))
     except YAMLError as error:
         raise ComposeError(f"not YAML: {' '.join(str(error).split())}") from None
 
 
-def _parser() -> YAML:
-    yaml = YAML(typ="safe", pure=True)
-    yaml.Scanner = TabScanner
-    return yaml
-
-
 def _parse(text: str, file: str) -> Node | None:
     try:
-        return _parser().compose(_escaped_if_json(text))  # type: ignore[no-any-return]
+        return limited_parser(TabScanner).compose(_escaped_if_json(text))  # type: ignore[no-any-return]
     except MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         what = _explained(str(error.problem or error.context or "it cannot be read"))
@@ -86,7 +79,7 @@ def _parse(text: str, file: str) -> Node | None:
     except YAMLError as error:
         raise ComposeError(f"not YAML: {' '.join(str(error).split())}", file) from None
     except RecursionError:
-        raise ComposeError(f"it is nested too deeply: at most {MAX_DEPTH} levels are read", file) from None
+        raise ComposeError(TOO_DEEP, file) from None
     except (ValueError, IndexError, KeyError, AttributeError, TypeError, AssertionError) as error:
         # Errors that the parser does not handle, such as invalid directives.
         raise ComposeError(f"not YAML: {' '.join(str(error).split()) or type(error).__name__}", file) from None
@@ -104,6 +97,8 @@ def _escaped_if_json(text: str) -> str:
 
 
 def _explained(problem: str) -> str:
+    if problem == TOO_DEEP:
+        return problem
     if problem.startswith(r"found character '\t'"):
         return "not YAML: found a tab (indent with spaces)"
     hints = {
@@ -153,7 +148,7 @@ class _Builder:
         if self._left < 0:
             self._fail(node, f"with all aliases resolved it has more than {MAX_VALUES:,} values")
         if depth > MAX_DEPTH:
-            self._fail(node, f"it is nested too deeply: at most {MAX_DEPTH} levels are read")
+            self._fail(node, TOO_DEEP)
         if isinstance(node, ScalarNode):
             return self._scalar(node)
         if id(node) in self._open:

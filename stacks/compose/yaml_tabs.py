@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from ruamel.yaml.scanner import Scanner
+from flota.specs.syntax.yaml_depth import DepthLimitedScanner
 
 _BLANK = " \t"
 _LINE_END = "\0\r\n\x85\u2028\u2029"
 
 
-class TabScanner(Scanner):
+class TabScanner(DepthLimitedScanner):
     """Treats tabs within a line as spaces, as YAML specifies."""
 
     def scan_to_next_token(self) -> None:

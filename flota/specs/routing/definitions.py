@@ -52,8 +52,9 @@ def read_file(data: bytes) -> Definitions:
 
 def _parse(data: bytes) -> object:
     # Imported lazily: few clusters have such a file.
-    from ruamel.yaml import YAML
     from ruamel.yaml.error import YAMLError
+
+    from flota.specs.syntax.yaml_depth import limited_parser
 
     try:
         text = data.decode("utf-8-sig")
@@ -63,7 +64,7 @@ def _parse(data: bytes) -> object:
             return tomllib.loads(text)
         if len(re.findall(r"<<\s*:", text)) > _DEEPEST:
             raise ValueError(f"at most {_DEEPEST} merge keys are supported")
-        return YAML(typ="safe").load(text)
+        return limited_parser().load(text)
     except (ValueError, TypeError, YAMLError, RecursionError) as error:
         raise SpecError(
             "data", f"the file of middlewares cannot be read: {' '.join(str(error).split())[:200]}"

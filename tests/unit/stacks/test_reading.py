@@ -112,7 +112,7 @@ def test_every_value_has_its_line_number() -> None:
         ("a: &a {b: {<<: *a}}\n", "c.yml:1: the anchor 'a' contains itself"),
         ("a: \x00\n", "c.yml: not YAML: unacceptable character"),
         ("a: " + "[" * (MAX_DEPTH + 5) + "]" * (MAX_DEPTH + 5), "c.yml:1: it is nested too deeply"),
-        ("[" * 5000, "c.yml: it is nested too deeply"),
+        ("[" * 5000, "c.yml:1: it is nested too deeply"),
         ("%YAML 3\n", "c.yml:1: not YAML"),
     ],
 )  # fmt: skip
@@ -169,3 +169,11 @@ def test_json_round_trips(text: str, only_ascii: bool, indent: int | str | None)
 def test_half_a_surrogate_pair_is_refused_with_its_line(written: str) -> None:
     with pytest.raises(ComposeError, match=r"c.yml:2.*\\ud\w+ is half of a surrogate pair"):
         read(f"first: 1\n{written}")
+
+
+@pytest.mark.parametrize(("opening", "closing"), [("[", "]"), ("{a: ", "}"), ("- ", "")])
+def test_reading_stops_at_the_first_level_beyond_the_limit(opening, closing):
+    assert read_document(f"a:\n {opening * (MAX_DEPTH - 1)}[]{closing * (MAX_DEPTH - 1)}", "c.yml")
+    # A reader that went on would report the invalid character instead.
+    with pytest.raises(ComposeError, match="nested too deeply"):
+        read_document(f"a:\n {opening * (MAX_DEPTH + 1)}@", "c.yml")
