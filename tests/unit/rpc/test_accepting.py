@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-import time
 from weakref import WeakSet
 
 import grpc.aio
@@ -10,8 +9,7 @@ import pytest
 
 from flota.rpc.grpc_workarounds import accepting
 from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
-
-CALLS = 200
+from tests.unit.rpc.busy_loop import CALLS, iterations_for_calls
 
 
 class Echo(grpc.aio.ServerInterceptor):
@@ -24,36 +22,10 @@ class Echo(grpc.aio.ServerInterceptor):
         return await continuation(details)
 
 
-async def rounds_for_calls() -> int:
-    """Count the event loop iterations until the server has answered all calls."""
-
-    async def answer(request: bytes, context: object) -> bytes:
-        return request
-
-    server = accepting.AcceptingServer([Echo()], [])
-    server.add_registered_method_handlers("a.B", {"C": grpc.unary_unary_rpc_method_handler(answer)})
-    port = server.add_insecure_port("127.0.0.1:0")
-    await server.start()
-    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-        await channel.channel_ready()
-        calls = asyncio.gather(*(channel.unary_unary("/a.B/C")(b"x") for _ in range(CALLS)))
-        rounds = 0
-        while not calls.done():
-            # Simulate a busy event loop. gRPC's own threads keep running meanwhile.
-            time.sleep(0.001)  # noqa: ASYNC251
-            await asyncio.sleep(0)
-            rounds += 1
-        assert await calls == [b"x"] * CALLS
-    await server.stop(None)
-    return rounds
-
-
 def test_several_calls_are_accepted_per_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accepting, "_STREAMS", frozenset({"/a.B/C"}))
     Echo.passed = 0
-    with asyncio.Runner(loop_factory=DrainingLoop) as runner:
-        # Unmodified gRPC needs four iterations per call.
-        assert runner.run(asyncio.wait_for(rounds_for_calls(), 60)) < CALLS
+    assert iterations_for_calls(lambda: accepting.AcceptingServer([Echo()], []), DrainingLoop) < CALLS
     assert Echo.passed == CALLS
 
 
