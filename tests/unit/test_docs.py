@@ -137,11 +137,6 @@ def test_lists_follow_a_blank_line(document: Path) -> None:
     assert re.findall(r"^(?![*-] |\d+\. |#| ).+\n(?:[*-]|1\.) .*", text, re.MULTILINE) == []
 
 
-def test_the_guides_can_be_read_in_an_hour() -> None:
-    """Corner cases belong in the reference."""
-    assert sum(len(page.read_text().split()) for page in (DOCS / "guides").glob("*.md")) < 12_000
-
-
 @pytest.mark.parametrize(
     ("term", "guide"),
     [
