@@ -58,6 +58,19 @@ async def test_the_old_root_is_untrusted_after_the_rotation() -> None:
         CertificateAuthenticator(lambda: Trust(stages.new_root))(stages.old[0])
 
 
+@pytest.mark.parametrize("role", ["worker", "manager"])
+def test_a_join_token_lasts_as_long_as_its_root(role: str) -> None:
+    root = new_root()
+    old = JoinToken.make(root.certificate)
+    setattr(root.join_tokens, role, str(old))
+    rotation.begin(root, CaConfig(), NOW)
+    assert getattr(root.join_tokens, role) == str(old)
+    rotation.finish(root)
+    new = JoinToken.parse(getattr(root.join_tokens, role))
+    assert new.digest == root_digest(root.certificate)
+    assert new.secret != old.secret
+
+
 def test_a_node_cannot_act_as_a_ca() -> None:
     """A node signs another node's certificate and puts its own certificate into the chain."""
     stages = Stages()

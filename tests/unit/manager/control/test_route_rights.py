@@ -6,6 +6,7 @@ import pytest
 
 from flota.manager.operations import networks, secrets_and_configs, services
 from flota.rpc.errors import PermissionDenied
+from flota.specs.ownership import SHARED
 from flota.specs.syntax.traefik import routes_of_labels
 from flota.v1.reverse_proxy import PURPOSE, USERS
 from flota.v1.specs_pb2 import NetworkSpec, SecretSpec
@@ -62,6 +63,16 @@ async def test_a_router_for_all_hosts_keeps_its_rule_but_cannot_outrank_other_st
     await swarm.update("ben", "web", "task { container { env: 'A=1' } }")
     with pytest.raises(PermissionDenied, match="overlaps, is of the stack bank"):
         await swarm.do("ben", services.update_service, "web", routed("web", "shop", rule, 999))
+
+
+async def test_the_route_of_a_shared_service_grants_no_path_on_another_stacks_host(swarm):
+    assets = spec("assets", "routes { host: 'bank.example.com' path: '/assets' }", "cdn")
+    assets.annotations.labels[SHARED] = "shop"
+    await swarm.do("", services.create_service, assets)
+    await swarm.create("ben", "logo", "routes { host: 'bank.example.com' path: '/assets/logo' }")
+    await swarm.create("", "site", "routes { host: 'bank.example.com' }", "bank")
+    with pytest.raises(PermissionDenied, match="overlaps, is of the stack bank"):
+        await swarm.create("ben", "web", "routes { host: 'bank.example.com' path: '/assets/login' }")
 
 
 def middleware(option, value):

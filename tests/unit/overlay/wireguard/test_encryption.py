@@ -48,6 +48,8 @@ async def test_only_public_nodes_connect_directly_and_a_new_key_is_checked_until
         assert manager.keys_with_session("secret") == {key["public_key"]}
     mesh.program.assert_called_with({vtep: tuple(peer.tunnel_keys)}, {} if is_direct else {vtep: "way"})
     mesh.move.assert_called_with(own, 1500)
+    # The mesh recognizes the node's own entry by its address, so it must know a new address before it gets the peers.
+    assert [name for name, *_ in mesh.mock_calls if name in ("move", "program")] == ["move", "program"] * 2
     for _ in range(2):
         await manager.program(["plain"])
     assert [call.args for call in mesh.program.mock_calls[2:]] == [({}, {})]
