@@ -199,40 +199,8 @@ def configuration(
 ) -> dict[str, Any]:
     """Return the complete config.json for these devices (`found`) and user namespace (`users`). Raises BadContainer."""
     spec = container.task.spec.container
-    command = arguments(container)
-    replaced = {mount.destination for mount in mounts}
-    everything = [mount for mount in _kernel_mounts(spec) if not is_within(mount.target, replaced)]
-    if spec.init:
-        if not machine.init:
-            raise BadContainer("init is asked for, and this node has no catatonit")
-        init = _INIT_OUTSIDE_DEV if "/dev" in replaced else INIT
-        command = [init, "--", *command]
-        everything.append(HostMount(init, "bind", machine.init, ("bind", "ro", "nosuid", "nodev")))
-    everything += mounts
-    try:
-        resources = limits.resources(container.task.spec.resources, machine.ability)
-    except ValueError as error:
-        raise BadContainer(str(error)) from None
-    # A privileged container may also use devices that are plugged in later.
-    resources["devices"] += (
-        [_ALL_DEVICES] if spec.privileged else [*devices.DEFAULT_RULES, *(device.rule for device in found)]
-    )
-    # `linux` gets only the spec's sysctls. The sysctls that networking needs are set in the sandbox's namespace.
-    linux: dict[str, Any] = {
-        "cgroupsPath": os.path.join(machine.cgroup_parent, stack_shares.group_name(container.task), container.id),
-        "resources": resources,
-        "namespaces": [
-            *([{"type": "pid"}] if spec.pid != "host" else []),
-            *([{"type": "ipc"}] if spec.ipc != "host" else []),
-            *([{"type": "uts"}] if spec.uts != "host" else []),
-            {"type": "mount"},
-            *([{"type": "network", "path": str(container.sandbox.netns)}] if container.sandbox.netns else []),
-            *([{"type": "cgroup"}] if machine.unified_cgroups else []),
-            *([{"type": "user", "path": str(users)}] if users is not None else []),
-        ],
-        "maskedPaths": [] if spec.privileged else [*MASKED, *_thermal(machine)],
-        "readonlyPaths": [] if spec.privileged else [*READ_ONLY],
-    }
+    command, everything = _command_and_mounts(container, mounts, machine)
+    linux = _isolation(container, machine, found, users)
     if found and users is None:
         linux["devices"] = [one.node for one in found]
     elif found:
@@ -242,12 +210,8 @@ def configuration(
     # As in Docker: a privileged container has a profile only if the spec names one.
     if machine.seccomp and not spec.seccomp_unconfined and (spec.seccomp_profile or not spec.privileged):
         linux["seccomp"] = _seccomp(spec.seccomp_profile, wanted["capabilities"]["bounding"])
-    if spec.sysctls:
-        linux["sysctl"] = dict(spec.sysctls)
-    propagation = {option for mount in mounts for option in mount.options if option in ("rshared", "shared")}
-    following = {option for mount in mounts for option in mount.options if option in ("rslave", "slave")}
-    if propagation or following:
-        linux["rootfsPropagation"] = "rshared" if propagation else "rslave"
+    if propagation := _root_propagation(mounts):
+        linux["rootfsPropagation"] = propagation
     return {
         "ociVersion": "1.0.2",
         "process": wanted,
@@ -257,7 +221,80 @@ def configuration(
             {"destination": mount.destination, "type": mount.kind, "source": mount.source, "options": [*mount.options]}
             for mount in everything
         ],
-        "annotations": {GROUPS: ":".join(spec.groups), HOME: _variable(container, "HOME")}
-        | {target_annotation(mount.target): mount.destination for mount in mounts if mount.destination != mount.target},
+        "annotations": _annotations(container, mounts),
         "linux": linux,
     }
+
+
+def _command_and_mounts(
+    container: Container, mounts: list[HostMount], machine: Machine
+) -> tuple[list[str], list[HostMount]]:
+    """Return the command, and `mounts` after the kernel's own. An init process adds to both. Raises BadContainer."""
+    spec = container.task.spec.container
+    command = arguments(container)
+    replaced = {mount.destination for mount in mounts}
+    standard = [mount for mount in _kernel_mounts(spec) if not is_within(mount.target, replaced)]
+    if spec.init:
+        if not machine.init:
+            raise BadContainer("init is asked for, and this node has no catatonit")
+        init = _INIT_OUTSIDE_DEV if "/dev" in replaced else INIT
+        command = [init, "--", *command]
+        standard.append(HostMount(init, "bind", machine.init, ("bind", "ro", "nosuid", "nodev")))
+    return command, [*standard, *mounts]
+
+
+def _isolation(
+    container: Container, machine: Machine, found: Sequence[devices.Found], users: Path | None
+) -> dict[str, Any]:
+    """Return the section `linux` with the control group, namespaces and hidden paths. Raises BadContainer."""
+    spec = container.task.spec.container
+    try:
+        resources = limits.resources(container.task.spec.resources, machine.ability)
+    except ValueError as error:
+        raise BadContainer(str(error)) from None
+    # A privileged container may also use devices that are plugged in later.
+    resources["devices"] += (
+        [_ALL_DEVICES] if spec.privileged else [*devices.DEFAULT_RULES, *(device.rule for device in found)]
+    )
+    linux: dict[str, Any] = {
+        "cgroupsPath": os.path.join(machine.cgroup_parent, stack_shares.group_name(container.task), container.id),
+        "resources": resources,
+        "namespaces": _namespaces(container, machine, users),
+        "maskedPaths": [] if spec.privileged else [*MASKED, *_thermal(machine)],
+        "readonlyPaths": [] if spec.privileged else [*READ_ONLY],
+    }
+    # The sysctls that networking needs are set in the sandbox's namespace instead.
+    if spec.sysctls:
+        linux["sysctl"] = dict(spec.sysctls)
+    return linux
+
+
+def _namespaces(container: Container, machine: Machine, users: Path | None) -> list[dict[str, str]]:
+    """Return the namespaces that the container does not share with the node. One with a path exists already."""
+    spec = container.task.spec.container
+    modes = {"pid": spec.pid, "ipc": spec.ipc, "uts": spec.uts}
+    namespaces = [{"type": kind} for kind, mode in modes.items() if mode != "host"]
+    namespaces.append({"type": "mount"})
+    if container.sandbox.netns:
+        namespaces.append({"type": "network", "path": str(container.sandbox.netns)})
+    if machine.unified_cgroups:
+        namespaces.append({"type": "cgroup"})
+    if users is not None:
+        namespaces.append({"type": "user", "path": str(users)})
+    return namespaces
+
+
+def _root_propagation(mounts: list[HostMount]) -> str:
+    """Return the propagation that the root needs for that of the mounts to work; empty for the default."""
+    options = {option for mount in mounts for option in mount.options}
+    if options & {"rshared", "shared"}:
+        return "rshared"
+    return "rslave" if options & {"rslave", "slave"} else ""
+
+
+def _annotations(container: Container, mounts: list[HostMount]) -> dict[str, str]:
+    annotations = {GROUPS: ":".join(container.task.spec.container.groups), HOME: _variable(container, "HOME")}
+    for mount in mounts:
+        if mount.destination != mount.target:
+            annotations[target_annotation(mount.target)] = mount.destination
+    return annotations
