@@ -1,8 +1,7 @@
 """Tracks the objects that each node needs, updated from the store's events. No I/O. The tables are only read.
 
 A node needs its own tasks, and the secrets, configs and networks of its non-terminal tasks. For each such network it
-needs every peer and service on the network. Published ports answer on all nodes, so while any service publishes a port
-in ingress mode, every node that is not DOWN also needs the ingress network and is a peer on it (entry_nodes.py).
+needs every peer and service on the network. routing_mesh.py adds the ingress network for published ports.
 reverse_proxies.py adds the objects that reverse proxies need, and backends.py decides which peers get traffic.
 Each object has a key:
 
@@ -12,8 +11,7 @@ A node's peer key has the node id in place of the task id. wan_nodes.py decides 
 
 An event results in `touch(nodes, keys)` for only the affected nodes. An object's state is read when it is sent
 (`change`), not when it is touched. A slow worker therefore costs only a set of keys, and receives the newest state of
-each. A node *holds* a key while one of its tasks needs it, or while the node is part of the mesh. Holds are
-reference-counted, so the cost of an event depends only on what it changes and on the nodes that hold those keys.
+each. holds.py counts which nodes need a key.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -21,8 +19,8 @@ from enum import Enum
 from typing import NamedTuple
 
 from flota.manager.confirmations import is_asked
+from flota.manager.dispatcher.holds import Holds
 from flota.manager.dispatcher.networks.backends import Backends
-from flota.manager.dispatcher.networks.entry_nodes import EntryNodes
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.manager.dispatcher.networks.peers import (
     Endpoint,
@@ -41,6 +39,7 @@ from flota.manager.dispatcher.networks.reverse_proxies import Key as Key
 from flota.manager.dispatcher.networks.reverse_proxies import ReverseProxies
 from flota.manager.dispatcher.networks.tunnel_isolation import NodesApart
 from flota.manager.dispatcher.networks.wan_nodes import WanNodes
+from flota.manager.dispatcher.routing_mesh import RoutingMesh
 from flota.manager.store import Event, ReadTables
 from flota.specs.dashboard import as_service
 from flota.specs.networks.required_tunnels import standing_of
@@ -98,8 +97,7 @@ class Assignments:
         self.unready = 0
         # The tasks whose connections are being drained. No message tells their nodes to stop them yet.
         self.draining: set[str] = set()
-        # Secrets, configs and networks → the nodes that need them, and for how many tasks.
-        self._holders: dict[Key, dict[str, int]] = {}
+        self._holds = Holds(self._resend)
         # Network id → task or service id → its assignment change, built once for all nodes.
         self._peers: dict[str, dict[str, AssignmentChange]] = {}
         self._services: dict[str, dict[str, AssignmentChange]] = {}
@@ -110,13 +108,8 @@ class Assignments:
         self._without_policy: set[str] = set()
         self._endpoints: dict[str, Endpoint] = {}
         self.backends = Backends(tables)
-        # `_ingress` is the ingress network's id ("" = none). `_publishing` holds the services that publish ports on
-        # that network, and `_able` the nodes that can serve those ports.
-        self._ingress = ""
-        self._publishing: set[str] = set()
-        self._able: set[str] = set()
-        self._entries = EntryNodes()
-        self._proxies = ReverseProxies(self._hold, self._release)
+        self._mesh = RoutingMesh(self._holds, self._set_node_peer)
+        self._proxies = ReverseProxies(self._holds.hold, self._holds.release)
         self._wan = WanNodes(lambda nodes, keys: touch(nodes, keys, Urgency.SPREAD))
         self._apart = NodesApart()
         self._macs = NodeMacs()
@@ -165,8 +158,8 @@ class Assignments:
         tasks = [task for task in self._tables.tasks.by("node", node_id) if _is_assigned(task)]
         placements = (self._placements.get(task.id) for task in tasks)
         needs = dict.fromkeys(key for placement in placements if placement is not None for key in placement.needs)
-        if self._publishing and node_id in self._able:
-            needs.setdefault(("network", self._ingress))
+        if self._mesh.includes(node_id):
+            needs.setdefault(("network", self._mesh.ingress))
         needs |= dict.fromkeys(self._proxies.needs(node_id))
         networks = [key for key in needs if key[0] == "network"]
         is_apart = self._apart.concerns(node_id)
@@ -217,7 +210,7 @@ class Assignments:
         found: dict[str, list[Key]] = {}
         for need in self._placements[task_id].needs if task_id in self._placements else ():
             if need[0] == "network" and task_id in self._peers.get(need[1], ()):
-                for node_id in self._holders.get(need, ()):
+                for node_id in self._holds.holders(need):
                     found.setdefault(node_id, []).append(("peer", need[1], task_id))
         return found
 
@@ -233,7 +226,7 @@ class Assignments:
 
     def _service_for(self, node_id: str, change: AssignmentChange) -> AssignmentChange:
         change = self._proxies.visible_to(node_id, change)
-        is_unable = node_id in self._without_policy and change.service.network_id == self._ingress
+        is_unable = node_id in self._without_policy and change.service.network_id == self._mesh.ingress
         return without_restricted_ports(change) if is_unable else change
 
     def change(self, node_id: str, key: Key) -> AssignmentChange:
@@ -249,7 +242,7 @@ class Assignments:
                 yield self._task_change(task)
         elif kind == "wan_node":
             yield from self._wan.update(node_id, id)
-        elif node_id not in self._holders.get(key if len(key) == 2 else ("network", id), ()):
+        elif node_id not in self._holds.holders(key if len(key) == 2 else ("network", id)):
             return
         elif kind == "peer" or kind == "service":
             known = self._peers if kind == "peer" else self._services
@@ -290,8 +283,8 @@ class Assignments:
                         self._proxies.set_object((event.word, obj.id), obj, removed)
                         affected |= self._proxies.routed if self._proxies.catalog.set_object(obj, removed) else set()
                     key = (event.word, obj.id)
-                    if key in self._holders:
-                        self._touch(self._holders[key], (key,), Urgency.OWN)
+                    if holders := self._holds.holders(key):
+                        self._touch(holders, (key,), Urgency.OWN)
                 case _:
                     pass
         self._refresh_services(affected | self._outages.take_changed())
@@ -330,7 +323,7 @@ class Assignments:
             self._placements[task.id] = now
             if needs != needed:
                 for key in needs:
-                    self._hold(now.node_id, key)
+                    self._holds.hold(now.node_id, key)
             self._set_peers(task)
         else:
             self._placements.pop(task.id, None)
@@ -341,22 +334,9 @@ class Assignments:
                     self._drop_peer(key[1], task.id)
         if was is not None and needs != needed:
             for key in needed:
-                self._release(was.node_id, key)
+                self._holds.release(was.node_id, key)
 
-    def _hold(self, node_id: str, key: Key) -> None:
-        holders = self._holders.setdefault(key, {})
-        holders[node_id] = holders.get(node_id, 0) + 1
-        if holders[node_id] == 1:
-            self._touch((node_id,), self._with_contents(key), Urgency.OWN)
-
-    def _release(self, node_id: str, key: Key) -> None:
-        holders = self._holders[key]
-        holders[node_id] -= 1
-        if holders[node_id]:
-            return
-        del holders[node_id]
-        if not holders:
-            del self._holders[key]
+    def _resend(self, node_id: str, key: Key) -> None:
         self._touch((node_id,), self._with_contents(key), Urgency.OWN)
 
     def _with_contents(self, key: Key) -> Iterator[Key]:
@@ -388,7 +368,7 @@ class Assignments:
                 # The task's node was removed from the cluster.
                 self._drop_peer(peer.network_id, task.id)
                 continue
-            if peer.network_id == self._ingress:
+            if peer.network_id == self._mesh.ingress:
                 set_ingress_ports(peer, task)
             peers = self._peers.setdefault(peer.network_id, {})
             known = peers.get(task.id)
@@ -411,7 +391,7 @@ class Assignments:
         self._touch_peer(network_id, task_id, Urgency.WITHDRAWN if _is_used(known.peer) else Urgency.SPREAD)
 
     def _touch_peer(self, network_id: str, task_id: str, urgency: Urgency) -> None:
-        holders = self._holders.get(("network", network_id))
+        holders = self._holds.holders(("network", network_id))
         if holders:
             self._touch(holders, (("peer", network_id, task_id),), urgency)
 
@@ -431,9 +411,13 @@ class Assignments:
 
     def _set_endpoint(self, node: Node, endpoint: Endpoint | None) -> None:
         """`endpoint` is None if the node was removed."""
-        able = endpoint is not None and bool(endpoint.vtep) and node.status.state != NodeState.NODE_STATE_DOWN
+        can_serve = endpoint is not None and bool(endpoint.vtep) and node.status.state != NodeState.NODE_STATE_DOWN
         moved = self._endpoints.get(node.id) != endpoint
-        if self.backends.set_node(node, removed=endpoint is None) or moved or able != (node.id in self._able):
+        if (
+            self.backends.set_node(node, removed=endpoint is None)
+            or moved
+            or can_serve != self._mesh.can_serve(node.id)
+        ):
             if endpoint is None:
                 self._endpoints.pop(node.id, None)
             else:
@@ -443,76 +427,36 @@ class Assignments:
                     self._set_peers(task)
                 if predates_boot(task, node):
                     self._touch((node.id,), (("task", task.id),), Urgency.OWN)
-        for node_id in self._entries.set_node(node, endpoint.vtep if endpoint is not None else ""):
-            if self._publishing:
-                self._set_node_peer(node_id)
-        if able != (node.id in self._able):
-            self._able ^= {node.id}
-            if self._publishing:
-                (self._hold if able else self._release)(node.id, ("network", self._ingress))
+        self._mesh.set_node(node, endpoint.vtep if endpoint is not None else "", can_serve)
 
     def _set_policy_support(self, node_id: str, has_it: bool) -> None:
         if has_it == (node_id in self._without_policy):
             self._without_policy ^= {node_id}
-            if node_id in self._holders.get(("network", self._ingress), ()):
-                self._touch((node_id,), self._with_contents(("network", self._ingress)), Urgency.OWN)
+            if node_id in self._holds.holders(("network", self._mesh.ingress)):
+                self._resend(node_id, ("network", self._mesh.ingress))
 
     def _resend_peers(self, node_id: str) -> None:
         """Resend all peers to the node, and resend its tasks to the other nodes."""
         for network_id, peers in self._peers.items():
-            if node_id in self._holders.get(("network", network_id), ()):
-                self._touch((node_id,), self._with_contents(("network", network_id)), Urgency.OWN)
+            if node_id in self._holds.holders(("network", network_id)):
+                self._resend(node_id, ("network", network_id))
                 for task_id in (task_id for task_id, one in peers.items() if one.peer.node_id == node_id):
                     self._touch_peer(network_id, task_id, Urgency.WITHDRAWN)
 
-    # The routing mesh: the nodes that serve published ports.
-
     def _set_network(self, network: Network, removed: bool) -> None:
-        """Track the ingress network once it has a subnet. Other networks are ignored."""
-        if network.id == self._ingress and removed:
-            self._dissolve_mesh()
-            self._ingress = ""
-        elif network.spec.ingress and network.ipam and not removed and not self._ingress:
-            self._ingress = network.id
-        else:
+        if self._mesh.set_network(network, removed):
+            for service in (*self._tables.services, self._dashboard):
+                self._set_service(service)
+
+    def _set_node_peer(self, node_id: str, is_peer: bool) -> None:
+        if not is_peer:
+            self._drop_peer(self._mesh.ingress, node_id)
             return
-        for service in (*self._tables.services, self._dashboard):
-            self._set_service(service)
-
-    def _set_publishing(self, service: Service, is_so: bool) -> None:
-        """Record whether the service publishes a port. The routing mesh exists only while some service does."""
-        if is_so and service.id not in self._publishing:
-            self._publishing.add(service.id)
-            if len(self._publishing) == 1:
-                self._form_mesh()
-        elif not is_so and service.id in self._publishing:
-            if len(self._publishing) == 1:
-                self._dissolve_mesh()
-            self._publishing.discard(service.id)
-
-    def _form_mesh(self) -> None:
-        for node_id in self._entries:
-            self._set_node_peer(node_id)
-        for node_id in sorted(self._able):
-            self._hold(node_id, ("network", self._ingress))
-
-    def _dissolve_mesh(self) -> None:
-        if self._publishing:
-            for node_id in self._entries:
-                self._drop_peer(self._ingress, node_id)
-            for node_id in sorted(self._able):
-                self._release(node_id, ("network", self._ingress))
-            self._publishing.clear()
-
-    def _set_node_peer(self, node_id: str) -> None:
-        if node_id not in self._entries:
-            self._drop_peer(self._ingress, node_id)
-            return
-        peer = node_peer(self._ingress, node_id, self._endpoints[node_id], self._is_encrypted)
-        peers = self._peers.setdefault(self._ingress, {})
+        peer = node_peer(self._mesh.ingress, node_id, self._endpoints[node_id], self._is_encrypted)
+        peers = self._peers.setdefault(self._mesh.ingress, {})
         if node_id not in peers or peers[node_id].peer != peer:
             peers[node_id] = AssignmentChange(action=_UPDATE, peer=peer)
-            self._touch_peer(self._ingress, node_id, Urgency.SPREAD)
+            self._touch_peer(self._mesh.ingress, node_id, Urgency.SPREAD)
 
     def _set_cluster(self, cluster: Cluster) -> bool:
         """Apply the cluster's settings. Return whether routes must be resolved again."""
@@ -528,16 +472,16 @@ class Assignments:
 
     def _set_proxy(self, node: Node) -> None:
         """Update whether the node runs a reverse proxy, and resend the routed services if that has changed."""
-        changed = self._proxies.set_node(node, node.id in self._able)
-        if changed and node.id in self._holders.get(("network", self._ingress), ()):
-            routed = [("service", self._ingress, service_id) for service_id in sorted(self._proxies.routed)]
+        changed = self._proxies.set_node(node, self._mesh.can_serve(node.id))
+        if changed and node.id in self._holds.holders(("network", self._mesh.ingress)):
+            routed = [("service", self._mesh.ingress, service_id) for service_id in sorted(self._proxies.routed)]
             self._touch((node.id,), routed, Urgency.SPREAD)
 
     def _set_service(self, service: Service) -> None:
         before = self._networks_of_service.pop(service.id, set())
-        now = {entry.network_id: entry for entry in services_of(service, self._ingress)}
-        if service.spec.routes and self._ingress in now:
-            self._proxies.add_routes(service, now[self._ingress])
+        now = {entry.network_id: entry for entry in services_of(service, self._mesh.ingress)}
+        if service.spec.routes and self._mesh.ingress in now:
+            self._proxies.add_routes(service, now[self._mesh.ingress])
         if now:
             self._networks_of_service[service.id] = set(now)
         for network_id in before - now.keys():
@@ -548,7 +492,7 @@ class Assignments:
             self._restricted[network_id].discard(service.id)
             if not self._restricted[network_id]:
                 del self._restricted[network_id]
-        for network_id in now.keys() - {self._ingress} if service.spec.allow_from else ():
+        for network_id in now.keys() - {self._mesh.ingress} if service.spec.allow_from else ():
             self._restricted.setdefault(network_id, set()).add(service.id)
         changed = before - now.keys()
         for network_id, entry in now.items():
@@ -559,10 +503,10 @@ class Assignments:
                 services[service.id] = AssignmentChange(action=_UPDATE, service=entry)
                 changed.add(network_id)
         for network_id in changed:
-            holders = self._holders.get(("network", network_id))
+            holders = self._holds.holders(("network", network_id))
             if holders:
                 self._touch(holders, (("service", network_id, service.id),), Urgency.SPREAD)
-        self._set_publishing(service, bool(self._ingress) and publishes(service))
+        self._mesh.set_service(service.id, bool(self._mesh.ingress) and publishes(service))
         self._proxies.set_service(service.id, bool(service.spec.routes))
 
 

@@ -12,7 +12,7 @@ from flota.v1.types_pb2 import NodeState
 
 
 class EntryNodes:
-    """The set of entry nodes. Used by assignments.py."""
+    """The set of entry nodes. Used by routing_mesh.py."""
 
     def __init__(self) -> None:
         self._vteps: dict[str, str] = {}
