@@ -10,6 +10,7 @@ over a stream that the node opened (NodeCalls). A node answers for itself, and o
 from collections import abc as _abc
 from flota.v1 import dispatcher_pb2 as _dispatcher_pb2
 from flota.v1 import objects_pb2 as _objects_pb2
+from flota.v1 import problems_pb2 as _problems_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
@@ -323,6 +324,7 @@ class CheckNodeResponse(_message.Message):
     HOSTNAMES_FIELD_NUMBER: _builtins.int
     HAS_ENCRYPTED_NETWORKS_FIELD_NUMBER: _builtins.int
     CUTS_FIELD_NUMBER: _builtins.int
+    PORT_PROBLEMS_FIELD_NUMBER: _builtins.int
     has_encrypted_networks: _builtins.bool
     @_builtins.property
     def collisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckNodeResponse.Collision]: ...
@@ -336,6 +338,10 @@ class CheckNodeResponse(_message.Message):
 
     @_builtins.property
     def cuts(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckNodeResponse.Cut]: ...
+    @_builtins.property
+    def port_problems(self) -> _containers.RepeatedCompositeFieldContainer[_problems_pb2.Problem]:
+        """The conflicts of published ports with the node's own programs and firewalls. Leaders before 0.7.0 send none."""
+
     def __init__(
         self,
         *,
@@ -344,10 +350,11 @@ class CheckNodeResponse(_message.Message):
         hostnames: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         has_encrypted_networks: _builtins.bool = ...,
         cuts: _abc.Iterable[Global___CheckNodeResponse.Cut] | None = ...,
+        port_problems: _abc.Iterable[_problems_pb2.Problem] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collisions", b"collisions", "cuts", b"cuts", "has_encrypted_networks", b"has_encrypted_networks", "hostnames", b"hostnames", "reports", b"reports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collisions", b"collisions", "cuts", b"cuts", "has_encrypted_networks", b"has_encrypted_networks", "hostnames", b"hostnames", "port_problems", b"port_problems", "reports", b"reports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -203,6 +203,8 @@ class NodeDescription(_message.Message):
     CAN_REBOOT_FIELD_NUMBER: _builtins.int
     INSTALLS_PACKAGES_FIELD_NUMBER: _builtins.int
     LISTENERS_FIELD_NUMBER: _builtins.int
+    BYPASSED_PORTS_FIELD_NUMBER: _builtins.int
+    PROXY_PORTS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -305,6 +307,14 @@ class NodeDescription(_message.Message):
     def listeners(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeListener]:
         """The machine's own listeners that a published port could hide, sorted by port. Workers before 0.6.0 report none."""
 
+    @_builtins.property
+    def bypassed_ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___BypassedPorts]:
+        """The ports that the machine's own firewalls close, but not once they are published. Workers before 0.7.0 report none."""
+
+    @_builtins.property
+    def proxy_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ports on which the node's reverse proxy answers. Workers before 0.7.0 report none."""
+
     def __init__(
         self,
         *,
@@ -343,10 +353,12 @@ class NodeDescription(_message.Message):
         can_reboot: _builtins.bool = ...,
         installs_packages: _builtins.bool = ...,
         listeners: _abc.Iterable[Global___NodeListener] | None = ...,
+        bypassed_ports: _abc.Iterable[Global___BypassedPorts] | None = ...,
+        proxy_ports: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "installs_packages", b"installs_packages", "listeners", b"listeners", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "bypassed_ports", b"bypassed_ports", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "installs_packages", b"installs_packages", "listeners", b"listeners", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "proxy_ports", b"proxy_ports", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -383,6 +395,42 @@ class NodeListener(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeListener: _TypeAlias = NodeListener  # noqa: Y015
+
+@_typing.final
+class BypassedPorts(_message.Message):
+    """A range of ports that a firewall closes for the machine's own programs. Published ports are forwarded past it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIREWALL_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    INTERFACE_FIELD_NUMBER: _builtins.int
+    firewall: _builtins.str
+    """ufw, firewalld, iptables or nftables."""
+    protocol: _types_pb2.PortConfig.Protocol.ValueType
+    first: _builtins.int
+    """Both are part of the range."""
+    last: _builtins.int
+    interface: _builtins.str
+    """The interface for which the rules were evaluated; empty if the machine has no route."""
+    def __init__(
+        self,
+        *,
+        firewall: _builtins.str = ...,
+        protocol: _types_pb2.PortConfig.Protocol.ValueType = ...,
+        first: _builtins.int = ...,
+        last: _builtins.int = ...,
+        interface: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["firewall", b"firewall", "first", b"first", "interface", b"interface", "last", b"last", "protocol", b"protocol"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BypassedPorts: _TypeAlias = BypassedPorts  # noqa: Y015
 
 @_typing.final
 class NodeCondition(_message.Message):

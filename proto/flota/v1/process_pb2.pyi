@@ -192,6 +192,8 @@ class WorkerConfig(_message.Message):
     MOVED_AT_FIELD_NUMBER: _builtins.int
     CONFIRMED_AT_FIELD_NUMBER: _builtins.int
     REBOOT_COMMAND_FIELD_NUMBER: _builtins.int
+    LOCAL_MANAGER_FIELD_NUMBER: _builtins.int
+    OWN_MANAGER_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     hostname: _builtins.str
     identity_directory: _builtins.str
@@ -216,6 +218,10 @@ class WorkerConfig(_message.Message):
     """As in NodeDescription."""
     moved_at: _builtins.int
     confirmed_at: _builtins.int
+    local_manager: _builtins.str
+    """The host:port at which this machine reaches its own manager without a network, whenever it runs one."""
+    own_manager: _builtins.str
+    """The entry of `managers` that is this node's own manager; empty on a worker."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The host:port addresses of the managers to try first."""
@@ -268,10 +274,12 @@ class WorkerConfig(_message.Message):
         moved_at: _builtins.int = ...,
         confirmed_at: _builtins.int = ...,
         reboot_command: _abc.Iterable[_builtins.str] | None = ...,
+        local_manager: _builtins.str = ...,
+        own_manager: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["users", b"users"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "cgroup_parent", b"cgroup_parent", "confirmed_at", b"confirmed_at", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "engine_labels", b"engine_labels", "generic_resources", b"generic_resources", "hostname", b"hostname", "identity_directory", b"identity_directory", "image_disk_high", b"image_disk_high", "image_disk_low", b"image_disk_low", "image_max_age_seconds", b"image_max_age_seconds", "insecure_registries", b"insecure_registries", "join_addresses", b"join_addresses", "managers", b"managers", "metrics_address", b"metrics_address", "moved_at", b"moved_at", "node_id", b"node_id", "reboot_command", b"reboot_command", "run_directory", b"run_directory", "socket", b"socket", "state_directory", b"state_directory", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "cgroup_parent", b"cgroup_parent", "confirmed_at", b"confirmed_at", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "engine_labels", b"engine_labels", "generic_resources", b"generic_resources", "hostname", b"hostname", "identity_directory", b"identity_directory", "image_disk_high", b"image_disk_high", "image_disk_low", b"image_disk_low", "image_max_age_seconds", b"image_max_age_seconds", "insecure_registries", b"insecure_registries", "join_addresses", b"join_addresses", "local_manager", b"local_manager", "managers", b"managers", "metrics_address", b"metrics_address", "moved_at", b"moved_at", "node_id", b"node_id", "own_manager", b"own_manager", "reboot_command", b"reboot_command", "run_directory", b"run_directory", "socket", b"socket", "state_directory", b"state_directory", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from flota.v1 import auth_pb2 as flota_dot_v1_dot_auth__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/upgrades.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\"8\n\x14\x43heckReleasesRequest\x12\x10\n\x08node_ids\x18\x01 \x03(\t\x12\x0e\n\x06offers\x18\x02 \x01(\x08\"\xe6\x01\n\x0bNodeRelease\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07running\x18\x02 \x01(\t\x12\x0f\n\x07offered\x18\x03 \x01(\t\x12\x11\n\tavailable\x18\x04 \x03(\t\x12\x0f\n\x07warning\x18\x05 \x01(\t\x12\"\n\x07upgrade\x18\x06 \x01(\x0b\x32\x11.flota.v1.Upgrade\x12\r\n\x05\x65rror\x18\x07 \x01(\t\x12\x14\n\x0c\x61rchitecture\x18Z \x01(\t\x12#\n\x08packages\x18[ \x03(\x0b\x32\x11.flota.v1.Package\x12\x12\n\nunfinished\x18\\ \x01(\t\"`\n\x07Package\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x14\n\x0c\x61rchitecture\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x03\x12\x0e\n\x06sha256\x18\x04 \x01(\t\x12\x10\n\x08repacked\x18\x05 \x01(\x08\"P\n\x0bPackagePart\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\"\n\x07package\x18\x02 \x01(\x0b\x32\x11.flota.v1.Package\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"5\n\x11GetPackageRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\"Y\n\x12\x43opyPackageRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x11\n\tsource_id\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\t\x12\x0e\n\x06sha256\x18\x04 \x01(\t\"\xc6\x01\n\x07Upgrade\x12&\n\x05state\x18\x01 \x01(\x0e\x32\x17.flota.v1.Upgrade.State\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06output\x18\x03 \x01(\t\"r\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x14\n\x10STATE_INSTALLING\x10\x01\x12\x13\n\x0fSTATE_INSTALLED\x10\x02\x12\x10\n\x0cSTATE_FAILED\x10\x03\x12\x15\n\x11STATE_INTERRUPTED\x10\x04\"7\n\x13\x42\x65ginUpgradeRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t2\x94\x03\n\x0cNodeUpgrades\x12T\n\rCheckReleases\x12\x1e.flota.v1.CheckReleasesRequest\x1a\x15.flota.v1.NodeRelease\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x12L\n\x0c\x42\x65ginUpgrade\x12\x1d.flota.v1.BeginUpgradeRequest\x1a\x11.flota.v1.Upgrade\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12N\n\nGetPackage\x12\x1b.flota.v1.GetPackageRequest\x1a\x15.flota.v1.PackagePart\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x12\x44\n\nPutPackage\x12\x15.flota.v1.PackagePart\x1a\x11.flota.v1.Package\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01(\x01\x12J\n\x0b\x43opyPackage\x12\x1c.flota.v1.CopyPackageRequest\x1a\x11.flota.v1.Package\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/upgrades.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\"8\n\x14\x43heckReleasesRequest\x12\x10\n\x08node_ids\x18\x01 \x03(\t\x12\x0e\n\x06offers\x18\x02 \x01(\x08\"\x92\x02\n\x0bNodeRelease\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07running\x18\x02 \x01(\t\x12\x0f\n\x07offered\x18\x03 \x01(\t\x12\x11\n\tavailable\x18\x04 \x03(\t\x12\x0f\n\x07warning\x18\x05 \x01(\t\x12\"\n\x07upgrade\x18\x06 \x01(\x0b\x32\x11.flota.v1.Upgrade\x12\r\n\x05\x65rror\x18\x07 \x01(\t\x12\x14\n\x0c\x61rchitecture\x18Z \x01(\t\x12#\n\x08packages\x18[ \x03(\x0b\x32\x11.flota.v1.Package\x12\x12\n\nunfinished\x18\\ \x01(\t\x12*\n\x07sources\x18\xc4\x01 \x01(\x0b\x32\x18.flota.v1.PackageSources\"D\n\x0ePackageSources\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0e\n\x06\x63ommit\x18\x02 \x01(\t\x12\x12\n\nchanged_at\x18\x03 \x01(\x03\"`\n\x07Package\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x14\n\x0c\x61rchitecture\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x03\x12\x0e\n\x06sha256\x18\x04 \x01(\t\x12\x10\n\x08repacked\x18\x05 \x01(\x08\"P\n\x0bPackagePart\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\"\n\x07package\x18\x02 \x01(\x0b\x32\x11.flota.v1.Package\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"5\n\x11GetPackageRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\"Y\n\x12\x43opyPackageRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x11\n\tsource_id\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\t\x12\x0e\n\x06sha256\x18\x04 \x01(\t\"\xc6\x01\n\x07Upgrade\x12&\n\x05state\x18\x01 \x01(\x0e\x32\x17.flota.v1.Upgrade.State\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06output\x18\x03 \x01(\t\"r\n\x05State\x12\x15\n\x11STATE_UNSPECIFIED\x10\x00\x12\x14\n\x10STATE_INSTALLING\x10\x01\x12\x13\n\x0fSTATE_INSTALLED\x10\x02\x12\x10\n\x0cSTATE_FAILED\x10\x03\x12\x15\n\x11STATE_INTERRUPTED\x10\x04\"7\n\x13\x42\x65ginUpgradeRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t2\x94\x03\n\x0cNodeUpgrades\x12T\n\rCheckReleases\x12\x1e.flota.v1.CheckReleasesRequest\x1a\x15.flota.v1.NodeRelease\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x12L\n\x0c\x42\x65ginUpgrade\x12\x1d.flota.v1.BeginUpgradeRequest\x1a\x11.flota.v1.Upgrade\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12N\n\nGetPackage\x12\x1b.flota.v1.GetPackageRequest\x1a\x15.flota.v1.PackagePart\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x12\x44\n\nPutPackage\x12\x15.flota.v1.PackagePart\x1a\x11.flota.v1.Package\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01(\x01\x12J\n\x0b\x43opyPackage\x12\x1c.flota.v1.CopyPackageRequest\x1a\x11.flota.v1.Package\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,21 +45,23 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHECKRELEASESREQUEST']._serialized_start=58
   _globals['_CHECKRELEASESREQUEST']._serialized_end=114
   _globals['_NODERELEASE']._serialized_start=117
-  _globals['_NODERELEASE']._serialized_end=347
-  _globals['_PACKAGE']._serialized_start=349
-  _globals['_PACKAGE']._serialized_end=445
-  _globals['_PACKAGEPART']._serialized_start=447
-  _globals['_PACKAGEPART']._serialized_end=527
-  _globals['_GETPACKAGEREQUEST']._serialized_start=529
-  _globals['_GETPACKAGEREQUEST']._serialized_end=582
-  _globals['_COPYPACKAGEREQUEST']._serialized_start=584
-  _globals['_COPYPACKAGEREQUEST']._serialized_end=673
-  _globals['_UPGRADE']._serialized_start=676
-  _globals['_UPGRADE']._serialized_end=874
-  _globals['_UPGRADE_STATE']._serialized_start=760
-  _globals['_UPGRADE_STATE']._serialized_end=874
-  _globals['_BEGINUPGRADEREQUEST']._serialized_start=876
-  _globals['_BEGINUPGRADEREQUEST']._serialized_end=931
-  _globals['_NODEUPGRADES']._serialized_start=934
-  _globals['_NODEUPGRADES']._serialized_end=1338
+  _globals['_NODERELEASE']._serialized_end=391
+  _globals['_PACKAGESOURCES']._serialized_start=393
+  _globals['_PACKAGESOURCES']._serialized_end=461
+  _globals['_PACKAGE']._serialized_start=463
+  _globals['_PACKAGE']._serialized_end=559
+  _globals['_PACKAGEPART']._serialized_start=561
+  _globals['_PACKAGEPART']._serialized_end=641
+  _globals['_GETPACKAGEREQUEST']._serialized_start=643
+  _globals['_GETPACKAGEREQUEST']._serialized_end=696
+  _globals['_COPYPACKAGEREQUEST']._serialized_start=698
+  _globals['_COPYPACKAGEREQUEST']._serialized_end=787
+  _globals['_UPGRADE']._serialized_start=790
+  _globals['_UPGRADE']._serialized_end=988
+  _globals['_UPGRADE_STATE']._serialized_start=874
+  _globals['_UPGRADE_STATE']._serialized_end=988
+  _globals['_BEGINUPGRADEREQUEST']._serialized_start=990
+  _globals['_BEGINUPGRADEREQUEST']._serialized_end=1045
+  _globals['_NODEUPGRADES']._serialized_start=1048
+  _globals['_NODEUPGRADES']._serialized_end=1452
 # @@protoc_insertion_point(module_scope)

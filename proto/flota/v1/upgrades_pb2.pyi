@@ -66,6 +66,7 @@ class NodeRelease(_message.Message):
     ARCHITECTURE_FIELD_NUMBER: _builtins.int
     PACKAGES_FIELD_NUMBER: _builtins.int
     UNFINISHED_FIELD_NUMBER: _builtins.int
+    SOURCES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     running: _builtins.str
     """The version of the running daemon; empty if it was not installed from a package (see `error`)."""
@@ -91,6 +92,10 @@ class NodeRelease(_message.Message):
     def packages(self) -> _containers.RepeatedCompositeFieldContainer[Global___Package]:
         """The package files that the node stores. Their versions are also in `available`."""
 
+    @_builtins.property
+    def sources(self) -> Global___PackageSources:
+        """The sources of the running daemon. Unset before 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -104,14 +109,45 @@ class NodeRelease(_message.Message):
         architecture: _builtins.str = ...,
         packages: _abc.Iterable[Global___Package] | None = ...,
         unfinished: _builtins.str = ...,
+        sources: Global___PackageSources | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["upgrade", b"upgrade"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sources", b"sources", "upgrade", b"upgrade"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "available", b"available", "error", b"error", "node_id", b"node_id", "offered", b"offered", "packages", b"packages", "running", b"running", "unfinished", b"unfinished", "upgrade", b"upgrade", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "available", b"available", "error", b"error", "node_id", b"node_id", "offered", b"offered", "packages", b"packages", "running", b"running", "sources", b"sources", "unfinished", b"unfinished", "upgrade", b"upgrade", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeRelease: _TypeAlias = NodeRelease  # noqa: Y015
+
+@_typing.final
+class PackageSources(_message.Message):
+    """The sources from which a package was built. They distinguish builds of the same release."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIGEST_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
+    CHANGED_AT_FIELD_NUMBER: _builtins.int
+    digest: _builtins.str
+    """A digest of flota's own files."""
+    commit: _builtins.str
+    """The commit of the clone, which may have had further changes; empty for sources without git."""
+    changed_at: _builtins.int
+    """The time of that commit, or else of the newest file (Unix seconds)."""
+    def __init__(
+        self,
+        *,
+        digest: _builtins.str = ...,
+        commit: _builtins.str = ...,
+        changed_at: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_at", b"changed_at", "commit", b"commit", "digest", b"digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PackageSources: _TypeAlias = PackageSources  # noqa: Y015
 
 @_typing.final
 class Package(_message.Message):
