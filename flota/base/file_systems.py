@@ -1,11 +1,15 @@
 """Finds the file systems that flota writes to. An operator may mount a disk at any folder of the state directory."""
 
+import errno
 import os
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from flota.base import small_files
+
+# The number of calls that must fail in a row, since one error proves no failed disk.
+_PROBES = 3
 
 
 class FileSystem(NamedTuple):
@@ -23,7 +27,9 @@ def file_systems(state: Path, *others: Path) -> list[FileSystem]:
     found: dict[tuple[int, int], FileSystem] = {}
     for directory in (*directories, *map(str, others)):
         with suppress(OSError):
-            device, usage = os.stat(directory).st_dev, os.statvfs(directory)
+            usage = os.statvfs(directory)
+            # XFS refuses stat(2) after a shutdown.
+            device = usage.f_fsid if is_shut_down(directory) else os.stat(directory).st_dev
             # A bind mount can be read-only on a writable file system.
             key = device, usage.f_flag & os.ST_RDONLY
             if key not in found:
@@ -33,10 +39,26 @@ def file_systems(state: Path, *others: Path) -> list[FileSystem]:
 
 def is_read_only(directory: Path | str) -> bool:
     """Whether the directory is known to be on a file system that refuses writes. Blocks."""
+    if is_shut_down(directory):
+        return True
     try:
         return bool(os.statvfs(directory).f_flag & os.ST_RDONLY) or _has_failed(os.stat(directory).st_dev)
     except OSError:
         return False
+
+
+def is_shut_down(directory: Path | str) -> bool:
+    """Whether the directory's file system answers with I/O errors, as XFS does after its disk has failed. Blocks."""
+    return all(_fails_with_io_error(directory) for _ in range(_PROBES))
+
+
+def _fails_with_io_error(directory: Path | str) -> bool:
+    # After a shutdown, ext4 still answers stat(2) from its caches. This call fails there too, and no freeze blocks it.
+    try:
+        os.getxattr(directory, "user.flota.probe")
+    except OSError as error:
+        return error.errno == errno.EIO
+    return False
 
 
 def mount_point(directory: str) -> str:

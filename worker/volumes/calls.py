@@ -1,6 +1,9 @@
 """The Agent service's calls for volumes, passed to Volumes."""
 
 import asyncio
+import copy
+import errno
+import os
 import subprocess
 from functools import partial
 from typing import Any
@@ -135,12 +138,26 @@ def described(volume: Volume) -> types.Volume:
 
 def all_described(volumes: Volumes) -> list[types.Volume]:
     """All volumes, for the node's description."""
+    if volumes.is_unreadable():
+        return [_as_unreadable(shown) for shown in volumes.last_report]
     pairs = [(volume, without_credentials(described(volume))) for volume in volumes.all()]
     volumes.identities.describe(pairs)
-    if volumes.is_read_only():
+    is_read_only = volumes.is_read_only()
+    if is_read_only or volumes.is_system_disk_read_only():
         for _, shown in pairs:
             shown.is_read_only = True
-    return [shown for _, shown in pairs]
+            shown.only_system_disk_failed = not is_read_only
+    volumes.last_report = [shown for _, shown in pairs]
+    return volumes.last_report
+
+
+def _as_unreadable(reported: types.Volume) -> types.Volume:
+    shown = copy.deepcopy(reported)
+    shown.is_read_only = True
+    shown.only_system_disk_failed = False
+    if not shown.options and not shown.is_copy:
+        shown.storage_fault = f"cannot be read: {os.strerror(errno.EIO)}"
+    return shown
 
 
 def without_credentials(volume: types.Volume) -> types.Volume:

@@ -12,6 +12,7 @@ A volume is created at its first use and stays until it is removed.
 """
 
 import asyncio
+import errno
 import os
 import re
 import secrets
@@ -29,6 +30,7 @@ from flota.base.durable_files import write_durably
 from flota.base.format_versions import Unreadable, json_text, read_json, to_dataclass
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from flota.specs.rules.mounts import fault_of_options
+from flota.v1 import types_pb2 as types
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver, Mount, OnLoss
 from flota.v1.volume_labels import ANONYMOUS
@@ -70,7 +72,9 @@ class Volumes:
         self.directory = directory
         self.identities = Identities(directory)
         self.branches = histories.Branches()
-        self._was_read_only = False
+        self._disk_faults = (False, False, False)
+        # The last report of the volumes, which still names them after their disk has failed.
+        self.last_report: list[types.Volume] = []
         # Former users whose files in `users` could not be deleted, as on a read-only disk.
         self._released: set[str] = set()
         self._stamp: tuple[int, int, int] | None = None
@@ -230,6 +234,9 @@ class Volumes:
 
     async def release(self, user: str) -> None:
         """Release all volumes of `user`, and unmount the ones that have no users left. Raises OSError."""
+        if await asyncio.to_thread(self.is_unreadable):
+            self._released.add(user)
+            raise OSError(errno.EIO, os.strerror(errno.EIO), str(self.directory))
         for held in await asyncio.to_thread(self._used_by, user):
             async with self.lock(held.name):
                 try:
@@ -282,12 +289,21 @@ class Volumes:
         with suppress(OSError):
             status = self.directory.stat()
             self._stamp = status.st_dev, status.st_ino, status.st_ctime_ns
-        was_read_only, self._was_read_only = self._was_read_only, self.is_read_only()
-        return self._stamp != before or was_read_only != self._was_read_only or self.identities.have_changed()
+        faults_before = self._disk_faults
+        self._disk_faults = self.is_unreadable(), self.is_read_only(), self.is_system_disk_read_only()
+        return self._stamp != before or faults_before != self._disk_faults or self.identities.have_changed()
+
+    def is_unreadable(self) -> bool:
+        """Whether the volumes' disk answers with I/O errors."""
+        return file_systems.is_shut_down(self.directory)
 
     def is_read_only(self) -> bool:
-        """Whether no writer can start, because the disk of the volumes or of the state directory is read-only."""
-        return any(map(file_systems.is_read_only, (self.directory, self.directory.parent)))
+        """Whether the volumes' disk takes no writes."""
+        return file_systems.is_read_only(self.directory)
+
+    def is_system_disk_read_only(self) -> bool:
+        """Whether the state directory takes no writes, so that no container can start."""
+        return file_systems.is_read_only(self.directory.parent)
 
     def users(self, name: str) -> set[str]:
         """The containers that use a volume."""

@@ -1280,6 +1280,7 @@ class Volume(_message.Message):
     STORAGE_FAULT_FIELD_NUMBER: _builtins.int
     LAST_REFUSAL_FIELD_NUMBER: _builtins.int
     IS_READ_ONLY_FIELD_NUMBER: _builtins.int
+    ONLY_SYSTEM_DISK_FAILED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     """"local" """
@@ -1308,6 +1309,8 @@ class Volume(_message.Message):
     """The storage fault at the volume's last use, for storage that may hang and is therefore not polled."""
     is_read_only: _builtins.bool
     """The file system of the node's volumes, or of its state directory, is read-only. From 0.6.0 on."""
+    only_system_disk_failed: _builtins.bool
+    """With `is_read_only`: no task can start, but the volumes are on another disk, which takes writes. From 0.7.0 on."""
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The options of mount(8): type, device and o."""
@@ -1346,10 +1349,11 @@ class Volume(_message.Message):
         storage_fault: _builtins.str = ...,
         last_refusal: _builtins.str = ...,
         is_read_only: _builtins.bool = ...,
+        only_system_disk_failed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "epoch", b"epoch", "generation", b"generation", "is_copy", b"is_copy", "is_empty", b"is_empty", "is_read_only", b"is_read_only", "is_requested", b"is_requested", "labels", b"labels", "last_refusal", b"last_refusal", "mountpoint", b"mountpoint", "name", b"name", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "storage_fault", b"storage_fault", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "epoch", b"epoch", "generation", b"generation", "is_copy", b"is_copy", "is_empty", b"is_empty", "is_read_only", b"is_read_only", "is_requested", b"is_requested", "labels", b"labels", "last_refusal", b"last_refusal", "mountpoint", b"mountpoint", "name", b"name", "only_system_disk_failed", b"only_system_disk_failed", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "storage_fault", b"storage_fault", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
