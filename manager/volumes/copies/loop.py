@@ -3,7 +3,8 @@
 import asyncio
 import math
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import AsyncIterator, Callable, Hashable
+from contextlib import asynccontextmanager
 from enum import Enum
 from functools import partial
 from random import Random
@@ -14,7 +15,7 @@ from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import ANY_COPIED
-from flota.manager.volumes.copies import later_states, plan, promotion, rediscovery
+from flota.manager.volumes.copies import last_writes, later_states, plan, promotion, rediscovery
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.sync_cycles import Rounds
 from flota.manager.volumes.handover.groups import group_of
@@ -68,9 +69,9 @@ class Copies(KeyedController[_Key]):
         # By group: when this leader first saw the group's home as lost, and why automatic promotion was refused.
         self._lost_since: dict[Hashable, float] = {}
         self._refusals: dict[Hashable, str] = {}
-        self._promoting = asyncio.Lock()
         # Ids of the homes whose copy is being promoted. Replicating to that copy would undo the promotion.
         self._promoted: set[str] = set()
+        self._promotion_ended = asyncio.Event()
 
     def groups(self) -> list[plan.Group]:
         """All volumes that are to be copied."""
@@ -151,7 +152,13 @@ class Copies(KeyedController[_Key]):
                 f"{time.strftime('%Y-%m-%d %H:%M:%S UTC', time.gmtime(deadline))}, "
                 f"or at once with `flota volume promote {group.homes[0].name}`"
             )
-        if refusal := self._refusals.get(group.key):
+        if promotion.awaits_daemon(group, self._store) and (text or self._has_outlasted_lease(group)):
+            text = (
+                f"flota on its home {group.homes[0].hostname} is stopped, locked or restarting; the volume waits while "
+                f"that machine answers, or goes on without its last writes with "
+                f"`flota volume promote {group.homes[0].name}`"
+            )
+        elif refusal := self._refusals.get(group.key):
             text = f"its home is lost, and no copy is promoted: {refusal}"
         if any(home.copy_trouble != text for home in group.homes):
             await self._store.update(partial(plan.set_problem, group=group, text=text))
@@ -174,12 +181,16 @@ class Copies(KeyedController[_Key]):
             self._refusals.pop(group.key, None)
             return False
         now = self._clock.now()
-        is_due = now >= self._lost_since.setdefault(group.key, now) + lease_of([group.mount])
-        return is_due and promotion.is_awaited(group, self._store, now)
+        self._lost_since.setdefault(group.key, now)
+        return self._has_outlasted_lease(group) and promotion.is_awaited(group, self._store, now)
+
+    def _has_outlasted_lease(self, group: plan.Group) -> bool:
+        return self._clock.now() >= self._lost_since.get(group.key, math.inf) + lease_of([group.mount])
 
     async def _fail_over(self, group: plan.Group) -> None:
         # Check again, because a retry runs later than the poll that enqueued this job.
-        if not self._is_failover_due(group):
+        stored = self._store.volume_homes.get(group.homes[0].id)
+        if stored is None or stored.node_id != group.node_id or not self._is_failover_due(group):
             return
         current_at = rounds.current_at if (rounds := self._rounds.get(group.key)) is not None else 0.0
         try:
@@ -202,22 +213,34 @@ class Copies(KeyedController[_Key]):
         return await later_states.abandoned(next(copied, moved), node, self._nodes)
 
     async def promote(self, choose: Callable[[], promotion.Promotion], unattended: bool) -> promotion.Promotion:
-        """Promote the chosen copy to be the volume. Raises FlotaError, StoreError."""
+        """Hand the volumes over to the chosen copy. Raises FlotaError, StoreError."""
         await self._stop_writers(choose)
-        async with self._promoting:
+        async with self._without_sync_cycles({home.id for home in choose().homes}):
             await self._store.catch_up()
-            chosen = choose()
-            self._promoted = {home.id for home in chosen.homes}
-            try:
-                for home in chosen.homes:
-                    # The copies share their serial, but each volume has its own epoch.
-                    own_copy = next(copy for copy in home.copies if copy.node_id == chosen.copy.node_id)
-                    await self._nodes.adopt(home, own_copy)
-                await self._store.update(lambda tx: promotion.promote(tx, chosen, unattended, self._clock.now()))
-            finally:
-                self._promoted = set()
-        _log.warning("a copy was promoted", volume=chosen.homes[0].name, node=chosen.copy.hostname)
+            chosen = await last_writes.sync(choose(), self._store, self._clock, self._nodes)
+            for home in chosen.homes:
+                # The copies share their serial, but each volume has its own epoch.
+                own_copy = next(copy for copy in home.copies if copy.node_id == chosen.copy.node_id)
+                await self._nodes.adopt(home, own_copy)
+            await self._store.update(lambda tx: promotion.promote(tx, chosen, unattended, self._clock.now()))
+        _log.warning("a copy was promoted", volume=chosen.homes[0].name, node=chosen.adopted.hostname)
         return chosen
+
+    @asynccontextmanager
+    async def _without_sync_cycles(self, home_ids: set[str]) -> AsyncIterator[None]:
+        """Reserve the homes for one promotion. Its last sync may take long, and must delay no other volume."""
+        while not self._promoted.isdisjoint(home_ids):
+            self._promotion_ended.clear()
+            await self._promotion_ended.wait()
+        self._promoted |= home_ids
+        try:
+            for rounds in list(self._rounds.values()):
+                if any(home.id in home_ids for home in rounds.group.homes):
+                    await rounds.stop()
+            yield
+        finally:
+            self._promoted -= home_ids
+            self._promotion_ended.set()
 
     async def _stop_writers(self, choose: Callable[[], promotion.Promotion]) -> None:
         deadline = asyncio.get_running_loop().time() + _STOP_TIMEOUT
@@ -243,7 +266,7 @@ class Copies(KeyedController[_Key]):
         home = self._store.volume_homes.get(home_id) or VolumeHome()
         for former in (one for one in home.former_homes if one.epoch == epoch):
             node = self._store.nodes.get(former.node_id)
-            if node is not None and (not plan.is_ready(node) or lineages.is_read_only(node)):
+            if node is not None and (not plan.is_ready(node) or not lineages.has_writable_volumes(node)):
                 continue
             if node is not None and former.node_id != home.node_id:
                 await self._nodes.set_aside(home, former)

@@ -1,8 +1,8 @@
 """The leader's interface to nodes for volume copies: a protocol, and its implementation with RPCs."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import AsyncExitStack, aclosing, suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing
 from typing import Protocol
 
 from flota.base.background import cancel
@@ -11,6 +11,7 @@ from flota.manager.nodecalls import NodeCalls
 from flota.manager.store import ReadTables
 from flota.manager.volumes.handover.free_space import transfer_shortage
 from flota.manager.volumes.handover.receive_requests import receive_request
+from flota.manager.volumes.handover.transfers import Pass, error_of, next_answer, only, transfer
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
 from flota.v1.volume_moves import MOVE_SERIALS, newest_state
@@ -21,6 +22,7 @@ from flota.v1.volume_transfers_pb2 import (
     MeasureVolumesRequest,
     MeasureVolumesResponse,
     ReceiveVolumeMessage,
+    ReceiveVolumeRequest,
 )
 
 _TRANSFERS, _ROUNDS = "/flota.v1.VolumeTransfers/", "/flota.v1.VolumeRounds/"
@@ -58,6 +60,10 @@ class CopyNodes(Protocol):
 
     async def states(self, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
         """Like `measure`, but cheap, and without sizes."""
+        ...
+
+    def transfer(self, target_id: str, request: ReceiveVolumeRequest) -> AbstractAsyncContextManager[Pass]:
+        """Open a transfer of the volume itself, without a bandwidth limit."""
         ...
 
     async def adopt(self, home: VolumeHome, copy: VolumeCopy) -> None:
@@ -121,15 +127,20 @@ class CalledNodes:
         except TimeoutError:
             raise Unavailable(f"node {node_id} has not read its volumes within {MAX_DELAY:g} s") from None
 
+    def transfer(self, target_id: str, request: ReceiveVolumeRequest) -> AbstractAsyncContextManager[Pass]:
+        """See CopyNodes."""
+        return transfer(self._calls, target_id, request, 0)
+
     async def _receive(
         self, home: VolumeHome, use: MeasureVolumesResponse.Use, node_id: str, held: bool, stack: AsyncExitStack
     ) -> ReceiveVolumeMessage:
         request = receive_request(home, use, node_id, self._tables)
         request.whole, request.held = True, held
-        answers = self._calls.call(node_id, f"{_TRANSFERS}ReceiveVolume", _only(request.SerializeToString()))
+        answers = self._calls.call(node_id, f"{_TRANSFERS}ReceiveVolume", only(request))
         await stack.enter_async_context(aclosing(answers))
-        first = ReceiveVolumeMessage.FromString(await _next(answers))
-        reading = asyncio.create_task(_discard(answers))
+        first = ReceiveVolumeMessage.FromString(await next_answer(answers))
+        # The receiver's error shows up in the next sync cycle.
+        reading = asyncio.create_task(error_of(answers))
         stack.push_async_callback(cancel, reading)
         return first
 
@@ -170,23 +181,6 @@ class _CalledLink:
             request.bytes_per_second = rate
             request.targets.extend(self.targets)
             self._requests.put_nowait(request.SerializeToString())
-            outcome = RoundOutcome.FromString(await _next(self._answers))
+            outcome = RoundOutcome.FromString(await next_answer(self._answers))
         outcome.faults.update(self.refusals)
         return outcome
-
-
-async def _only(request: bytes) -> AsyncIterator[bytes]:
-    yield request
-
-
-async def _next(answers: AsyncGenerator[bytes, None]) -> bytes:
-    if (answer := await anext(answers, None)) is None:
-        raise Unavailable("the node ended the call without an answer")
-    return answer
-
-
-async def _discard(answers: AsyncGenerator[bytes, None]) -> None:
-    """Drain a receiver's stream and ignore its errors, which show up in the next sync cycle."""
-    with suppress(FlotaError):
-        async for _ in answers:
-            pass

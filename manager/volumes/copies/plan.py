@@ -150,7 +150,7 @@ def why_no_round(group: Group, tables: ReadTables) -> str:
     if node is None or not is_ready(node):
         return f"its home {first.hostname} " + ("was removed" if node is None else "does not answer")
     for home in group.homes:
-        if fault := lineages.fault(home, node):
+        if fault := lineages.why_no_snapshot(home, node):
             return f"the storage of volume {home.name} on {home.hostname} {fault}"
     missing = [home.name for home in group.homes if not reports(node, home.name)]
     return f"its home {first.hostname} has no volume {missing[0]}" if missing else ""

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 
-from flota.manager.availability import is_restarting
+from flota.manager.availability import is_restarting, runs_without_daemon
 from flota.manager.clock import seconds
 from flota.manager.scheduler.eligibility import next_task
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.copies import plan
+from flota.manager.volumes.handover.commit import hand_over
 from flota.manager.volumes.handover.groups import group_of
-from flota.manager.volumes.handover.readers import replace_readers
 from flota.manager.volumes.handover.writers import replace_tasks
 from flota.manager.volumes.leases import rules as leases
 from flota.manager.volumes.placement.homes import mounting
@@ -43,6 +43,19 @@ class Promotion:
     writers: tuple[Task, ...]
     # The former home answers, and has to stop its writers first.
     awaits_stop: bool = False
+    # The state to adopt in place of `copy`, if last_writes.py has found or sent a newer one.
+    newer: VolumeCopy | None = None
+
+    @property
+    def adopted(self) -> VolumeCopy:
+        """The state from which the volumes go on."""
+        if self.newer is not None:
+            return self.newer
+        recorded = VolumeCopy()
+        recorded.CopyFrom(self.copy)
+        # The home may have been in use again since the last sync of an earlier attempt.
+        recorded.is_last_sync = False
+        return recorded
 
 
 def is_lost(homes: Sequence[VolumeHome], tables: ReadTables) -> bool:
@@ -51,7 +64,7 @@ def is_lost(homes: Sequence[VolumeHome], tables: ReadTables) -> bool:
     if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
         return True
     if is_restarting(node):
-        # A stopped daemon renews no lease, so the writer dies. `choose` waits for that.
+        # A stopped daemon renews no lease, so the writer dies. A user may then promote a copy.
         services = filter(None, map(tables.services.by_name, homes[0].writers))
         return any(lease_of(service.spec.task.container.mounts) for service in services)
     return plan.is_ready(node) and not all(lineages.has_volume(home, node) for home in homes)
@@ -80,6 +93,14 @@ def _writers(homes: Sequence[VolumeHome], tables: ReadTables) -> tuple[Task, ...
         if not is_terminal(task)
         and any(not one.read_only and expand(one.source, task, None) in names for one in task.spec.container.mounts)
     )
+
+
+def current(planned: VolumeHome, tables: ReadTables) -> VolumeHome:
+    """Return the home as it is stored now. Raises FailedPrecondition if it has left the epoch of `planned`."""
+    home = tables.volume_homes.get(planned.id)
+    if home is None or home.epoch != planned.epoch:
+        raise FailedPrecondition(f"the home of volume {planned.name} has changed meanwhile")
+    return home
 
 
 def choose(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str = "") -> Promotion:
@@ -115,10 +136,10 @@ def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str) -> Volu
     if not usable:
         others = f"; --node chooses among {where}" if len(copies) > len(newest) else ""
         raise FailedPrecondition(f"{newest[0].hostname}, which has the copy of volume {name}, does not answer{others}")
-    return max(usable, key=lambda copy: not _why_no_start(homes[0], copy, tables))
+    return max(usable, key=lambda copy: not why_no_start(homes[0], copy, tables))
 
 
-def _why_no_start(home: VolumeHome, copy: VolumeCopy, tables: ReadTables) -> str:
+def why_no_start(home: VolumeHome, copy: VolumeCopy, tables: ReadTables) -> str:
     """Return why a writer of the volume could not start on the copy's node, or an empty string."""
     node = tables.nodes.get(copy.node_id) or Node()
     for service in filter(None, map(tables.services.by_name, home.writers)):
@@ -140,9 +161,19 @@ def reboot_deadline(group: plan.Group, tables: ReadTables) -> float:
     return since + _REBOOT_TIMEOUT if node.status.state == NodeState.NODE_STATE_DOWN else math.inf
 
 
+def awaits_daemon(group: plan.Group, tables: ReadTables) -> bool:
+    """Whether on-loss=copy waits, because flota on the home has announced a restart and its machine is not lost."""
+    node = tables.nodes.get(group.node_id)
+    if group.mount.volume_on_loss != OnLoss.ON_LOSS_COPY or node is None or node.description.shutting_down:
+        return False
+    return is_restarting(node) or runs_without_daemon(node)
+
+
 def is_awaited(group: plan.Group, tables: ReadTables, now: float) -> bool:
-    """Whether on-loss=copy requires a promotion: a task waits for the lost volumes, and their node is not rebooting."""
+    """Whether on-loss=copy requires a promotion: a task waits for the lost volumes, and their node is not due back."""
     if group.mount.volume_on_loss != OnLoss.ON_LOSS_COPY or not is_lost(group.homes, tables):
+        return False
+    if awaits_daemon(group, tables):
         return False
     node = tables.nodes.get(group.node_id)
     if node is not None and now < max(reboot_deadline(group, tables), seconds(node.status.replace_after)):
@@ -159,7 +190,7 @@ def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current
     `current_at` is a time at which the copies were not behind, or 0. It bounds the age of a copy that was timestamped
     by another clock. Raises FailedPrecondition.
     """
-    promotion = choose(group.homes, tables)
+    promotion = choose([current(home, tables) for home in group.homes], tables)
     name, copy = group.homes[0].name, promotion.copy
     advice = f"`flota volume promote {name}` goes on from the copy"
     if promotion.writers:
@@ -167,7 +198,7 @@ def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current
     for later in (home.later_states for home in group.homes):
         if later and all(state.node_id != copy.node_id for state in later):
             raise FailedPrecondition(f"{later[0].hostname} has a later state than the copy; {advice}")
-    if why := _why_no_start(group.homes[0], copy, tables):
+    if why := why_no_start(group.homes[0], copy, tables):
         raise FailedPrecondition(f"{copy.hostname}, which has the copy, may not run the service: {why}; {advice}")
     node = tables.nodes.get(group.node_id)
     lost_at = seconds(node.status.since) if node is not None and not plan.is_ready(node) else now
@@ -187,33 +218,31 @@ def promote(tx: Transaction, promotion: Promotion, unattended: bool, now: float)
     Raises FailedPrecondition if the home has changed or returned since the promotion was planned.
     """
     copy, former_id = promotion.copy, promotion.homes[0].node_id
-    homes = [home for one in promotion.homes if (home := tx.volume_homes.get(one.id)) is not None]
-    if [home.epoch for home in homes] != [home.epoch for home in promotion.homes]:
-        raise FailedPrecondition(f"the home of volume {promotion.homes[0].name} has changed meanwhile")
+    homes = [current(home, tx) for home in promotion.homes]
     present = choose(homes, tx, copy.node_id)
     if present.copy != copy or present.awaits_stop or (unattended and present.writers):
         raise FailedPrecondition(f"the home of volume {homes[0].name} was back meanwhile")
     if (former := tx.nodes.get(former_id)) is not None:
         # Fail if the former home has returned meanwhile, since it may have been given a task.
         tx.require(former)
+    adopted = promotion.adopted
     for task in present.writers:
-        leases.end(tx, task.id, f"its volume was promoted on {copy.hostname}", now)
+        leases.end(tx, task.id, f"its volume was promoted on {adopted.hostname}", now)
     for home in homes:
-        tx.update(_promoted(home, copy))
-        replace_readers(tx, copy.node_id, [home.name], f"volume {home.name} was promoted here", now)
+        why = f"volume {home.name} was promoted here"
+        hand_over(tx, _promoted(home, adopted), adopted.node_id, adopted.hostname, why, now)
 
 
 def _promoted(home: VolumeHome, copy: VolumeCopy) -> VolumeHome:
     written = plan.changed(home)
-    written.node_id, written.hostname, written.epoch = copy.node_id, copy.hostname, home.epoch + 1
     written.promoted.CopyFrom(copy)
-    written.chosen_epoch = written.epoch
+    written.chosen_epoch = home.epoch + 1
     del written.later_states[:]
     written.former_homes.add(node_id=home.node_id, hostname=home.hostname, epoch=home.epoch)
     del written.copies[:]
     # Drop newer copies, because they contain writes that the promoted volume will never have.
     older = (one for one in home.copies if (one.epoch, one.serial) <= (copy.epoch, copy.serial))
-    written.copies.extend(one for one in older if one.node_id != copy.node_id)
+    written.copies.extend(older)
     return written
 
 

@@ -51,7 +51,7 @@ class VolumeCopies(VolumeCopiesServicer):
         return PromoteVolumeResponse(
             names=[home.name for home in chosen.homes],
             former_hostname=chosen.homes[0].hostname,
-            copy=chosen.copy,
+            copy=chosen.adopted,
             now=timestamp(self._clock.now()),
             writer_may_run=bool(chosen.writers),
         )

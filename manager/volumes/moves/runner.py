@@ -17,9 +17,10 @@ from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Store, StoreError, Transaction
 from flota.manager.volumes.handover.groups import Group, group_of
 from flota.manager.volumes.handover.receive_requests import receive_request
+from flota.manager.volumes.handover.transfers import STALL_LIMIT, Pass, last_pass
 from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import Action, Step, decide, homes_in
-from flota.manager.volumes.moves.nodes import Pass, TransferNodes, images_of
+from flota.manager.volumes.moves.nodes import TransferNodes, images_of
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.specs.services.task_images import for_node
@@ -38,8 +39,6 @@ _log = structlog.get_logger("moves")
 _SHORT_PASS, _SHRINKING, _MAX_PASSES = 0.3, 0.7, 8
 # Seconds between passes while the tasks may not be stopped.
 _IDLE_GAP = 5.0
-# Seconds without progress after which the last pass fails, since the tasks are stopped during it.
-_STALL_LIMIT = 60.0
 # A node has _RENAME_LIMIT seconds to rename a volume. On the source node, the rename is tried _RETIRE_ATTEMPTS times.
 _RENAME_LIMIT, _RETIRE_ATTEMPTS = 20.0, 3
 # The minimum time in seconds between decisions, since a busy service causes many events.
@@ -164,22 +163,20 @@ class Runner:
             await self._pass(one, serial)
 
     async def _pass(self, one: Pass, serial: int) -> None:
-        total, last, loop = self.status.progress, PassProgress(), asyncio.get_running_loop()
+        total, last = self.status.progress, PassProgress()
         self.progressed_at = self._clock.now()
         try:
-            async with asyncio.timeout(_STALL_LIMIT if serial else None) as limit:
-                async for progress in one(serial):
-                    limit.reschedule(loop.time() + _STALL_LIMIT if serial else None)
-                    total.seen_bytes += progress.seen_bytes - last.seen_bytes
-                    total.seen_files += progress.seen_files - last.seen_files
-                    total.sent_bytes += progress.sent_bytes - last.sent_bytes
-                    self.status.sent_bytes += progress.sent_bytes - last.sent_bytes
-                    if progress != last:
-                        self.progressed_at = self._clock.now()
-                    last = progress
-                self._users += last.users
+            async for progress in last_pass(one, serial) if serial else one(0):
+                total.seen_bytes += progress.seen_bytes - last.seen_bytes
+                total.seen_files += progress.seen_files - last.seen_files
+                total.sent_bytes += progress.sent_bytes - last.sent_bytes
+                self.status.sent_bytes += progress.sent_bytes - last.sent_bytes
+                if progress != last:
+                    self.progressed_at = self._clock.now()
+                last = progress
+            self._users += last.users
         except TimeoutError:
-            raise Unavailable(f"the last pass made no progress for {_STALL_LIMIT:g} s") from None
+            raise Unavailable(f"the last pass made no progress for {STALL_LIMIT:g} s") from None
         finally:
             self.progressed_at = None
 

@@ -8,6 +8,7 @@ from flota.manager.confirmations import asked, is_asked
 from flota.manager.orchestrator.decision_log import MOVE, note
 from flota.manager.store import Transaction
 from flota.manager.volumes.copies.plan import is_wanted_copied
+from flota.manager.volumes.handover.commit import hand_over
 from flota.manager.volumes.handover.groups import Group, group_of
 from flota.manager.volumes.handover.readers import replace_readers
 from flota.manager.volumes.handover.writers import replace_tasks
@@ -85,11 +86,7 @@ def change_home(tx: Transaction, move: VolumeMove, now: float) -> None:
     tx.require(target)
     for home in homes_in(move, tx):
         changed = _with(home, _in_phase(home.move, VolumeMove.PHASE_ARRIVED, now))
-        changed.node_id, changed.hostname, changed.epoch = target.id, name_of(target.id, tx), home.epoch + 1
-        del changed.copies[:]
-        changed.copies.extend(copy for copy in home.copies if copy.node_id != target.id)
-        tx.update(changed)
-        replace_readers(tx, target.id, [home.name], f"volume {home.name} has moved here", now)
+        hand_over(tx, changed, target.id, name_of(target.id, tx), f"volume {home.name} has moved here", now)
 
 
 def record_source(tx: Transaction, move: VolumeMove) -> None:

@@ -25,17 +25,31 @@ def chosen_epoch(home: VolumeHome) -> int:
 
 
 def is_read_only(node: Node) -> bool:
-    """Whether the node cannot write to its volumes."""
+    """Whether the node can start no writer, because its volumes' disk or its system disk takes no writes."""
     return any(volume.is_read_only for volume in node.description.volumes[:1])
+
+
+def has_writable_volumes(node: Node) -> bool:
+    """Whether the disk of the node's volumes takes writes."""
+    return not is_read_only(node) or node.description.volumes[0].only_system_disk_failed
+
+
+def is_abandoned(home: VolumeHome) -> bool:
+    """Whether a user has chosen another node's state in place of the home's."""
+    return bool(home.copies) and home.abandoned_epoch == home.epoch > 0
 
 
 def why_given_up(home: VolumeHome, node: Node) -> str:
     """Return why a copy has to replace a home that still has its data, phrased like `fault`; or an empty string."""
     if not home.copies:
         return ""
-    if home.abandoned_epoch == home.epoch > 0:
+    if is_abandoned(home):
         return "was given up for a later state"
-    return "is read-only" if is_read_only(node) else ""
+    if not is_read_only(node):
+        return ""
+    if has_writable_volumes(node):
+        return "is intact, but the node's system disk is read-only"
+    return _wrong_data(home, node) or "is read-only"
 
 
 def reported(node: Node, name: str) -> Volume | None:
@@ -48,10 +62,24 @@ def fault(home: VolumeHome, node: Node) -> str:
 
     Return an empty string if it is the home's data, or if the node has no such volume.
     """
+    if reported(node, home.name) is None:
+        return ""
+    return why_given_up(home, node) or _wrong_data(home, node)
+
+
+def is_readable(home: VolumeHome, node: Node) -> bool:
+    """Whether the node can send the home's data, even if it can start no writer."""
+    return reported(node, home.name) is not None and not is_abandoned(home) and not _wrong_data(home, node)
+
+
+def why_no_snapshot(home: VolumeHome, node: Node) -> str:
+    """Like `fault`, for a sync cycle. That needs only the volumes' disk, on which a task may still be writing."""
+    return "" if is_readable(home, node) and has_writable_volumes(node) else fault(home, node)
+
+
+def _wrong_data(home: VolumeHome, node: Node) -> str:
     if (volume := reported(node, home.name)) is None:
         return ""
-    if why := why_given_up(home, node):
-        return why
     if volume.storage_fault or not _can_compare(home, node, volume) or _is_replacement(home, node, volume):
         return volume.storage_fault
     return difference(lineage_of(volume), home.lineage)

@@ -34,4 +34,4 @@ def recorded_serial(home: VolumeHome, node_id: str) -> int:
 
 def newest_state(home: VolumeHome) -> tuple[int, int]:
     """Return the newest copy's epoch and serial. Only a directory that descends from that copy may be replicated."""
-    return max(((copy.epoch, copy.serial) for copy in home.copies), default=(0, 0))
+    return max(((copy.epoch, copy.serial) for copy in home.copies if not copy.is_last_sync), default=(0, 0))

@@ -32,6 +32,8 @@ class FaultySwarm(World):
     """A world whose nodes are `machines` running the real worker logic, instead of simple agents."""
 
     machine_kind, promises_kind = Machine, Promises
+    # How the leader probes a late node; by default it does not.
+    probe = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -81,7 +83,7 @@ class FaultySwarm(World):
 
     def start_leader(self) -> None:
         super().start_leader()
-        self.term = Term(self.store, self.clock, self.rng, list, bytes, "")
+        self.term = Term(self.store, self.clock, self.rng, list, bytes, "", probe=self.probe)
         context = copy_context()
         context.run(BY_LEADER.set, True)
         self._loops.append(self._group.create_task(self.term.run(), context=context))

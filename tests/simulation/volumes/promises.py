@@ -94,7 +94,7 @@ class Promises:
         while not self._broken:
             await asyncio.sleep(0.5)
             for program, files in self._files:
-                if program.ended is None:
+                if program.ended is None and not program.machine.is_read_only:
                     self._write(program, files)
         raise BrokenRule(f"{self._broken[0]}\n{self._world.snapshot()}")
 

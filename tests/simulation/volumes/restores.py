@@ -10,7 +10,6 @@ What an unfinished transfer has written into a copy is of no one point in time, 
 """
 
 import asyncio
-import errno
 import os
 import shutil
 from collections import defaultdict
@@ -18,7 +17,6 @@ from contextlib import asynccontextmanager
 
 from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.features import LEVEL
-from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import journal
 from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.orchestration.rules import BrokenRule
@@ -85,35 +83,13 @@ class Promises(promises.Promises):
             raise BrokenRule(f"{name} silently runs without {len(hidden)} rows")
 
 
-class FailingVolumes(Volumes):
-    def __init__(self, machine):
-        super().__init__(machine.disk / "volumes")
-        self._machine = machine
-
-    def is_read_only(self):
-        return self._machine.is_read_only
-
-    def _check_writable(self):
-        if self.is_read_only():
-            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
-
-    def _write_record(self, volume):
-        self._check_writable()
-        super()._write_record(volume)
-
-    def _add_user(self, name, user):
-        self._check_writable()
-        super()._add_user(name, user)
-
-
 class Machine(disasters.Machine):
     def open_volumes(self):
         (self.disk / "volumes").mkdir(exist_ok=True)
-        return FailingVolumes(self)
+        return super().open_volumes()
 
     def set_read_only(self, is_read_only):
-        self.is_read_only = is_read_only
-        self.volumes.changed()
+        self.fail_disk("read-only" if is_read_only else "")
 
 
 class SnapshotWorld(disasters.BackupWorld):

@@ -192,21 +192,6 @@ async def test_a_volume_without_a_copy_moves_off_a_read_only_disk(world, home, o
     assert home.volumes.get("db") is None
 
 
-@pytest.mark.parametrize("seconds", [12, 35])
-@pytest.mark.parametrize("fault", ["read-only disk", "stopped daemon"])
-@with_database("copies=2,every=5s,on-loss=copy")
-async def test_a_home_is_lost_if_it_cannot_run_its_writer_for_a_lease(world, home, other, fault, seconds):
-    if fault == "stopped daemon":
-        await home.stop(in_order=True)
-    home.set_read_only(fault == "read-only disk")
-    await asyncio.sleep(seconds)
-    home.set_read_only(False)
-    home.start()
-    await asyncio.sleep(20)
-    machines = [program.machine for program in world.runs(world.service_id("db"))]
-    assert machines == ([home, other] if seconds > 20 else [home])
-
-
 @with_database("copies=2,every=5s")
 async def test_a_promotion_stops_the_writer_on_a_read_only_disk(world, home, other):
     home.set_read_only(True)

@@ -10,6 +10,7 @@ import asyncio
 import pytest
 
 from flota.manager.volumes.copies.plan import common_copies
+from flota.v1.features import LEVEL
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 from tests.simulation.orchestration import storms
 from tests.simulation.orchestration.clocks import LeadersClock, any_step, step_workers_clocks
@@ -30,6 +31,7 @@ SERVICES = {
 
 class Storm(storms.Storm):
     has_lost_a_disk = False
+    level = 5
 
     def act(self):
         """Faults mostly hit a machine with a writer."""
@@ -74,6 +76,25 @@ class Storm(storms.Storm):
             await self.world.on_the_leader(self.world.service.PromoteVolume(PromoteVolumeRequest(name="files"), None))
 
 
+class DiskStorm(Storm):
+    """Disks also fail for a while, and daemons are slow to restart."""
+
+    level = LEVEL
+
+    async def stall(self, machine):
+        machine.fail_disk(self.rng.choice(["read-only", "EIO", "system disk"]))
+        # Many disks recover in the middle of their failover.
+        await asyncio.sleep(self.rng.uniform(6, 25))
+        machine.fail_disk("")
+
+    one_way = disk = stall
+
+    async def crash(self, machine):
+        await machine.stop(in_order=True)
+        await asyncio.sleep(self.rng.uniform(10, 40))
+        machine.start()
+
+
 class SteppingStorm(Storm):
     """Clocks also step: the leader's, the workers', and from one leader to the next."""
 
@@ -100,7 +121,7 @@ def is_well(world, service_ids):
 
 async def storm(seed, kind=Storm, seconds=120):
     async with World(seed).alive(4) as world:
-        await set_swarm(world, level=5)
+        await set_swarm(world, level=kind.level)
         world.ledger.latency, world.ledger.fails = (0.001, 0.1), 0.03
         faults = kind(world)
         faults.services = [await deploy(world, name, mounts) for name, mounts in SERVICES.items()]
@@ -133,6 +154,12 @@ def test_storm(seed):
 @pytest.mark.parametrize("seed", seeds(2))
 def test_storm_with_clock_steps(seed):
     run(storm(seed, SteppingStorm))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(2))
+def test_storm_with_failing_disks(seed):
+    run(storm(seed, DiskStorm))
 
 
 def broken_promise(seed):

@@ -19,6 +19,7 @@ from google.protobuf import descriptor_pool, message_factory
 
 from flota.base.background import cancel
 from flota.base.pipe import Pipe
+from flota.manager.availability import is_restarting, runs_without_daemon
 from flota.manager.nodecalls import NodeCalls
 from flota.manager.store import StoreError
 from flota.manager.volumes.copies import nodes as copy_nodes
@@ -36,12 +37,12 @@ from flota.worker.volumes import copy_store, space
 from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.copies import calls as round_calls
 from flota.worker.volumes.leases import Leases
-from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import calls as transfer_calls
 from flota.worker.volumes.transfer import system
 from tests.simulation.orchestration import machines
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.ledger import BY_LEADER
+from tests.simulation.volumes.failing_disks import FailingVolumes
 from tests.simulation.volumes.managers import only_manager
 from tests.simulation.volumes.promises import Promises
 from tests.simulation.volumes.transfers import Sessions, Snapshots
@@ -79,7 +80,8 @@ class Kernel(machines.Kernel):
 
     async def remove(self, container_id, **keep):
         await super().remove(container_id, **keep)
-        await self._machine.volumes.release(container_id)
+        with suppress(OSError):
+            await self._machine.volumes.release(container_id)
 
     def now(self):
         return asyncio.get_running_loop().time()
@@ -96,7 +98,8 @@ class Kernel(machines.Kernel):
 
 class Machine(machines.Machine):
     kernel_kind = Kernel
-    is_read_only = False
+    # "read-only" or "EIO" for the volumes' disk, "system disk" for the other one, or empty.
+    disk_fault = ""
 
     def __init__(self, world, node_id):
         super().__init__(world, node_id)
@@ -108,7 +111,15 @@ class Machine(machines.Machine):
         self._calls = set()
 
     def open_volumes(self):
-        return Volumes(self.disk / "volumes")
+        return FailingVolumes(self)
+
+    @property
+    def is_read_only(self):
+        return self.disk_fault in ("read-only", "EIO")
+
+    def fail_disk(self, fault):
+        self.disk_fault = fault
+        self.volumes.changed()
 
     @property
     def is_reachable(self):
@@ -286,6 +297,11 @@ class World(FaultySwarm):
 
     def machine(self, node_id):
         return next(machine for machine in self.machines if machine.id == node_id)
+
+    async def probe(self, node, indirect):
+        """Only machines with a stopped daemon answer probes, so that stalls lead to failovers."""
+        answers = any(one.id == node.id and one.sends and one.receives for one in self.machines)
+        return answers and (is_restarting(node) or runs_without_daemon(node))
 
     def start_leader(self):
         super().start_leader()

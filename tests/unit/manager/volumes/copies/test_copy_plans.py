@@ -138,7 +138,7 @@ REBOOTING = changed(A_DOWN, **SHUTTING_DOWN)
     down=(True, A_DOWN),
     removed=(True, NO_NODE_A),
     new_disk=(True, node("a")),
-    daemon_stopped=(True, STOPPED),
+    daemon_stopped=(False, STOPPED),
     daemon_stopped_without_lease=(False, STOPPED, COPIED),
     job=(True, A_DOWN, task("", desired=COMPLETE)),
     no_waiting_task=(False, A_DOWN, task("", desired=SHUTDOWN), task()),

@@ -500,3 +500,27 @@ async def test_a_failing_holder_causes_no_extra_freezes_and_is_avoided_for_five_
     for seconds, expected in ((290, {"c"}), (10, set())):
         await asyncio.sleep(seconds)
         assert rounds.failing == expected
+
+
+@on_virtual_time
+async def test_a_cycle_is_recorded_only_for_the_holders_that_it_has_reached():
+    earlier = copy_on("c", age=60)
+    leader = Leader(service("db", "data,copies=3,every=10s"), home(copies=[earlier]))
+    leader.outcome.faults["c"] = "disk error"
+    async with cycles_of(leader, "bc"):
+        await asyncio.sleep(2)
+    reached, failed = leader.home.copies
+    assert (reached.node_id, reached.serial, failed) == ("b", leader.requests[0].serial, earlier)
+
+
+@cases(
+    older_than_its_copy=(8, ON_B, node("a", volume(is_read_only=True)), state(7)),
+    forked=(8, ON_B, node("a", volume(is_read_only=True)), state(9, history={"branches": [{"id": 2, "count": 9}]})),
+    swapped=(8, ON_B, node("a", volume(is_read_only=True, storage_fault="was replaced")), state(9)),
+    given_up=(8, changed(ON_B, abandoned_epoch=1), node("a", "data"), state(9)),
+)
+@on_virtual_time
+async def test_a_home_with_other_data_sends_no_last_sync(expected, given):
+    leader = Leader(*given[:2], a={"volumes": {"data": given[2]}}, **holding(data=state(8)))
+    leader.nodes.transfer = lambda *_: pytest.fail("the copy would be overwritten")
+    assert (await leader.promote()).copy.serial == expected

@@ -1,0 +1,108 @@
+"""Takes the writes that a copy lacks along into its promotion, as far as any node can still read them."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+
+import structlog
+
+from flota.manager.clock import Clock, timestamp
+from flota.manager.store import ReadTables, Store, Transaction
+from flota.manager.volumes.copies import plan
+from flota.manager.volumes.copies.nodes import CopyNodes
+from flota.manager.volumes.copies.promotion import Promotion, current
+from flota.manager.volumes.handover.receive_requests import receive_request
+from flota.manager.volumes.handover.transfers import STALL_LIMIT, last_pass
+from flota.manager.volumes.states import lineages
+from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.specs.volumes.history import lacks
+from flota.v1.objects_pb2 import Node, VolumeHome
+from flota.v1.volume_moves import MOVE_SERIALS, newest_state
+from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
+
+_log = structlog.get_logger("copies")
+# A last sync that fails with an error is tried this many times, so many seconds apart.
+_ATTEMPTS, _RETRY_DELAY = 3, 2.0
+# Before the first report of progress, the target reads its whole copy. It may be this slow, per second.
+_MIN_BYTES, _MIN_FILES = 20 << 20, 200
+
+
+async def sync(chosen: Promotion, store: Store, clock: Clock, nodes: CopyNodes) -> Promotion:
+    """Send the stopped volumes to the chosen copy if their home can be read, and return the promotion of that state.
+
+    The target holds the passes back until it adopts them, so a failure leaves its copies as they were, and returns
+    `chosen`. Raises FailedPrecondition if a home has changed, and StoreError.
+    """
+    for attempt in range(_ATTEMPTS):
+        if not _is_readable(chosen.homes, store):
+            break
+        if attempt:
+            await asyncio.sleep(_RETRY_DELAY)
+        began = clock.now()
+        try:
+            serial = await _send(chosen.homes, chosen.copy.node_id, store, nodes)
+        except TimeoutError:
+            _log.warning("the last sync made no progress", volume=chosen.homes[0].name)
+            break
+        except FlotaError as error:
+            _log.warning("the last sync failed", volume=chosen.homes[0].name, reason=str(error))
+        else:
+            return await store.update(partial(_record, chosen=chosen, serial=serial, at=began))
+    return chosen
+
+
+def _is_readable(homes: Sequence[VolumeHome], tables: ReadTables) -> bool:
+    node = tables.nodes.get(homes[0].node_id) or Node()
+    return plan.is_ready(node) and all(lineages.is_readable(home, node) for home in homes)
+
+
+async def _send(homes: Sequence[VolumeHome], target_id: str, store: Store, nodes: CopyNodes) -> int:
+    """Send each volume in one pass, and return the serial of that state. Raises FlotaError, TimeoutError."""
+    names = [home.name for home in homes]
+    async with asyncio.timeout(STALL_LIMIT):
+        target = await nodes.states(target_id, names)
+        source = await nodes.measure(homes[0].node_id, names)
+    for home in homes:
+        _check_order(home, source.volumes[home.name], target.copies[home.name])
+    serials = [use.serial for use in source.volumes.values()]
+    serials += (copy.serial for home in homes for copy in home.copies)
+    serial = max(one for one in (store.index, *serials) if one < MOVE_SERIALS) + 1
+    # The source keeps each volume locked until all transfers end.
+    async with AsyncExitStack() as transfers:
+        for home in homes:
+            use = source.volumes[home.name]
+            # A transfer undoes an adoption on its target, so it must never follow a stored promotion.
+            await store.catch_up()
+            request = receive_request(current(home, store), use, target_id, store)
+            request.whole = request.held = True
+            async with asyncio.timeout(STALL_LIMIT):
+                run = await transfers.enter_async_context(nodes.transfer(target_id, request))
+            async for _ in last_pass(run, serial, preparation=use.bytes / _MIN_BYTES + use.files / _MIN_FILES):
+                pass
+    return serial
+
+
+def _check_order(home: VolumeHome, source: MeasureVolumesResponse.Use, copy: MeasureVolumesResponse.Use) -> None:
+    """Raise FailedPrecondition unless the home's data descends from the copy."""
+    if lacks(source, copy) or (source.epoch, source.serial) < newest_state(home):
+        raise FailedPrecondition(f"the copy of volume {home.name} may have writes that its home lacks")
+
+
+def _record(tx: Transaction, chosen: Promotion, serial: int, at: float) -> Promotion:
+    """Record the last sync, so that any leader adopts the same state of all the volumes."""
+    homes = []
+    for planned in chosen.homes:
+        home = current(planned, tx)
+        written = plan.changed(home)
+        del written.copies[:]
+        written.copies.add(
+            node_id=chosen.copy.node_id, hostname=chosen.copy.hostname, epoch=home.epoch, serial=serial,
+            taken_at=timestamp(at), is_last_sync=True,
+        )  # fmt: skip
+        written.copies.extend(copy for copy in home.copies if copy.node_id != chosen.copy.node_id)
+        tx.update(written)
+        homes.append(written)
+    synced = homes[0].copies[0]
+    return replace(chosen, homes=tuple(homes), copy=synced, newer=synced)

@@ -1,0 +1,154 @@
+"""A failover takes along every write that can still be read. promises.py also checks that there is one writer."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from flota.rpc.errors import Unavailable
+from flota.v1.features import LEVEL
+from tests.simulation.orchestration.homes import machines, set_swarm
+from tests.simulation.scenes import in_scene
+from tests.simulation.volumes.record import rows_in
+from tests.simulation.volumes.stories import deploy, promote, until
+from tests.simulation.volumes.transfers import Sender
+from tests.simulation.volumes.world import World
+
+pytestmark = pytest.mark.slow
+
+
+def with_two_volumes(mount="copies=2,on-loss=copy", nodes=2):
+    """Pass the test a swarm, the home of a service with the volumes `data` and `wal`, and the node with their copy."""
+
+    @asynccontextmanager
+    async def scene():
+        async with World(1).alive(nodes) as world:
+            await set_swarm(world, level=LEVEL)
+            await deploy(world, "db", [f"source={name},{mount}" for name in ("data", "wal")])
+            await asyncio.sleep(15)
+            yield world, world.machine(stored(world).node_id), world.machine(stored(world).copies[0].node_id)
+            await asyncio.sleep(0.5)
+            world.promises.check_nothing_is_destroyed()
+
+    return in_scene(scene, provided=3)
+
+
+def stored(world):
+    [home] = world.store.volume_homes.by("name", "data")
+    return home
+
+
+def writers(world):
+    return machines(world, world.store.services.by_name("db").id)
+
+
+def lost_rows(world, machine, name="data"):
+    return len(world.promises._written.keys() - set(rows_in(machine.volumes.mountpoint(name))))
+
+
+@pytest.mark.parametrize("seconds", [40, 400])
+@with_two_volumes()
+async def test_a_volume_waits_for_a_restart_while_its_machine_answers(world, home, holder, seconds):
+    await home.stop(in_order=True)
+    await asyncio.sleep(seconds)
+    assert "`flota volume promote data`" in stored(world).copy_trouble
+    home.start()
+    await asyncio.sleep(20)
+    assert (writers(world), lost_rows(world, home), stored(world).copy_trouble) == ([home], 0, "")
+
+
+@pytest.mark.parametrize("seconds", [3, 400])
+@with_two_volumes()
+async def test_a_machine_that_dies_during_its_restart_fails_over(world, home, holder, seconds):
+    await home.stop(in_order=True)
+    await asyncio.sleep(seconds)
+    await home.lose_power()
+    await asyncio.sleep(27)
+    assert writers(world) == [holder]
+
+
+@with_two_volumes()
+async def test_a_user_ends_the_wait_for_a_restart_once_the_lease_has_expired(world, home, holder):
+    await home.stop(in_order=True)
+    assert "still has its lease" in str(await promote(world))
+    await asyncio.sleep(27)
+    await promote(world)
+    await until(lambda: writers(world) == [holder])
+
+
+@pytest.mark.parametrize(("fault", "is_readable"), [("read-only", True), ("system disk", True), ("EIO", False)])
+@with_two_volumes()
+async def test_a_failed_disk_fails_over_with_all_rows_that_can_be_read(world, home, holder, fault, is_readable):
+    home.fail_disk(fault)
+    await asyncio.sleep(35)
+    assert writers(world) == [holder]
+    assert (lost_rows(world, holder) == 0) == stored(world).promoted.is_last_sync == is_readable
+
+
+@pytest.mark.parametrize("fault", ["read-only", "system disk", "EIO"])
+@with_two_volumes()
+async def test_a_disk_that_recovers_within_a_lease_keeps_its_writer(world, home, holder, fault):
+    home.fail_disk(fault)
+    await asyncio.sleep(12)
+    home.fail_disk("")
+    await asyncio.sleep(30)
+    assert [(program.machine, program.ended) for program in world.promises.programs] == [(home, None)]
+
+
+@with_two_volumes("copies=2,every=5s")
+async def test_sync_cycles_continue_beside_a_failed_system_disk_until_a_user_promotes(world, home, holder):
+    home.fail_disk("system disk")
+    await asyncio.sleep(40)
+    assert (writers(world), stored(world).copy_trouble) == ([home], "")
+    await promote(world)
+    await until(lambda: writers(world) == [holder])
+    assert lost_rows(world, holder) == 0
+
+
+@pytest.mark.parametrize("fault", ["one error", "errors", "hang"])
+@with_two_volumes()
+async def test_a_last_sync_is_retried_and_its_failure_leaves_the_copies_whole(world, home, holder, fault, monkeypatch):
+    send_pass, failures = Sender.send_pass, []
+
+    async def fail_second_volume(self, *arguments, **keywords):
+        if self._source == home.volumes.mountpoint("wal") and not (fault == "one error" and failures):
+            failures.append(fault)
+            await asyncio.sleep(9000 if fault == "hang" else 0)
+            raise Unavailable("Input/output error")
+        async for progress in send_pass(self, *arguments, **keywords):
+            yield progress
+
+    monkeypatch.setattr(Sender, "send_pass", fail_second_volume)
+    home.fail_disk("read-only")
+    await asyncio.sleep(95)
+    assert (writers(world), len(failures)) == ([holder], 3 if fault == "errors" else 1)
+    assert (lost_rows(world, holder) == 0) == stored(world).promoted.is_last_sync == (fault == "one error")
+
+
+@pytest.mark.parametrize("then", ["recovers", "dies", "stays"])
+@with_two_volumes()
+async def test_a_new_leader_keeps_all_rows_of_a_half_adopted_last_sync(world, home, holder, then):
+    home.fail_disk("read-only")
+    await until(lambda: holder.volumes.get("data"))
+    world.stop_leader()
+    if then == "recovers":
+        home.fail_disk("")
+    elif then == "dies":
+        await home.lose_power()
+    world.start_leader()
+    await asyncio.sleep(70)
+    expected = home if then == "recovers" else holder
+    assert (writers(world), lost_rows(world, expected), list(stored(world).later_states)) == ([expected], 0, [])
+
+
+@with_two_volumes()
+async def test_a_long_last_sync_delays_no_other_failover(world, home, holder):
+    await world.change_node(holder.id, lambda node: setattr(node.spec, "availability", "NODE_AVAILABILITY_PAUSE"))
+    other = await deploy(world, "files", ["source=files,copies=2,on-loss=copy,lease=30s"])
+    await asyncio.sleep(3)
+    await world.change_node(holder.id, lambda node: setattr(node.spec, "availability", "NODE_AVAILABILITY_ACTIVE"))
+    await asyncio.sleep(8)
+    home.fail_disk("read-only")
+    async with home.volumes.lock("data"):
+        await asyncio.sleep(45)
+        assert (machines(world, other), writers(world)) == ([holder], [])
