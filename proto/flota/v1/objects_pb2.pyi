@@ -2866,11 +2866,16 @@ class VolumeCopy(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     SERIAL_FIELD_NUMBER: _builtins.int
     TAKEN_AT_FIELD_NUMBER: _builtins.int
+    IS_LAST_SYNC_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     hostname: _builtins.str
     epoch: _builtins.int
     """The epoch of the source home, and the number of the sync cycle. The copy with the higher (epoch, serial) is newer."""
     serial: _builtins.int
+    is_last_sync: _builtins.bool
+    """A failover has sent it after the writers had stopped. The home may not have stored its serial. In
+    VolumeHome.promoted, the failover has left no write behind.
+    """
     @_builtins.property
     def taken_at(self) -> _timestamp_pb2.Timestamp:
         """It has everything that was written before this moment, by the leader's clock."""
@@ -2883,10 +2888,11 @@ class VolumeCopy(_message.Message):
         epoch: _builtins.int = ...,
         serial: _builtins.int = ...,
         taken_at: _timestamp_pb2.Timestamp | None = ...,
+        is_last_sync: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["taken_at", b"taken_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "hostname", b"hostname", "node_id", b"node_id", "serial", b"serial", "taken_at", b"taken_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "hostname", b"hostname", "is_last_sync", b"is_last_sync", "node_id", b"node_id", "serial", b"serial", "taken_at", b"taken_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
