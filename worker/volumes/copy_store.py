@@ -19,7 +19,7 @@ from flota.base.background import in_thread, to_the_end
 from flota.base.durable_files import write_durably
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.volumes.history import lacks, needs_choice
+from flota.specs.volumes.states import lacks, needs_choice
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
@@ -142,6 +142,9 @@ class Copies:
         """Provide a receiver for the volume's copy, creating the copy if needed. Stops any earlier receiver."""
         name = copy_name(request.name)
         check_name(request.name)
+        if request.HasField("sender") and not request.sender.created:
+            # A volume that appears on the sender later was never compared with this node's copy.
+            raise FailedPrecondition(f"the sender has no readable volume {request.name}")
         await asyncio.to_thread(self._refuse_if_later, request.name, request)
         await self.retire(
             RetireVolumeRequest(name=request.name, home_id=request.home_id, epoch=request.epoch, undo=True)
@@ -161,10 +164,14 @@ class Copies:
     async def _release(self, name: str, serial: int) -> bool:
         return await to_the_end(asyncio.to_thread(journal.release, self.volumes.directory / name, serial))
 
-    async def _prepare(self, request: ReceiveVolumeRequest) -> None:
-        name = copy_name(request.name)
+    async def _replay_journal(self, name: str) -> None:
+        """Apply an interrupted sync cycle, so that the copy's record shows its true state."""
         if await asyncio.to_thread((self.volumes.directory / name / journal.JOURNAL).exists):
             await sessions.replay(self.volumes.directory / name)
+
+    async def _prepare(self, request: ReceiveVolumeRequest) -> None:
+        name = copy_name(request.name)
+        await self._replay_journal(name)
         await asyncio.to_thread(self._refuse_if_later, name, request)
         copy = await asyncio.to_thread(self._plain, name, as_copy=True)
         if copy is not None and await asyncio.to_thread(self._is_irreplaceable, copy, request):
@@ -263,6 +270,7 @@ class Copies:
             volume = await asyncio.to_thread(self._plain, name)
             if volume is None or not await asyncio.to_thread(self._may_retire, request):
                 return
+            await self._replay_journal(copy_name(name))
             if (older := await asyncio.to_thread(self._plain, copy_name(name), as_copy=True)) is not None:
                 state = await asyncio.to_thread(self.state, volume)
                 if await asyncio.to_thread(self._has_other_data, older, state, volume.created):
@@ -316,7 +324,7 @@ class Copies:
     async def _set_aside(self, volume: Volume) -> str:
         if users := await self._holders(volume.name):
             raise VolumeInUse(f"this node has another volume {volume.name}, used by {', '.join(sorted(users))}")
-        if not await asyncio.to_thread(_has_files, self.volumes.mountpoint(volume.name)):
+        if not await asyncio.to_thread(_may_have_data, self.volumes.directory / volume.name):
             await asyncio.to_thread(mounts.delete, self.volumes.directory / volume.name)
             self.volumes.changed()
             return ""
@@ -370,6 +378,9 @@ class Copies:
             yield
 
 
-def _has_files(directory: Path) -> bool:
-    with os.scandir(directory) as entries:
+def _may_have_data(directory: Path) -> bool:
+    """Whether a volume has files, also in the leftovers of a move or on a disk that is not mounted."""
+    if storage_markers.fault(directory) or any(directory.glob("*/_data/*")):
+        return True
+    with os.scandir(directory / "_data") as entries:
         return next(entries, None) is not None

@@ -13,7 +13,8 @@ from pathlib import Path
 
 from flota.base.durable_files import write_durably
 from flota.base.format_versions import Unreadable, parse_message
-from flota.specs.volumes.lineage import difference, is_removed
+from flota.specs.volumes.lineage import OLDER_THAN_COPY, difference, is_removed
+from flota.specs.volumes.states import is_before_copy
 from flota.specs.volumes.writers import may_be_local
 from flota.v1 import types_pb2 as types
 from flota.v1.objects_pb2 import NodeDescription
@@ -26,7 +27,6 @@ from flota.worker.volumes.record import BrokenVolume, Volume
 
 # The node's description has a size limit.
 _MAX_REMOVED = 200
-_OLDER_THAN_COPY = "is older than its copy"
 
 
 def is_marked(volume: Volume) -> bool:
@@ -114,9 +114,9 @@ class Identities:
         """Return how the volume differs from the one that the managers expect; empty if it does not."""
         if fault := difference(self.lineage(volume), expected):
             return fault
-        if (volume.epoch, volume.serial) < (expected.copied_epoch, expected.copied_serial):
+        if is_before_copy(volume, (expected.copied_epoch, expected.copied_serial)):
             self.note_outdated(volume)
-            return _OLDER_THAN_COPY
+            return OLDER_THAN_COPY
         return ""
 
     def describe(self, volumes: Iterable[tuple[Volume, types.Volume]]) -> None:
@@ -138,7 +138,7 @@ class Identities:
             if any(found):
                 self._watched.append((inspect, found))
             if self._outdated.get(volume.name) == volume:
-                shown.storage_fault, shown.is_empty = _OLDER_THAN_COPY, False
+                shown.storage_fault, shown.is_empty = OLDER_THAN_COPY, False
 
     def have_changed(self) -> bool:
         """Whether, since `describe`, a disk was mounted or unmounted, or an empty or faulty volume has changed."""

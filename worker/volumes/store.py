@@ -1,6 +1,6 @@
 """Named volumes of this node: directories that outlive the tasks that use them (Docker's "local" driver).
 
-    STATE/volumes/NAME/volume.json   labels, driver options, creation time
+    STATE/volumes/NAME/volume.json   labels, driver options, creation time, history (histories.py)
                       /_data         the data that containers see; with driver options, the mount point
                       /storage.json  identifies the storage at _data (storage_markers.py)
                       /users/ID      an empty file for each container that uses the volume
@@ -27,7 +27,7 @@ from weakref import WeakValueDictionary
 from flota.base import file_systems
 from flota.base.background import in_thread
 from flota.base.durable_files import write_durably
-from flota.base.format_versions import Unreadable, json_text, read_json, to_dataclass
+from flota.base.format_versions import Unreadable, existing, json_text, read_json, to_dataclass
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from flota.specs.rules.mounts import fault_of_options
 from flota.v1 import types_pb2 as types
@@ -157,7 +157,10 @@ class Volumes:
             raise (WrongStorage if volume.options else BadContainer)(refusal(name, fault))
 
     async def mark_unmarked(self) -> None:
-        """Mark the volumes that an earlier release has filled. The others get their mark at their next use."""
+        """Mark the volumes that an earlier release has filled, and duplicate their histories.
+
+        Empty volumes get their mark at their next use.
+        """
 
         def mark(volume: Volume) -> None:
             directory, data = self.directory / volume.name, self.mountpoint(volume.name)
@@ -172,6 +175,10 @@ class Volumes:
                     recorded = await asyncio.to_thread(storage_markers.recorded, self.directory / volume.name)
                     if is_marked(volume) and recorded == storage_markers.Mark() and not volume.copy_of:
                         await network_shares.call(self.mountpoint(volume.name), partial(mark, volume))
+                    if is_marked(volume) and not volume.options:
+                        data = self.mountpoint(volume.name)
+                        async with self.lock(volume.name):
+                            await network_shares.call(data, partial(histories.remember, data))
 
     async def accept(
         self, name: str, driver: Driver, labels: Mapping[str, str], only_if_changed: bool = False
@@ -448,7 +455,10 @@ class Volumes:
         # Omit the fields outside _FIRST_FIELDS if they are empty, because the first release rejects unknown fields.
         # Only transferred volumes set them.
         record = {key: value for key, value in asdict(volume).items() if value or key in _FIRST_FIELDS}
-        write_durably(self.directory / volume.name / "volume.json", json_text(record))
+        path = self.directory / volume.name / "volume.json"
+        if history := existing(path).get(histories.KEY):
+            record[histories.KEY] = history
+        write_durably(path, json_text(record))
 
     def get(self, name: str) -> Volume | None:
         """Return the volume, or None if it does not exist."""

@@ -13,11 +13,14 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
+from google.protobuf.message import DecodeError
+
 from flota.base.disk_reserve import beyond_reserve, while_space_remains
 from flota.base.restic import program
 from flota.base.restic.access import ResticError, parse_url, restic_settings
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
 from flota.v1.specs_pb2 import BackupPlan
+from flota.v1.types_pb2 import VolumeHistory
 
 # Timeouts in seconds. restic itself retries for minutes if a bucket's name is wrong.
 _OPEN_TIMEOUT = 60.0
@@ -127,6 +130,7 @@ class Repository:
         tags = [f"node={snapshot.node}", f"origin={snapshot.origin}", f"size={snapshot.size_bytes}"]
         tags += [f"epoch={snapshot.epoch}", f"generation={snapshot.generation}"] if snapshot.generation else []
         tags += [f"branch={snapshot.branch_id}", f"state={snapshot.branch_count}"] if snapshot.branch_count else []
+        tags += [f"history={snapshot.history.SerializeToString().hex()}"] if snapshot.history.branches else []
         tags += [f"continues={origin}" for origin in snapshot.former_origins]
         tags += [f"services={'+'.join(snapshot.users.services)}"] if snapshot.HasField("users") else []
         tags += [f"holes={snapshot.hole_bytes}"] if snapshot.hole_bytes else []
@@ -250,7 +254,7 @@ class Repository:
         times = {one["id"]: datetime.fromisoformat(one["time"]) for one in _parsed(listed) or ()}
         if diverged := [backup.id for backup in map(_snapshot, _parsed(listed) or ()) if has_diverged(backup)]:
             protected = [*protected, *diverged]
-            lacking = "writes that the volume lacks" if self._access.volume else "a state that the managers lack"
+            lacking = "writes that the volume may lack" if self._access.volume else "a state that the managers lack"
             note = f"retention keeps backups with {lacking}: {len(diverged)}, up to {diverged[-1][:8]}"
             made.warning = "; ".join(filter(None, [made.warning, note]))
         # If the clock was set back, older backups have later dates, and restic would remove the new backup first. The
@@ -396,6 +400,9 @@ def _snapshot(listed: Any) -> BackupSnapshot:
         labels=dict(parse_qsl(tags.get("labels", ""), keep_blank_values=True)),
         options=dict(parse_qsl(tags.get("options", ""), keep_blank_values=True)),
     )
+    if "history" in tags:
+        with suppress(ValueError, DecodeError):
+            snapshot.history.CopyFrom(VolumeHistory.FromString(bytes.fromhex(tags["history"])))
     if "services" in tags:
         snapshot.users.SetInParent()
         snapshot.users.services.extend(filter(None, tags["services"].split("+")))

@@ -10,8 +10,10 @@ from flota.cli.recovery.catalog import Catalog, Found, Survivor
 from flota.cli.volumes.backups import described
 from flota.specs.node_names import node_name
 from flota.specs.recovery import are_mounted_together, replacement_of
+from flota.specs.volumes.backup_states import rival
 from flota.specs.volumes.backup_status import has_shrunk
 from flota.specs.volumes.lineage import created_at_of, difference, lineage_of
+from flota.specs.volumes.states import Order, State, compare
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 
@@ -170,9 +172,11 @@ def _may_be_newer(survivor: Survivor, volume: LostVolume, backup: BackupSnapshot
         return False
     if created != _identity(volume, backup):
         return found.is_copy and created > _identity(volume, backup)
+    if backup is None or _origin(backup) != created:
+        return True
     # A backup increments the generation after reading the data, so a survivor with the same generation is newer.
-    is_comparable = backup is not None and _origin(backup) == created
-    return not (backup and is_comparable) or (found.epoch, found.generation) >= (backup.epoch, backup.generation)
+    surviving = State(epoch=found.epoch, generation=found.generation)
+    return compare(surviving, State(epoch=backup.epoch, generation=backup.generation)) is not Order.OLDER
 
 
 def _doubt(survivor: Survivor, volume: LostVolume, backup: BackupSnapshot | None) -> str:
@@ -265,6 +269,8 @@ def _choose_newest(volume: LostVolume, name: str, found: list[Found], catalog: C
     if not complete:
         return _refuse(volume, name, f"the rest of the set of its backup {described(found[-1].snapshot)} is missing")
     newest = complete[-1].snapshot
+    if (other := rival(newest, [one.snapshot for one in complete])) is not None:
+        return _refuse(volume, name, f"its backup {described(other)} has writes that {described(newest)} lacks")
     expected = volume.last_backups or {"": volume.last_backup_at}
     for time in (time for target, time in sorted(expected.items()) if target not in catalog.lost_targets):
         if time.ToNanoseconds() <= max(newest.time.ToNanoseconds(), volume.restored_at.ToNanoseconds()):

@@ -1,12 +1,12 @@
-"""Decides whether one state of a volume contains another. Shared by managers and workers. Pure.
+"""The history of a volume, by which states.py compares its states. Shared by managers and workers. Pure.
 
-Counters cannot decide that, because a restored machine counts the same numbers again. A volume therefore has a history
+Counters cannot order them, because a restored machine counts the same numbers again. A volume therefore has a history
 of branches with random ids, like the timelines of PostgreSQL. A restored machine begins a new branch.
 """
 
+import zlib
+
 from flota.v1.types_pb2 import VolumeHistory
-from flota.v1.volume_moves import MOVE_SERIALS
-from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 # On ext4, all extended attributes of a file must fit in one block, which may have only 1 KiB.
 MAX_BRANCHES = 32
@@ -34,18 +34,18 @@ def is_forgotten(history: VolumeHistory, state: VolumeHistory.Branch) -> bool:
     return len(history.branches) == MAX_BRANCHES and state.count < history.branches[0].count
 
 
-def lacks(home: MeasureVolumesResponse.Use, other: MeasureVolumesResponse.Use) -> bool:
-    """Whether `other` is the same volume as `home`, and may have writes that `home` does not have."""
-    if not (home.HasField("history") and other.HasField("history")) or home.created != other.created:
-        return False
-    if home.history.branches and other.history.branches:
-        return not contains(home.history, head(other.history))
-    # The data is from an earlier release, was never sent, or has no extended attributes.
-    is_ordered = other.serial < MOVE_SERIALS or bool(other.history.branches)
-    return is_ordered and other.epoch >= home.epoch and other.serial > home.serial
+def are_related(history: VolumeHistory, other: VolumeHistory) -> bool:
+    """Whether two histories have a branch in common."""
+    return not {branch.id for branch in history.branches}.isdisjoint(branch.id for branch in other.branches)
 
 
-def needs_choice(home: MeasureVolumesResponse.Use, other: MeasureVolumesResponse.Use, chosen_epoch: int) -> bool:
-    """Whether a user must choose between the two: `other` is later, complete, and was not given up."""
-    is_old = other.epoch < chosen_epoch or is_forgotten(home.history, head(other.history))
-    return lacks(home, other) and bool(other.serial) and not is_old
+def beginning(epoch: int, serial: int) -> VolumeHistory:
+    """Return the history of a directory that has only counters. Its restored snapshot gets the same one."""
+    return VolumeHistory(branches=[VolumeHistory.Branch(id=zlib.crc32(f"{epoch}.{serial}".encode()))])
+
+
+def merged(history: VolumeHistory, other: VolumeHistory, branch_id: int) -> VolumeHistory:
+    """Return a history that has passed through the states of both, and goes on with a new branch."""
+    by_count = sorted([*history.branches, *other.branches], key=lambda branch: branch.count)
+    longest = {branch.id: branch for branch in by_count}
+    return advanced(VolumeHistory(branches=sorted(longest.values(), key=lambda branch: branch.count)), branch_id)

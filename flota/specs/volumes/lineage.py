@@ -1,6 +1,6 @@
 """Compares the lineages of volumes. Shared by managers and workers. Pure.
 
-In a lineage, the creation time identifies the volume, and the epoch and generation order the states of its data.
+A lineage is the short form of a state (states.py) that fits in a node's description.
 """
 
 from collections.abc import Iterable
@@ -8,7 +8,12 @@ from contextlib import suppress
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.specs.volumes.states import Order, State, compare
 from flota.v1.types_pb2 import RemovedVolume, Volume, VolumeLineage
+
+# Storage faults of a volume that went back in time. Workers report the second one, so its text must not change.
+EARLIER_STATE = "is an earlier state of its data"
+OLDER_THAN_COPY = "is older than its copy"
 
 
 def lineage_of(volume: Volume) -> VolumeLineage:
@@ -24,13 +29,16 @@ def created_at_of(origin: str) -> Timestamp:
     return created_at
 
 
+def of_lineage(lineage: VolumeLineage) -> State:
+    """Return the state that a lineage describes."""
+    return State(lineage.created_at.ToJsonString(), epoch=lineage.epoch, generation=lineage.generation)
+
+
 def difference(found: VolumeLineage, known: VolumeLineage) -> str:
     """Return why `found` does not descend from `known`, as a phrase without a subject; "" if it does."""
     if found.created_at != known.created_at:
         return "holds another volume of that name"
-    return (
-        "is an earlier state of its data" if (found.epoch, found.generation) < (known.epoch, known.generation) else ""
-    )
+    return EARLIER_STATE if compare(of_lineage(found), of_lineage(known)) is Order.OLDER else ""
 
 
 def is_removed(name: str, known: VolumeLineage, removed: Iterable[RemovedVolume]) -> bool:

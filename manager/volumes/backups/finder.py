@@ -11,6 +11,7 @@ from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.placement import homes
 from flota.manager.volumes.placement.users import services_naming
 from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.specs.volumes.backup_states import rival
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.restore_results import state_of
 from flota.specs.volumes.writers import is_on_server, lasting_volumes
@@ -52,6 +53,8 @@ class Finder:
                     listed = _of_lost_volume(volume, listed, self._jobs.store) or listed
                 with not_found(volume, target):
                     first = choose([one for one in listed if origin in ("", one.origin)], id)
+                if not (id or origin):
+                    _check_is_latest(volume, first, listed)
                 others = first.other_volumes if whole_set else ()
                 if locked.issuperset(others):
                     yield {volume: first} | {name: await self._member(node, target, name, first) for name in others}
@@ -64,6 +67,19 @@ class Finder:
             if snapshot.set_id == first.set_id:
                 return snapshot
         raise NotFound(f"{volume} at {target.name}: no backup was taken together with {first.id[:8]}")
+
+
+def _check_is_latest(volume: str, chosen: BackupSnapshot, listed: Sequence[BackupSnapshot]) -> None:
+    """Raise FailedPrecondition if another backup has writes that `chosen` lacks."""
+    if (other := rival(chosen, listed)) is not None:
+        earlier, later = (
+            f"--backup {backup.id[:8]} ({backup.time.ToDatetime():%Y-%m-%d %H:%M} UTC)"
+            for backup in sorted((chosen, other), key=lambda backup: backup.time.ToNanoseconds())
+        )
+        raise FailedPrecondition(
+            f"volume {volume} went back in time between two backups, and each may have writes that the other lacks: "
+            f"choose {earlier} from before, or {later} from after"
+        )
 
 
 def _of_lost_volume(volume: str, listed: Sequence[BackupSnapshot], tables: ReadTables) -> list[BackupSnapshot]:

@@ -7,7 +7,9 @@ so it goes back in time with the managers.
 import secrets
 
 from flota.manager.store import ReadTables
-from flota.specs.volumes.history import advanced, contains, head
+from flota.specs.volumes.backup_states import of_backup
+from flota.specs.volumes.history import advanced, head
+from flota.specs.volumes.states import State, compare
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
 from flota.v1.types_pb2 import VolumeHistory
 
@@ -43,5 +45,6 @@ def history_of(status: BackupStatus, tables: ReadTables) -> VolumeHistory:
 
 def lacks(history: VolumeHistory, backup: BackupSnapshot) -> bool:
     """Whether the backup was made since the history began, but is not a part of it."""
-    state = VolumeHistory.Branch(id=backup.branch_id, count=backup.branch_count)
-    return bool(history.branches) and state.count > history.branches[0].count and not contains(history, state)
+    if not history.branches or backup.branch_count <= history.branches[0].count:
+        return False
+    return not compare(of_backup(backup), State(backup.origin, history)).is_contained

@@ -17,7 +17,7 @@ from flota.manager.volumes.handover.receive_requests import receive_request
 from flota.manager.volumes.handover.transfers import STALL_LIMIT, last_pass
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.specs.volumes.history import lacks
+from flota.specs.volumes.states import is_before_copy, lacks
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.volume_moves import MOVE_SERIALS, newest_state
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
@@ -86,7 +86,7 @@ async def _send(homes: Sequence[VolumeHome], target_id: str, store: Store, nodes
 
 def _check_order(home: VolumeHome, source: MeasureVolumesResponse.Use, copy: MeasureVolumesResponse.Use) -> None:
     """Raise FailedPrecondition unless the home's data descends from the copy."""
-    if lacks(source, copy) or (source.epoch, source.serial) < newest_state(home):
+    if lacks(source, copy) or is_before_copy(source, newest_state(home)):
         raise FailedPrecondition(f"the copy of volume {home.name} may have writes that its home lacks")
 
 

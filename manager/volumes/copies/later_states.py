@@ -17,7 +17,8 @@ from flota.manager.volumes.copies.rediscovery import common_serial
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.node_names import node_name
-from flota.specs.volumes.history import head, needs_choice
+from flota.specs.volumes.history import head
+from flota.specs.volumes.states import needs_choice
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.volume_moves import is_unfinished

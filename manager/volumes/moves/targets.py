@@ -15,6 +15,7 @@ from flota.manager.volumes.handover.readers import is_global_reader
 from flota.manager.volumes.placement.homes import external_bindings
 from flota.manager.volumes.states import lineages
 from flota.specs.services.task_templates import expand
+from flota.specs.volumes.states import is_before_copy
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import Mount, OnLoss
@@ -145,7 +146,7 @@ def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> s
         if fault := lineages.fault(home, tables.nodes.get(home.node_id) or Node()):
             advice = f"; `flota volume promote {home.name}` goes on from a copy" if home.copies else ""
             return f"the storage of volume {home.name} {fault}{advice}"
-        if (source.volumes[home.name].epoch, source.volumes[home.name].serial) < newest_state(home):
+        if is_before_copy(source.volumes[home.name], newest_state(home)):
             return f"volume {home.name} is older there than its copy, which it would replace"
     return ""
 

@@ -344,6 +344,7 @@ class BackupSnapshot(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     BRANCH_ID_FIELD_NUMBER: _builtins.int
     BRANCH_COUNT_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """restic's snapshot id."""
     cluster_id: _builtins.str
@@ -393,6 +394,10 @@ class BackupSnapshot(_message.Message):
     def users(self) -> Global___BackupUsers:
         """Unset in backups by releases before 0.4.0."""
 
+    @_builtins.property
+    def history(self) -> _types_pb2.VolumeHistory:
+        """The volume's whole history. Unset in backups of the swarm, and in those by releases before 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -416,10 +421,11 @@ class BackupSnapshot(_message.Message):
         users: Global___BackupUsers | None = ...,
         branch_id: _builtins.int = ...,
         branch_count: _builtins.int = ...,
+        history: _types_pb2.VolumeHistory | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time", "users", b"users"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "time", b"time", "users", b"users"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_count", b"branch_count", "branch_id", b"branch_id", "cluster_id", b"cluster_id", "epoch", b"epoch", "former_origins", b"former_origins", "generation", b"generation", "hole_bytes", b"hole_bytes", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "test_state", b"test_state", "time", b"time", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_count", b"branch_count", "branch_id", b"branch_id", "cluster_id", b"cluster_id", "epoch", b"epoch", "former_origins", b"former_origins", "generation", b"generation", "history", b"history", "hole_bytes", b"hole_bytes", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "test_state", b"test_state", "time", b"time", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

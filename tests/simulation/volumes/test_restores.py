@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.volumes import history
+from flota.specs.volumes import history, states
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import RetireVolumeRequest
 from flota.worker.volumes.copy_store import Copies
@@ -210,7 +210,7 @@ def test_no_row_is_destroyed_or_hidden(seed):
 
 @pytest.mark.slow
 def test_a_storm_finds_that_counts_alone_do_not_order_states(monkeypatch):
-    monkeypatch.setattr(history, "contains", lambda known, state: history.head(known).count >= state.count)
+    monkeypatch.setattr(states, "contains", lambda known, state: history.head(known).count >= state.count)
     found = ""
     try:
         for seed in range(6, 86):

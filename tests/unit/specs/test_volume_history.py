@@ -5,7 +5,10 @@ from string import ascii_letters
 
 import pytest
 
-from flota.specs.volumes.history import advanced, lacks, needs_choice
+from flota.specs.volumes.backup_states import outlasts_retention, rival, set_history
+from flota.specs.volumes.history import advanced, merged
+from flota.specs.volumes.states import Order, compare_directories, lacks, needs_choice
+from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.types_pb2 import VolumeHistory
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
@@ -27,6 +30,8 @@ def state(branches, **fields):
         pytest.param("a", state("aa", epoch=1), True, False, id="given up"),
         pytest.param("a", state("aa", serial=0), True, False, id="incomplete"),
         pytest.param(ascii_letters, state("a"), True, False, id="too old to tell"),
+        pytest.param("b", state("a"), True, False, id="unrelated"),
+        pytest.param("a", state(ascii_letters, serial=6), True, True, id="home too old to tell"),
         pytest.param("a", state("b", created="2026"), False, False, id="another volume"),
         pytest.param("", state("a"), False, False, id="attributes dropped"),
         pytest.param("", state("", serial=6), True, True, id="later without histories"),
@@ -37,3 +42,56 @@ def state(branches, **fields):
 def test_a_state_that_the_home_lacks_is_kept(home, other, is_kept, is_offered):
     assert lacks(state(home), other) == is_kept
     assert needs_choice(state(home), other, chosen_epoch=2) == is_offered
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "order", "reverse"),
+    [
+        # Related histories decide, whatever the counters say.
+        (state("ab"), state("ab", serial=9), Order.SAME, Order.SAME),
+        (state("a", serial=9), state("ab"), Order.OLDER, Order.NEWER),
+        (state("aa"), state("ab", serial=9), Order.FORKED, Order.FORKED),
+        # Without a history, the counters decide.
+        (state(""), state("a", epoch=3), Order.OLDER, Order.NEWER),
+        # An unrelated history, or another volume, is never older.
+        (state("a"), state("b", epoch=3), Order.UNKNOWN, Order.NEWER),
+        (state("a"), state("aa", created="2026"), Order.UNKNOWN, Order.UNKNOWN),
+    ],
+)
+def test_the_order_of_two_states(first, second, order, reverse):
+    assert compare_directories(first, second) is order
+    assert compare_directories(second, first) is reverse
+
+
+def test_a_merged_history_is_newer_than_both_sides():
+    sides = state("aabb"), state("ac")
+    both = state(None, history=merged(sides[0].history, sides[1].history, ord("d")))
+    assert [compare_directories(side, both) for side in sides] == [Order.OLDER, Order.OLDER]
+
+
+def backup(branches, release="0.7.0"):
+    made = BackupSnapshot()
+    set_history(made, state(branches).history)
+    if release == "0.6.0":
+        made.ClearField("history")
+    return made
+
+
+@pytest.mark.parametrize(
+    ("earlier", "newest", "is_kept", "is_rival"),
+    [
+        # An ancestor expires, also when it is too old to be recognized.
+        (backup("a"), "ab", False, False),
+        (backup("a", "0.6.0"), "ab", False, False),
+        (backup(""), "ab", False, False),
+        (backup("a"), ascii_letters, False, False),
+        # A forked backup is kept, and a restore asks for a choice.
+        (backup("ac"), "ab", True, True),
+        (backup("aa", "0.6.0"), "ab", True, True),
+        # An unknown one is kept, and stops no restore.
+        (backup("c"), "ab", True, False),
+    ],
+)
+def test_an_earlier_backup_is_compared_with_the_newest(earlier, newest, is_kept, is_rival):
+    assert outlasts_retention(earlier, backup(newest)) == is_kept
+    assert (rival(backup(newest), [earlier, backup(newest)]) is earlier) == is_rival

@@ -12,7 +12,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -25,7 +25,7 @@ from flota.base.background import in_thread, to_the_end
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import Repository
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
-from flota.specs.volumes.history import contains, head, is_forgotten
+from flota.specs.volumes.backup_states import outlasts_retention, set_history
 from flota.v1 import backups_pb2_grpc, types_pb2
 from flota.v1.backups_pb2 import (
     BackupRepository,
@@ -37,13 +37,13 @@ from flota.v1.backups_pb2 import (
     SaveVolumeRequest,
 )
 from flota.v1.objects_pb2 import VolumeRestore
-from flota.v1.types_pb2 import Mount, VolumeHistory
+from flota.v1.types_pb2 import Mount
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker import private_directories
 from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
-from flota.worker.volumes import driver_mounts, origins
+from flota.worker.volumes import driver_mounts, histories, origins
 from flota.worker.volumes.backups import disk_reserve, external, restored, swap
 from flota.worker.volumes.backups.commands import commands_around, run_owed_command
 from flota.worker.volumes.copy_store import Copies
@@ -67,14 +67,6 @@ class _Job:
     work: Path
     data: Path
     made: BackUpResponse
-    history: VolumeHistory = field(default_factory=VolumeHistory)
-
-    def lacks(self, backup: BackupSnapshot) -> bool:
-        """Whether an earlier backup of this volume has writes that the volume no longer has."""
-        if backup.origin != self.made.snapshot.origin or not (backup.branch_count and self.history.branches):
-            return False
-        state = VolumeHistory.Branch(id=backup.branch_id, count=backup.branch_count)
-        return not contains(self.history, state) and not is_forgotten(self.history, state)
 
     @property
     def volume(self) -> str:
@@ -138,7 +130,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                     asked.check,
                     asked.full_check,
                     asked.protected_ids,
-                    job.lacks,
+                    partial(outlasts_retention, newest=job.made.snapshot),
                 )
         for job in jobs[1:]:
             jobs[0].made.others[job.volume].CopyFrom(job.made)
@@ -196,9 +188,8 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
 
     async def _advance_history(self, job: _Job) -> None:
         async with self._volumes.lock(job.volume):
-            job.history.CopyFrom(await network_shares.call(job.data, partial(self._volumes.branches.advance, job.data)))
-        state = head(job.history)
-        job.made.snapshot.branch_id, job.made.snapshot.branch_count = state.id, state.count
+            history = await network_shares.call(job.data, partial(self._volumes.branches.advance, job.data))
+        set_history(job.made.snapshot, history)
 
     async def _save(self, job: _Job) -> str:
         """Write the backup to its repository, and return a warning or ""."""
@@ -263,6 +254,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             await asyncio.to_thread(self._check_free, name)
             await in_thread(place.parent.mkdir, exist_ok=True)
             await asyncio.to_thread(data.rename, place)
+            await asyncio.to_thread(histories.write, place, snapshot.history)
             if has_own_name:
                 former = [snapshot.origin, *snapshot.former_origins]
                 await asyncio.to_thread(origins.record, place.parent, volume, former)

@@ -61,11 +61,14 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
         (data.parent / "filling").unlink(missing_ok=True)
         storage_markers.forget(data.parent)
         if data.exists():
+            # The history may exist only in the record, which stays behind.
+            histories.copy(data, data)
             data.rename(kept)
         labels = (volumes.get(one.name) or Volume(one.name, "")).labels
         volumes.write(Volume(one.kept, datetime.now(UTC).isoformat(), labels))
         # The former data is kept, so the restored data may replace its copies and backups.
-        histories.copy(kept, restored)
+        histories.supersede(kept, restored)
         restored.rename(data)
         sync_directory(data.parent)
+    histories.remember(data)
     mounts.delete(restored.parent)

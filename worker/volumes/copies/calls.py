@@ -10,6 +10,7 @@ from typing import Any
 from flota.base.background import to_the_end
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
+from flota.specs.volumes.states import Order, State, compare
 from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
@@ -24,11 +25,9 @@ def why_not_sent(epoch: int, serial: int, asked: RoundRequest.Volume) -> str:
     """Return why a volume at this epoch and serial must not be sent in a sync cycle; empty if it may be. Pure."""
     if epoch > asked.epoch:
         return f"volume {asked.name} has a later epoch than the round"
-    if (epoch, serial) < (asked.copied_epoch, asked.copied_serial):
-        return (
-            f"volume {asked.name} on its home is older than its copy, which is kept: "
-            "shut that node down and promote the copy, or remove copies from the mount to discard the copy"
-        )
+    copied = State(epoch=asked.copied_epoch, serial=asked.copied_serial)
+    if compare(State(epoch=epoch, serial=serial), copied) is Order.OLDER:
+        return f"volume {asked.name} on its home is older than its copy was at the last sync: see flota status"
     return ""
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from flota.base.durable_files import sync_directory, write_durably
 from flota.base.format_versions import json_text, read_json
-from flota.worker.volumes import space, storage_markers
+from flota.worker.volumes import histories, space, storage_markers
 from flota.worker.volumes.transfer import attributes, frames
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.frames import Change
@@ -36,7 +36,8 @@ def record(directory: Path, epoch: int, serial: int) -> None:
         if serial:
             storage_markers.remember(directory)
         path = directory / "volume.json"
-        write_durably(path, json_text({"epoch": epoch, "serial": serial}, before=read_json(path)))
+        fields = {"epoch": epoch, "serial": serial, histories.KEY: histories.duplicate(directory / "_data")}
+        write_durably(path, json_text(fields, before=read_json(path)))
 
 
 def recorded_at(directory: Path) -> int:

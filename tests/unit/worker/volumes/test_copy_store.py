@@ -333,6 +333,34 @@ async def test_no_transfer_begins_over_a_later_state(copies, name):
     assert contents(copies) == {name: name}
 
 
+async def test_no_transfer_begins_from_a_sender_without_the_volume(copies):
+    put(copies, "data.copy", copy_of="home", epoch=1, serial=5)
+    with pytest.raises(FailedPrecondition, match="has no readable volume"):
+        async with copies.receiving(None, "", ReceiveVolumeRequest(name="data", home_id="home", epoch=1, sender={})):
+            pass
+
+
+async def test_a_move_keeps_a_copy_whose_later_state_is_still_in_its_journal(copies):
+    put(copies, "data", epoch=1, serial=5)
+    put(copies, "data.copy", copy_of="home", epoch=1, serial=5)
+    journal.stage(copies.volumes.directory / "data.copy", 1, [Change(frames.END, "", 6)])
+    await copies.mark_as_sent("data", 1)
+    await copies.retire(RetireVolumeRequest(name="data", home_id="home", epoch=1, serial=9))
+    assert contents(copies) == {"data.copy": "data", "data.diverged-1": "data.copy"}
+
+
+@pytest.mark.parametrize("place", ["fallback/_data", "unmounted"])
+async def test_a_former_home_keeps_a_volume_that_only_looks_empty(copies, place):
+    put(copies, "data", epoch=1)
+    data = copies.volumes.mountpoint("data")
+    if place == "unmounted":
+        storage_markers.advance(data.parent, False)
+    (data.parent / place).mkdir(parents=True)
+    data.rename(data.parent / place)
+    data.mkdir()
+    assert await copies.set_aside("data", 1) == "data.diverged-1"
+
+
 async def test_swapped_storage_is_neither_sent_nor_adopted(copies):
     for name in ("data", "data.copy"):
         put(copies, name, copy_of="home" * (name != "data"), epoch=1, serial=5)

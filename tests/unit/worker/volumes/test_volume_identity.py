@@ -322,7 +322,28 @@ async def test_a_history_branches_for_other_receivers_and_after_a_restart(volume
     volumes.branches.end(data)
     for worker in (volumes, volumes, Volumes(volumes.directory)):
         await worker.use("task", MOUNT, tmp_path)
-    assert [branch.count for branch in histories.read(data).branches] == [4, 5, 6, 7]
+    assert [branch.count for branch in histories.read(data).branches] == [0, 4, 5, 6, 7]
+
+
+@pytest.mark.parametrize("is_from_0_6_0", [False, True])
+async def test_a_history_survives_the_loss_of_extended_attributes(volumes, tmp_path, is_from_0_6_0):
+    data = await volumes.use("task", MOUNT, tmp_path)
+    record = data.with_name("volume.json").read_bytes()
+    history = volumes.branches.advance(data)
+    if is_from_0_6_0:
+        data.with_name("volume.json").write_bytes(record)
+        await Volumes(volumes.directory).mark_unmarked()
+    volumes.write(volumes.get("data"))
+    os.removexattr(data, histories.attribute())
+    assert histories.read(data) == history
+
+
+async def test_a_history_goes_back_in_time_with_the_data(volumes, tmp_path):
+    data = await volumes.use("task", MOUNT, tmp_path)
+    earlier = volumes.branches.advance(data)
+    volumes.branches.advance(data)
+    histories.write(data, earlier)
+    assert histories.read(data) == earlier
 
 
 @pytest.mark.parametrize(

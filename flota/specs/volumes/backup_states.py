@@ -1,0 +1,38 @@
+"""Compares the backups of a volume or swarm with each other (states.py). Pure."""
+
+from collections.abc import Sequence
+
+from flota.specs.volumes.history import head, is_forgotten
+from flota.specs.volumes.states import State, compare
+from flota.v1.backups_pb2 import BackupSnapshot
+from flota.v1.types_pb2 import VolumeHistory
+
+
+def of_backup(backup: BackupSnapshot) -> State:
+    """Return a backup's state. Backups of 0.6.0 have only the last branch of their history."""
+    history = backup.history
+    if backup.branch_count and not history.branches:
+        history = VolumeHistory(branches=[VolumeHistory.Branch(id=backup.branch_id, count=backup.branch_count)])
+    return State(backup.origin, history, backup.epoch, generation=backup.generation or None)
+
+
+def set_history(backup: BackupSnapshot, history: VolumeHistory) -> None:
+    """Set a new backup's history, also in the fields that 0.6.0 reads."""
+    backup.history.CopyFrom(history)
+    backup.branch_id = head(history).id
+    backup.branch_count = head(history).count
+
+
+def outlasts_retention(backup: BackupSnapshot, newest: BackupSnapshot) -> bool:
+    """Whether an earlier backup of the volume may have writes that the newest one lacks."""
+    if backup.origin != newest.origin or not (backup.branch_count and newest.branch_count):
+        return False
+    state = of_backup(backup)
+    order = compare(state, of_backup(newest))
+    return order.is_later or not (order.is_contained or is_forgotten(newest.history, head(state.history)))
+
+
+def rival(chosen: BackupSnapshot, backups: Sequence[BackupSnapshot]) -> BackupSnapshot | None:
+    """Return the last of `backups` that is known to have writes which `chosen` lacks."""
+    state = of_backup(chosen)
+    return next((other for other in reversed(backups) if compare(of_backup(other), state).is_later), None)
