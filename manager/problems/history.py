@@ -26,12 +26,14 @@ _Key = tuple[str, str]
 
 
 class HistoryUpdate:
-    """Computes one update of the history. Call `observe` for each listed problem, and then `finish`."""
+    """Computes one update. Call `observe` for each problem in the list's order, and then `finish`."""
 
     def __init__(self, stored: Iterable[PastProblem], now: float) -> None:
         self._now = now
         self._stored = {entry.id: entry for entry in stored}
         self._listed: set[_Key] = set()
+        # The code and object of each observed problem by its id. The list has causes before their consequences.
+        self._titles: dict[str, str] = {}
         # Each problem's entries, oldest first. Only the last can be open.
         self._entries: defaultdict[_Key, list[PastProblem]] = defaultdict(list)
         for entry in sorted(self._stored.values(), key=lambda entry: entry.sequence):
@@ -43,14 +45,16 @@ class HistoryUpdate:
             return
         key = problem.id, problem.code
         self._listed.add(key)
+        self._titles[problem.id] = f"{problem.code} {problem.name}"
+        cause = self._titles.get(problem.cause, "")
         if problem.planned and problem.pending:
             return
         entries = self._entries[key]
         last = entries[-1] if entries else None
         if last is not None and (not last.HasField("end") or abs(self._now - seconds(last.end)) < RESOLVE_AFTER):
-            entries[-1] = _continued(last, problem)
+            entries[-1] = _continued(last, problem, cause)
             return
-        entries.append(_opened(problem, last, self._now))
+        entries.append(_opened(problem, cause, last, self._now))
         if len(entries) > MAX_OF_ONE_PROBLEM:
             entries[:2] = [_merged(entries[0], entries[1])]
 
@@ -72,7 +76,7 @@ def is_expired(entry: PastProblem, now: float) -> bool:
     return entry.HasField("end") and now - seconds(entry.end) > HISTORY_SECONDS
 
 
-def _opened(problem: Problem, previous: PastProblem | None, now: float) -> PastProblem:
+def _opened(problem: Problem, cause: str, previous: PastProblem | None, now: float) -> PastProblem:
     sequence = 1 if previous is None else previous.sequence + 1
     # A problem whose outages add up keeps its first start time in the list.
     overlaps = previous is not None and seconds(problem.since) < seconds(previous.end)
@@ -89,17 +93,20 @@ def _opened(problem: Problem, previous: PastProblem | None, now: float) -> PastP
         texts=[problem.text],
         start=timestamp(now) if overlaps else problem.since,
         occurrences=1,
+        cause=cause,
     )
 
 
-def _continued(entry: PastProblem, problem: Problem) -> PastProblem:
+def _continued(entry: PastProblem, problem: Problem, cause: str) -> PastProblem:
     """Return an open entry that covers the problem, which is `entry` itself if that needs no change."""
     is_worse = problem.severity > entry.severity
     texts = _distinct([problem.text, *entry.texts] if is_worse else [*entry.texts, problem.text])
-    if not is_worse and texts == list(entry.texts) and not entry.HasField("end"):
+    cause = entry.cause or cause
+    if not is_worse and (texts, cause) == (list(entry.texts), entry.cause) and not entry.HasField("end"):
         return entry
     continued = copy.deepcopy(entry)
     continued.texts[:] = texts
+    continued.cause = cause
     continued.severity = max(entry.severity, problem.severity)
     if entry.HasField("end"):
         continued.ClearField("end")

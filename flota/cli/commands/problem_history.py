@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from flota.v1.problems_pb2 import PastProblem
 
 _COLUMNS = [Column(field, field.upper()) for field in ("Start", "End", "Times", "Severity", "Code", "What")]
-_MORE_HEADERS = {field: field.upper() for field in ("ID", "Kind", "Name", "Stack")}
+_MORE_HEADERS = {field: field.upper() for field in ("ID", "Kind", "Name", "Stack", "Cause")}
 
 
 @click.command(cls=Command, examples=["flota problem history", "flota problem history --since 12h --filter stack=shop"])
@@ -62,7 +62,8 @@ def _row(entry: PastProblem) -> dict[str, object]:
         "Kind": entry.kind,
         "Name": entry.name,
         "Stack": entry.stack,
-        "What": "; ".join(entry.texts),
+        "Cause": entry.cause,
+        "What": "; ".join(entry.texts) + (f" (caused by {entry.cause})" if entry.cause else ""),
     }
 
 

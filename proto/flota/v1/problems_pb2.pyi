@@ -187,6 +187,7 @@ class PastProblem(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     OCCURRENCES_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     problem_id: _builtins.str
     sequence: _builtins.int
@@ -201,6 +202,8 @@ class PastProblem(_message.Message):
     """The highest severity in this period."""
     occurrences: _builtins.int
     """More than 1 if the problem cleared and returned in this period."""
+    cause: _builtins.str
+    """The code and the object of the first problem that this one was a consequence of, such as "node-down w3"."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -230,10 +233,11 @@ class PastProblem(_message.Message):
         start: _timestamp_pb2.Timestamp | None = ...,
         end: _timestamp_pb2.Timestamp | None = ...,
         occurrences: _builtins.int = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "meta", b"meta", "start", b"start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_only", b"admin_only", "code", b"code", "end", b"end", "id", b"id", "kind", b"kind", "meta", b"meta", "name", b"name", "occurrences", b"occurrences", "problem_id", b"problem_id", "sequence", b"sequence", "severity", b"severity", "stack", b"stack", "start", b"start", "texts", b"texts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_only", b"admin_only", "cause", b"cause", "code", b"code", "end", b"end", "id", b"id", "kind", b"kind", "meta", b"meta", "name", b"name", "occurrences", b"occurrences", "problem_id", b"problem_id", "sequence", b"sequence", "severity", b"severity", "stack", b"stack", "start", b"start", "texts", b"texts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

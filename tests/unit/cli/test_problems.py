@@ -83,11 +83,15 @@ def test_a_role_limits_which_problems_are_visible_and_can_be_acknowledged(swarm,
     for stack in ("shop", "blog"):
         flota("service", "create", "-d", "--name", stack, "--label", f"com.docker.stack.namespace={stack}", "busybox")
     assert "no-notifier" in flota("status").out
+    swarm.run(swarm.cluster.put(PastProblem(id="public")))
+    swarm.run(swarm.cluster.put(PastProblem(id="secret", admin_only=True)))
+    assert flota("problem", "history", "-q").lines == ["public", "secret"]
     ben = Caller(Kind.CALLER_USER, user="ben", user_role=UserRole.USER_ROLE_OPERATOR, stacks=frozenset({"shop"}))
     for module in ("problems", "base"):
         monkeypatch.setattr(f"flota.manager.control.{module}.current_caller", lambda: ben)
     monkeypatch.setattr("flota.manager.operations.operation.current_rights", lambda tx, caller: caller)
     assert "no-notifier" not in flota("status").out
+    assert flota("problem", "history", "-q").lines == ["public"]
     assert "needs the role admin" in flota(*ACK, "node-disk-full").err
     assert "may change only the stack shop" in flota(*ACK, "service-replicas").err
     assert not len(swarm.cluster.store.problems)

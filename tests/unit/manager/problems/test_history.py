@@ -88,3 +88,11 @@ def test_many_consequences_do_not_displace_their_cause():
     history.at(20)
     assert len(history.stored) == MAX_ENDED
     assert history.periods()[0] == (0, 10, 1)
+
+
+def test_a_consequence_keeps_its_cause_when_it_outlasts_it():
+    history = History()
+    history.at(0, problem())
+    history.at(1, problem(id="n", code="node-down", name="w1"), problem(cause="n"))
+    history.at(2, problem())
+    assert [entry.cause for entry in history.stored.values()] == ["node-down w1", ""]
