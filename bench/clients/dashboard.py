@@ -14,6 +14,7 @@ from flota.dashboard import overview
 from flota.dashboard.cluster import Tables
 from flota.dashboard.headline import summarize
 from flota.dashboard.pages import environment, parts_of
+from flota.dashboard.periods import recent
 from flota.dashboard.problems import ProblemList
 from flota.dashboard.rights import Rights
 from flota.dashboard.view_models import Views
@@ -65,7 +66,7 @@ def main() -> None:
         text = template.render(
             summary=summarize(services, nodes, []), services=services, nodes=nodes, waiting=[], events=[], charts=[],
             small=overview.needs_compact_layout(nodes),
-            bars=overview.bars, far=False, path="/", csrf="", theme="", stale_reason="",
+            bars=overview.bars, period=recent("", 0), path="/", csrf="", theme="", stale_reason="",
             heard=0, missing=[], whole=False, live=True, own=[], may=Rights(), problems=ProblemList([], [], 0),
         )  # fmt: skip
         return time.perf_counter() - begun, text

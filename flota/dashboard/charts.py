@@ -9,11 +9,13 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from flota.client.formatting import ago
-from flota.dashboard.usage_history import FAR, FAR_STEP, NEAR, STEP, Requests, Used
+from flota.dashboard.periods import STEP, Period, query_around
+from flota.dashboard.usage_history import Requests, Used
 from flota.specs.syntax.units import format_size
 
 WIDTH, HEIGHT = 600, 120
+# The shortest time axis, in steps.
+_MIN_STEPS = 12
 _DESCRIPTIONS = {
     "Task CPU": "Total; 100 % is one core",
     "Task memory": "Total in use",
@@ -21,7 +23,7 @@ _DESCRIPTIONS = {
     "Requests": "Through all routes",
     "Errors": "Status 500 and above",
     "Latency": "Mean time to the first byte",
-    "Replicas": "Running tasks",
+    "Replicas": "Ready tasks",
 }
 
 
@@ -36,6 +38,15 @@ class Curve:
 
 
 @dataclass(frozen=True)
+class Extreme:
+    """A chart's highest or lowest value. `query` selects the period around it."""
+
+    text: str
+    at: float
+    query: str
+
+
+@dataclass(frozen=True)
 class Chart:
     """A chart of one metric over time."""
 
@@ -44,41 +55,59 @@ class Chart:
     description: str
     top: str
     curves: tuple[Curve, ...]
-    # Label of the left edge.
-    start: str
+    # The times of the axis' labels, at equal distances from the left edge to the right edge.
+    ticks: tuple[float, ...]
+    extreme: Extreme | None
     # A text alternative for screen readers.
     text: str
+    # The page of the chart's object, if the chart is on another page.
+    page: str = ""
 
 
 Series = Sequence[tuple[float, float]]
 
 
-def charts(points: Sequence[tuple[float, Used]], now: float, far: bool) -> list[Chart]:
+def charts(points: Sequence[tuple[float, Used]], period: Period) -> list[Chart]:
     """Return the charts of CPU, memory and network traffic."""
     cpu, memory, received, sent = ([(at, used[index]) for at, used in points] for index in range(4))
+    period = _from_first(points, period)
     return [
-        _chart("Task CPU", percent, 10.0, {"": cpu}, now, far),
-        _chart("Task memory", size, float(1 << 20), {"": memory}, now, far),
-        _chart("Task traffic", rate, 1024.0, {"in": received, "out": sent}, now, far),
+        _chart("Task CPU", percent, 10.0, {"": cpu}, period),
+        _chart("Task memory", size, float(1 << 20), {"": memory}, period),
+        _chart("Task traffic", rate, 1024.0, {"in": received, "out": sent}, period),
     ]
 
 
-def request_charts(points: Sequence[tuple[float, Requests]], now: float, far: bool) -> list[Chart]:
-    """Return the charts of request rate, error rate and mean latency. The current, incomplete interval is omitted."""
-    step = FAR_STEP if far else STEP
-    whole = [(at, one) for at, one in points if at + step <= now]
-    requests, errors = ([(at, one[index] / step) for at, one in whole] for index in range(2))
-    latency = [(at, 1000 * one.seconds / one.requests) for at, one in whole if one.requests]
+def request_charts(points: Sequence[tuple[float, Requests]], period: Period) -> list[Chart]:
+    """Return the charts of request rate, error rate and mean latency."""
+    requests, errors = ([(at, one[index] / STEP) for at, one in points] for index in range(2))
+    period = _from_first(points, period)
     return [
-        _chart("Requests", _per_second, 1.0, {"": requests}, now, far),
-        _chart("Errors", _per_second, 1.0, {"": errors}, now, far),
-        _chart("Latency", lambda value: f"{value:,.0f} ms", 10.0, {"": latency}, now, far, beside=requests),
+        _chart("Requests", _per_second, 1.0, {"": requests}, period),
+        _chart("Errors", _per_second, 1.0, {"": errors}, period),
+        latency_chart(points, period),
     ]
 
 
-def replica_chart(points: Series, now: float, far: bool) -> Chart:
-    """The number of running tasks."""
-    return _chart("Replicas", lambda value: f"{value:.0f}", 2.0, {"": points}, now, far)
+def latencies(points: Sequence[tuple[float, Requests]]) -> Series:
+    """Return the mean latency in milliseconds of each step that had requests."""
+    return [(at, 1000 * one.seconds / one.requests) for at, one in points if one.requests]
+
+
+def latency_chart(points: Sequence[tuple[float, Requests]], period: Period) -> Chart:
+    return _chart("Latency", "{:,.0f} ms".format, 10.0, {"": latencies(points)}, _from_first(points, period))
+
+
+def replica_chart(points: Series, period: Period) -> Chart:
+    """Return the chart of ready tasks."""
+    return _chart("Replicas", "{:.0f}".format, 2.0, {"": points}, _from_first(points, period), marks_lowest=True)
+
+
+def _from_first(points: Sequence[tuple[float, object]], period: Period) -> Period:
+    """Shorten a period that ends now to the time for which there is data, as after the dashboard's first start."""
+    if period.range is None or not points:
+        return period
+    return period._replace(since=max(period.since, min(points[0][0], period.until - _MIN_STEPS * period.step)))
 
 
 def _chart(
@@ -86,34 +115,38 @@ def _chart(
     form: Callable[[float], str],
     least: float,
     lines: Mapping[str, Series],
-    now: float,
-    far: bool,
-    beside: Series = (),
+    period: Period,
+    marks_lowest: bool = False,
 ) -> Chart:
-    """Build a chart. `beside` is the series of an adjacent chart, whose time axis this chart should share."""
-    many, step = (FAR, FAR_STEP) if far else (NEAR, STEP)
-    # Round down to a whole step, so that open pages need no update between steps.
-    now -= now % STEP
-    # A render that waited for the managers may see points newer than `now`. Drop them.
-    lines = {name: [point for point in line if point[0] <= now] for name, line in lines.items()}
-    # Shortly after the dashboard starts, the time axis covers only the period for which there is data.
-    known = now - min((line[0][0] for line in (*lines.values(), beside) if line), default=now)
-    span = min(many * step, max(12 * step, known))
-    highest = max([least, *(value for line in lines.values() for _, value in line)])
+    points = [point for line in lines.values() for point in line]
+    highest = max([least, *(value for _, value in points)])
     top = 2 ** math.ceil(math.log2(highest)) if form in (size, rate) else nice(highest)
     curves = tuple(
-        Curve(name, *draw(line, now, span, step, top), form(line[-1][1]) if _is_current(line, now, step) else "–")
+        Curve(name, *draw(line, period, top), form(line[-1][1]) if _reaches_end(line, period) else "–")
         for name, line in lines.items()
     )
     summary = ", ".join(f"{curve.name} {curve.now}".strip() for curve in curves)
-    return Chart(title, _DESCRIPTIONS[title], form(top), curves, ago(span), f"{title} over time; now {summary}")
+    ticks = tuple(period.since + (period.until - period.since) * quarter / 4 for quarter in range(5))
+    extreme = _extreme(points, form, period.step, marks_lowest)
+    return Chart(title, _DESCRIPTIONS[title], form(top), curves, ticks, extreme, f"{title} over time; last {summary}")
 
 
-def _is_current(line: Series, now: float, step: float) -> bool:
-    return bool(line) and now - line[-1][0] <= 4 * step
+def _extreme(points: Series, form: Callable[[float], str], step: float, is_lowest: bool) -> Extreme | None:
+    """Return the latest of the highest or lowest points; None if the line is flat."""
+    if len({value for _, value in points}) < 2:
+        return None
+    at, value = max(reversed(points), key=lambda point: -point[1] if is_lowest else point[1])
+    return Extreme(f"{'Lowest' if is_lowest else 'Peak'} {form(value)}", at, query_around(at, at + step))
+
+
+def _reaches_end(line: Series, period: Period) -> bool:
+    """Whether the line has a value for the end of the period. The newest step may not be recorded yet."""
+    return bool(line) and period.until - line[-1][0] <= period.step + STEP
 
 
 def _per_second(value: float) -> str:
+    if 0 < value < 0.1:
+        return f"{value:.2f}/s"
     return f"{value:.1f}/s" if value < 10 else f"{value:,.0f}/s"
 
 
@@ -140,23 +173,27 @@ def nice(value: float) -> float:
     return next(factor * scale for factor in (1, 2, 3, 5, 10) if factor * scale >= value)
 
 
-def draw(line: Sequence[tuple[float, float]], now: float, span: float, step: float, top: float) -> tuple[str, str]:
-    """Return the SVG paths of a line and of the area below it. Missing points leave a gap."""
-    pieces: list[list[tuple[float, float]]] = []
-    last = 0.0
-    if _is_current(line, now, step):
-        # Extend the last value to the present.
-        line = [*line, (now, line[-1][1])]
+def draw(line: Series, period: Period, top: float) -> tuple[str, str]:
+    """Return the SVG paths of a line and of the area below it. Every step without a point leaves a gap."""
+
+    def x(at: float) -> str:
+        share = (at - period.since) / (period.until - period.since)
+        return f"{round(WIDTH * min(1.0, max(0.0, share)), 1):g}"
+
+    paths = []
+    areas = []
+    for run in _unbroken_runs(line, period.step):
+        corners = " L".join(f"{x(at)} {round(HEIGHT * (1 - value / top), 1):g}" for at, value in run)
+        paths.append(f"M{corners}")
+        areas.append(f"M{x(run[0][0])} {HEIGHT} L{corners} L{x(run[-1][0])} {HEIGHT}Z")
+    return " ".join(paths), " ".join(areas)
+
+
+def _unbroken_runs(line: Series, step: float) -> list[Series]:
+    """Split a line at its gaps. Points lie in the middle of their steps, and a run covers all of its steps."""
+    runs: list[list[tuple[float, float]]] = []
     for at, value in line:
-        x = WIDTH * (1 - (now - at) / span)
-        y = HEIGHT * (1 - value / top)
-        if not pieces or at - last > 4 * step:
-            pieces.append([])
-        pieces[-1].append((round(max(0.0, x), 1), round(y, 1)))
-        last = at
-    path = " ".join("M" + " L".join(f"{x:g} {y:g}" for x, y in piece) for piece in pieces)
-    area = " ".join(
-        f"M{piece[0][0]:g} {HEIGHT} L" + " L".join(f"{x:g} {y:g}" for x, y in piece) + f" L{piece[-1][0]:g} {HEIGHT}Z"
-        for piece in pieces
-    )
-    return path, area
+        if not runs or at - runs[-1][-1][0] > step:
+            runs.append([])
+        runs[-1].append((at, value))
+    return [[run[0], *((at + step / 2, value) for at, value in run), (run[-1][0] + step, run[-1][1])] for run in runs]

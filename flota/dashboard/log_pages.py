@@ -19,6 +19,7 @@ from flota.client.logs import LineSink, follow, select_by_name
 from flota.client.summaries import display_name
 from flota.dashboard import services
 from flota.dashboard.pages import CLUSTER, open_stream, segment, session_of, show, tell
+from flota.dashboard.periods import time_parameter
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions, LogSelector, LogStream
 from flota.v1.task_states import slot_name
 
@@ -111,7 +112,7 @@ async def service_logs(request: web.Request) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
         task = request.query.get("task", "")
         name = names.of_task(task)
-        return {"service": services.find(request), "q": request.query.get("q", ""), "task": name and task, "name": name}
+        return {"service": services.find(request), **_form_values(request.query), "task": name and task, "name": name}
 
     # No live updates: browsers open only six connections per host, and the log stream already uses one.
     return await show(request, "logs.html", make, live=False)
@@ -122,21 +123,40 @@ async def logs_by_name(request: web.Request) -> web.StreamResponse:
     """The log page for the name of a stack or service, which need not exist any more."""
 
     async def make() -> Mapping[str, Any]:
-        return {"service": None, "q": request.query.get("q", ""), "task": "", "name": request.query.get("name", "")}
+        return {"service": None, **_form_values(request.query), "task": "", "name": request.query.get("name", "")}
 
     return await show(request, "logs.html", make, live=False)
 
 
-def _subscription(request: web.Request, *, is_live: bool = True) -> tuple[LogSelector, LogOptions]:
-    query, services = request.query, request.app[CLUSTER].tables.services
+def _form_values(query: Mapping[str, str]) -> dict[str, Any]:
+    """Return the initial values of the page's form. Raises HTTPBadRequest."""
+    since = query["since"] if query.get("since") in _SINCE else time_parameter(query, "since")
+    return {"q": query.get("q", ""), "since": since or "", "until": time_parameter(query, "until") or ""}
+
+
+def _options(query: Mapping[str, str], is_live: bool) -> LogOptions:
+    """Read the search text and the period. Raises HTTPBadRequest."""
+    now = int(wall_time())
     options = LogOptions(follow=is_live, text=query.get("q", "").strip(), ignore_case=True)
-    since = _SINCE.get(query.get("since", ""), 0)
+    until = time_parameter(query, "until")
+    if until is not None:
+        options.until.FromSeconds(until)
+        options.follow = is_live and until > now
+        options.tail_in_range = True
     if re.fullmatch(r"[0-9]{1,11}", query.get("after", "")):
         options.since.FromSeconds(int(query["after"]))
-    elif since:
-        options.since.FromSeconds(int(wall_time()) - since)
+    elif query.get("since") in _SINCE:
+        options.since.FromSeconds(min(now, until or now) - _SINCE[query["since"]])
+    elif (since := time_parameter(query, "since")) is not None:
+        options.since.FromSeconds(since)
     elif is_live and not options.text:
         options.tail = _TAIL
+    return options
+
+
+def _subscription(request: web.Request, *, is_live: bool = True) -> tuple[LogSelector, LogOptions]:
+    query, services = request.query, request.app[CLUSTER].tables.services
+    options = _options(query, is_live)
     if query.get("task"):
         task = request.app[CLUSTER].tables.task_named(query["task"])
         return LogSelector(task_ids=[task.id if task else query["task"]]), options
@@ -147,7 +167,8 @@ def _subscription(request: web.Request, *, is_live: bool = True) -> tuple[LogSel
     else:
         selector = select_by_name(query.get("name", ""), services.values())
     # To tail an existing service, its current tasks suffice. Other queries also need the logs of removed tasks.
-    options.archived = bool(since or options.text or not selector.service_ids or not is_live)
+    has_period = query.get("since") or query.get("until")
+    options.archived = bool(has_period or options.text or not selector.service_ids or not is_live)
     return selector if options.archived else LogSelector(service_ids=selector.service_ids), options
 
 
@@ -156,7 +177,8 @@ async def lines(request: web.Request) -> web.StreamResponse:
     """Stream log lines as server-sent events.
 
     Query parameters: `service` or `task` is an id, `name` is a stack or service name, `q` is a search text, and `since`
-    is a key of _SINCE. A page that reconnects sends `after`, in Unix seconds.
+    is a time or a key of _SINCE, which counts back from `until`. A page that reconnects sends `after`. Times are Unix
+    seconds.
     """
     selector, options = _subscription(request)
     reader = Reader(Names(request), options.text)

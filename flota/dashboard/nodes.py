@@ -7,7 +7,6 @@ from typing import Any
 
 from aiohttp import web
 
-from flota.base.wall_time import wall_time
 from flota.client import lookup
 from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import ClientError
@@ -18,6 +17,7 @@ from flota.dashboard.actions import done, field_of, warner
 from flota.dashboard.charts import charts
 from flota.dashboard.listing import Listing, Status
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
+from flota.dashboard.periods import period_of
 from flota.dashboard.problems import problems_of
 from flota.dashboard.remedies import node_removal_question
 from flota.dashboard.services import task_listing, unreachable_waits
@@ -78,9 +78,9 @@ async def nodes(request: web.Request) -> web.StreamResponse:
 async def node(request: web.Request) -> web.StreamResponse:
     """Render the page of a node."""
     app = request.app
-    far = request.query.get("range") == "6h"
 
     async def make() -> Mapping[str, Any]:
+        period = period_of(request.query)
         found = find(request)
         used = {cell.id: app[FIGURES].now([cell.id]) for cell in found.cells}
         return {
@@ -88,8 +88,8 @@ async def node(request: web.Request) -> web.StreamResponse:
             "problems": problems_of(request, "node", found.name),
             "listing": task_listing(request, found.cells, used, {}),
             "used": used,
-            "charts": charts(app[FIGURES].points(found.id, far), wall_time(), far),
-            "far": far,
+            "charts": charts(app[FIGURES].points(found.id, period), period),
+            "period": period,
             "status": app[CLUSTER].tables.nodes[found.id].status.message,
             "removal_question": node_removal_question(app[CLUSTER].tables.nodes[found.id], app[CLUSTER]),
             "waits": await unreachable_waits(request, found.cells),

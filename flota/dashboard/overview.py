@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
-from flota.base.wall_time import wall_time
 from flota.client.formatting import natural, seconds_of
 from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
 from flota.dashboard.cluster import Tables
 from flota.dashboard.headline import summarize
 from flota.dashboard.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, browser_session_of, segment, show
+from flota.dashboard.periods import period_of
 from flota.dashboard.problems import problem_list, visible_problems
 from flota.dashboard.usage_history import ALL
 from flota.dashboard.view_models import NodeView, ServiceView, urgent_first
@@ -38,9 +38,9 @@ STYLES = ("ok", "new", "old", "unready", "starting", "waiting", "bad", "silent",
 async def overview(request: web.Request) -> web.StreamResponse:
     """The overview page."""
     app = request.app
-    far = request.query.get("range") == "6h"
 
     async def make() -> Mapping[str, Any]:
+        period = period_of(request.query)
         tables, rights = app[CLUSTER].tables, browser_session_of(request).rights
         services = urgent_first(app[VIEWS].services(tables))
         nodes = app[VIEWS].nodes(tables)
@@ -53,8 +53,8 @@ async def overview(request: web.Request) -> web.StreamResponse:
             "waiting": [cell for service in services for cell in service.cells if not cell.node],
             "small": needs_compact_layout(nodes),
             "bars": bars,
-            "charts": charts(app[FIGURES].points(ALL, far), wall_time(), far),
-            "far": far,
+            "charts": charts(app[FIGURES].points(ALL, period), period),
+            "period": period,
             "events": counted(app[CLUSTER].events)[:_MAX_EVENTS],
         }
 

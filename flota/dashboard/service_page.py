@@ -9,7 +9,7 @@ from typing import Any
 
 from aiohttp import web
 
-from flota.base.wall_time import date_before, wall_time
+from flota.base.wall_time import date_before
 from flota.client.formatting import seconds_of
 from flota.client.logs import last_lines
 from flota.client.rollout import release_facts
@@ -17,6 +17,7 @@ from flota.dashboard import service_details
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.charts import charts, replica_chart, request_charts
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
+from flota.dashboard.periods import period_of
 from flota.dashboard.polled_state import following
 from flota.dashboard.problems import problem_list
 from flota.dashboard.services import (
@@ -47,15 +48,16 @@ _SHOWN_SCALINGS = 8
 @routes.get("/services/{name}")
 async def service(request: web.Request) -> web.StreamResponse:
     """Render the page of a service."""
-    app, far = request.app, request.query.get("range") == "6h"
+    app = request.app
     # The crashed task's last log lines, fetched once and reused for the page's updates.
     lines: dict[str, list[str]] = {}
     editable = Editable(request)
     uses = Uses(request, "volumes", _TIMEOUT)
 
     async def make() -> Mapping[str, Any]:
+        period = period_of(request.query)
         await app[ADDRESSES].refresh()
-        found, cluster, figures, now = find(request), app[CLUSTER], app[FIGURES], wall_time()
+        found, cluster, figures = find(request), app[CLUSTER], app[FIGURES]
         tables = cluster.tables
         stored, tasks = tables.services[found.id], list(tables.of_service.get(found.id, {}).values())
         spec, names = stored.spec, {node.id: node.name for node in app[VIEWS].nodes(tables)}
@@ -106,12 +108,12 @@ async def service(request: web.Request) -> web.StreamResponse:
             "next_run": seconds_of(stored.schedule_status.next_at),
             "runs": runs(stored, tasks),
             "charts": [
-                *(request_charts(figures.requests(found.id, far), now, far) if addresses else ()),
-                replica_chart(figures.replicas(found.id, far), now, far),
-                *charts(figures.points(found.id, far), now, far),
+                *(request_charts(figures.requests(found.id, period), period) if addresses else ()),
+                replica_chart(figures.replicas(found.id, period), period),
+                *charts(figures.points(found.id, period), period),
             ],
             "scalings": [(seconds_of(one.at), one.replicas) for one in stored.scale.changes[::-1][:_SHOWN_SCALINGS]],
-            "far": far,
+            "period": period,
             "replicas": None if spec.autoscale.max_replicas else replicas_of(spec),
             "releases": [(topic, text) for topic, text in release_facts(stored) if topic != "canary"],
             "canary": service_details.canary(stored),

@@ -8,6 +8,7 @@ needs the session's CSRF token. Routes named `open.…` need no session.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -25,6 +26,7 @@ from flota.dashboard import (
     cli_login,
     editor,
     git_hooks,
+    history,
     image_updates,
     log_pages,
     login,
@@ -60,8 +62,9 @@ from flota.dashboard.pages import (
     prepare,
     read_assets,
 )
+from flota.dashboard.periods import STEP
 from flota.dashboard.rights import Rights
-from flota.dashboard.usage_history import STEP, Figures
+from flota.dashboard.usage_history import Figures
 from flota.dashboard.view_models import Views
 from flota.dashboard.volume_sizes import SIZES, VolumeSizes
 from flota.specs.dashboard import host_of
@@ -81,6 +84,10 @@ _USAGE: web.AppKey[Path | None] = web.AppKey("usage")
 # Limit of a request body: the largest one is a stack's file.
 _MAX_BYTES = 4 << 20
 _FORGET_SECONDS = 60.0
+# Seconds after the start of a step at which it is recorded. A timer that fires early would record a step twice.
+_TIMER_MARGIN = 0.01
+# The fraction of a core that counting replicas between steps may take.
+_RECORDING_SHARE = 0.01
 _FIRST_STATE_SECONDS = 5.0
 _THIS_MACHINE = ("127.0.0.1", "localhost", "[::1]")
 _NOT_ALLOWED = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
@@ -137,6 +144,7 @@ def make_app(
     login.add_to(app)
     for part in (
         overview,
+        history,
         services,
         service_page,
         service_form,
@@ -166,23 +174,27 @@ async def _work(app: web.Application) -> AsyncIterator[None]:
     if usage is not None:
         await asyncio.to_thread(usage_file.load, figures, usage)
 
-    def service_of(task_id: str) -> str:
-        task = cluster.tables.tasks.get(task_id)
-        return task.service_id if task is not None else ""
-
     async def forget() -> None:
         while True:
             await asyncio.sleep(_FORGET_SECONDS)
             tables = cluster.tables
             if not cluster.stale_reason:
-                figures.forget({*tables.tasks, *tables.services, *tables.nodes})
+                figures.forget({*tables.tasks, *tables.services, *tables.nodes}, wall_time())
 
-    async def count() -> None:
+    async def record() -> None:
         while True:
-            await asyncio.sleep(STEP - wall_time() % STEP)
+            await asyncio.sleep(STEP - wall_time() % STEP + _TIMER_MARGIN)
+            views = app[VIEWS].services(cluster.tables)
+            figures.record(views, wall_time())
             if not cluster.stale_reason:
-                for service in app[VIEWS].services(cluster.tables):
-                    figures.take_replicas(service.id, service.running, bool(service.routes), wall_time())
+                figures.record_replicas(views, wall_time())
+
+    async def record_short_outages() -> None:
+        async for _ in cluster.changes(_FORGET_SECONDS):
+            begun = time.thread_time()
+            if not cluster.stale_reason:
+                figures.record_replicas(app[VIEWS].services(cluster.tables), wall_time())
+            await asyncio.sleep((time.thread_time() - begun) / _RECORDING_SHARE)
 
     async def view() -> None:
         """Build the views before the first request needs them. With 20,000 tasks, that takes a while."""
@@ -196,9 +208,10 @@ async def _work(app: web.Application) -> AsyncIterator[None]:
         "cluster": cluster.run,
         "prepare": prepare,
         "view": view,
-        "figures": lambda: figures.run(service_of),
+        "figures": figures.run,
         "forget": forget,
-        "count": count,
+        "record": record,
+        "short outages": record_short_outages,
         "unused memory": give_back_memory,
     }
     if people is not None:

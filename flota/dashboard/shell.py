@@ -10,11 +10,11 @@ from typing import Any
 import grpc
 from aiohttp import WSMsgType, web
 
-from flota.base.wall_time import wall_time
 from flota.client.formatting import seconds_of, short_image
 from flota.client.summaries import display_name, state_word_of, waiting_note
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, require, session_of, show
+from flota.dashboard.periods import period_of
 from flota.dashboard.problems import problems_of
 from flota.dashboard.services import Editable
 from flota.dashboard.view_models import task_renamer
@@ -43,9 +43,10 @@ def find(request: web.Request) -> Task:
 async def task(request: web.Request) -> web.StreamResponse:
     """Render the page of a task."""
     app = request.app
-    far, editable = request.query.get("range") == "6h", Editable(request)
+    editable = Editable(request)
 
     async def make() -> Mapping[str, Any]:
+        period = period_of(request.query)
         found = find(request)
         nodes = {node.id: node.name for node in app[VIEWS].nodes(app[CLUSTER].tables)}
         services = (view for view in app[VIEWS].services(app[CLUSTER].tables) if view.id == found.service_id)
@@ -66,8 +67,8 @@ async def task(request: web.Request) -> web.StreamResponse:
             "over": is_terminal(found),
             "decisions": [(seconds_of(each.at), each.by, each.text) for each in found.decisions],
             "addresses": [address for each in found.networks for address in each.addresses],
-            "charts": charts(app[FIGURES].points(found.id, far), wall_time(), far),
-            "far": far,
+            "charts": charts(app[FIGURES].points(found.id, period), period),
+            "period": period,
         }
 
     return await show(request, "task.html", make)

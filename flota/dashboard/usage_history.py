@@ -1,36 +1,38 @@
-"""Fixed-size, in-memory history of resource usage (of services, nodes and tasks), requests and replica counts.
+"""Bounded, in-memory history of resource usage (of services, nodes and tasks), requests and ready replicas.
 
-Each metric has two series: the last ten minutes in fine steps, and the last six hours by the minute. With very many
-tasks, only services and nodes have series.
+Each metric has two series: the last ten minutes in fine steps, and the last day by the minute. A minute has the mean of
+its samples, or the lowest number of replicas. What is unknown is not recorded, and becomes a gap. With very many tasks,
+only services and nodes have series.
 """
 
 from __future__ import annotations
 
 import asyncio
-import operator
-from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import grpc
 
 from flota.base.wall_time import wall_time
 from flota.client.summaries import cpu_percent
+from flota.dashboard.periods import COARSE_SPAN, COARSE_STEP, FINE_SPAN, STEP, Period, recent
+from flota.dashboard.route_latency import latency_between
+from flota.dashboard.time_series import Line, Point, SavedLine, lowest, mean, total
 from flota.v1.releases_pb2 import RequestCounts
 from flota.v1.tasks_pb2 import RouteStats, StatsRequest, StatsResponse, TaskStats
 
 if TYPE_CHECKING:
     from flota.client.session import Session
+    from flota.dashboard.view_models import ServiceView
 
-STEP = 5.0
-NEAR, FAR = 120, 360
-FAR_STEP = 60.0
 # The series for the sum of all tasks.
 ALL = "all"
-# Above this many tasks, no per-task series are kept. The series of 2,000 tasks take about 20 MB.
+# Above this many tasks, no per-task series are kept. The series of 2,000 tasks take about 50 MB.
 _MAX_TASKS = 2000
 _RETRY_SECONDS = 2.0
+# Seconds for which a node's sample counts as current.
+_MAX_SAMPLE_AGE = 2.5 * STEP
 
 
 class Used(NamedTuple):
@@ -41,162 +43,105 @@ class Used(NamedTuple):
     received: float = 0.0
     sent: float = 0.0
 
-    def plus(self, other: Used) -> Used:
-        """The sum of both."""
-        return Used(*(one + two for one, two in zip(self, other, strict=True)))
-
 
 class Requests(NamedTuple):
-    """The requests of one step: the total count, the failed count, and the sum of their latencies in seconds."""
+    """The requests of one fine step: the total count, the failed count, and the sum of their latencies in seconds."""
 
     requests: float = 0.0
     errors: float = 0.0
     seconds: float = 0.0
 
 
-def _mean(old: float, new: float) -> float:
-    return (old + new) / 2
-
-
-class Line:
-    """A time series in a ring buffer, where new points overwrite the oldest.
-
-    Each point is stored as its time, in steps since the epoch, followed by its values.
-    """
-
-    def __init__(self, size: int, step: float, values: int = 4, merge: Callable[[float, float], float] = _mean) -> None:
-        """`merge` combines two values that fall into the same step."""
-        self._size, self._step, self._width, self._merge = size, step, 1 + values, merge
-        self._ring = array("d", bytes(8 * size * self._width))
-        self._many = 0
-
-    def add(self, now: float, values: Sequence[float]) -> None:
-        """Add a point."""
-        moment = now // self._step
-        last = (self._many - 1) % self._size * self._width
-        if self._many and self._ring[last] == moment:
-            for place, value in enumerate(values, last + 1):
-                self._ring[place] = self._merge(self._ring[place], value)
-            return
-        start = self._many % self._size * self._width
-        self._ring[start : start + self._width] = array("d", [moment, *values])
-        self._many += 1
-
-    def points(self, now: float) -> list[tuple[float, tuple[float, ...]]]:
-        """Return the points within the series' time span, with their times, oldest first."""
-        first = max(0, self._many - self._size)
-        found = []
-        for number in range(first, self._many):
-            start = number % self._size * self._width
-            moment = self._ring[start] * self._step
-            if moment > now - self._size * self._step:
-                found.append((moment, tuple(self._ring[start + 1 : start + self._width])))
-        return found
-
-    def export(self) -> bytes:
-        """All points, oldest first."""
-        end = self._many % self._size * self._width
-        return (self._ring[:end] if self._many < self._size else self._ring[end:] + self._ring[:end]).tobytes()
-
-    def restore(self, data: bytes) -> None:
-        """Load the output of `export`. Raises ValueError."""
-        numbers = array("d", data)
-        if len(numbers) % self._width or len(numbers) > len(self._ring):
-            raise ValueError("a series has another shape")
-        self._ring[: len(numbers)], self._many = numbers, len(numbers) // self._width
-
-
-def _new_lines(key: str) -> tuple[Line, Line]:
+def new_lines(key: str) -> list[Line]:
     """Create the fine and the coarse series for a key: `ID` (usage), `ID replicas` or `ID requests [ROUTE]`."""
-    kind = key.split(" ")[1:2]
-    values, merge = (3, operator.add) if kind == ["requests"] else (1, max) if kind else (4, _mean)
-    return Line(NEAR, STEP, values, merge), Line(FAR, FAR_STEP, values, merge)
+    fine_steps = int(FINE_SPAN / STEP)
+    match key.split(" ")[1:]:
+        case []:
+            width, merge = len(Used()), mean
+        case ["replicas"]:
+            width, merge = 1, lowest
+        case ["requests"]:
+            width, merge = len(Requests()), mean
+        case _:
+            # A single route has no chart, only the totals of the last ten minutes.
+            return [Line(fine_steps, STEP, len(Requests()), total)]
+    return [Line(fine_steps, STEP, width, merge), Line(int(COARSE_SPAN / COARSE_STEP), COARSE_STEP, width, merge)]
 
 
 class Figures:
-    """Collects the usage of all tasks (in `run`) and stores it by task, service and node id."""
+    """Collects the usage of all tasks (in `run`) and stores it (in `record`) by task, service and node id."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._lines: dict[str, tuple[Line, Line]] = {}
+        self._lines: dict[str, list[Line]] = {}
         self._before: dict[str, TaskStats] = {}
         # The latest sample of each node: its tasks and their usage.
         self._newest: dict[str, dict[str, Used]] = {}
         # The latest counters of each node's reverse proxy: the proxy's process id, and its stats by (service, route).
         self._proxies: dict[str, tuple[int, dict[tuple[str, str], RouteStats]]] = {}
-        self._summed = 0.0
-        self.since = wall_time()
+        self._sampled_at: dict[str, float] = {}
+        # The requests since the last call of `record`, by service.
+        self._unrecorded: defaultdict[str, list[Requests]] = defaultdict(list)
 
-    def points(self, key: str, far: bool) -> list[tuple[float, Used]]:
+    def points(self, key: str, period: Period) -> list[tuple[float, Used]]:
         """The series of a task, service or node."""
-        return [(at, Used(*values)) for at, values in self._points(key, far)]
+        return [(at, Used(*values)) for at, values in self._points(key, period)]
 
-    def requests(self, service_id: str, far: bool) -> list[tuple[float, Requests]]:
+    def requests(self, service_id: str, period: Period) -> list[tuple[float, Requests]]:
         """The series of all routes of a service."""
-        return [(at, Requests(*values)) for at, values in self._points(f"{service_id} requests", far)]
+        return [(at, Requests(*values)) for at, values in self._points(f"{service_id} requests", period)]
 
     def lately(self, service_id: str, route: str) -> RequestCounts:
         """Return a route's request totals for the last ten minutes."""
-        steps = [values for _, values in self._points(f"{service_id} requests {route}", far=False)]
-        total = Requests(*map(sum, zip(*steps, strict=True)))
-        return RequestCounts(requests=int(total.requests), errors=int(total.errors), seconds=total.seconds)
+        steps = [values for _, values in self._points(f"{service_id} requests {route}", recent("", wall_time()))]
+        requests, errors, seconds = _sum_of_requests(steps)
+        return RequestCounts(requests=int(requests), errors=int(errors), seconds=seconds)
 
-    def replicas(self, service_id: str, far: bool) -> list[tuple[float, float]]:
-        """The series of a service's running tasks."""
-        return [(at, values[0]) for at, values in self._points(f"{service_id} replicas", far)]
+    def replicas(self, service_id: str, period: Period) -> list[tuple[float, float]]:
+        """The series of a service's ready tasks."""
+        return [(at, values[0]) for at, values in self._points(f"{service_id} replicas", period)]
 
-    def _points(self, key: str, far: bool) -> list[tuple[float, tuple[float, ...]]]:
+    def _points(self, key: str, period: Period) -> list[Point]:
         lines = self._lines.get(key)
-        return lines[far].points(wall_time()) if lines is not None else []
+        return lines[period.step > STEP].points(period.since, period.until) if lines is not None else []
 
     def now(self, keys: Iterable[str]) -> Used:
         """Return the summed current usage of the tasks with these ids."""
-        wanted, total = set(keys), Used()
-        for tasks in self._newest.values():
-            for task_id in tasks.keys() & wanted:
-                total = total.plus(tasks[task_id])
-        return total
+        wanted = set(keys)
+        return _sum(tasks[task_id] for tasks in self._newest.values() for task_id in tasks.keys() & wanted)
 
-    async def run(self, service_of: Callable[[str], str]) -> None:
-        """Collect samples until cancelled. `service_of` returns the id of a task's service."""
+    async def run(self) -> None:
+        """Collect samples until cancelled."""
         while True:
             request = StatsRequest(stream=True, routes=True)
             request.interval.FromMilliseconds(int(STEP * 1000))
             try:
                 async for answer in self._session.tasks.Stats(request):
-                    self.take(answer.node_id, answer.tasks, service_of, wall_time())
-                    self.take_requests(answer, wall_time())
+                    self.take(answer, wall_time())
             except grpc.aio.AioRpcError:
                 self._newest.clear()
                 self._proxies.clear()
             await asyncio.sleep(_RETRY_SECONDS)
 
-    def take(self, node_id: str, tasks: Iterable[TaskStats], service_of: Callable[[str], str], now: float) -> None:
-        """Store one node's sample."""
+    def take(self, answer: StatsResponse, now: float) -> None:
+        """Keep one node's sample for the next call of `record`."""
+        if answer.warnings and not answer.tasks:
+            self._drop_sample(answer.node_id)
+            return
         used: dict[str, Used] = {}
-        for stats in tasks:
-            before = self._before.get(stats.task_id)
-            used[stats.task_id] = rates(before, stats)
+        for stats in answer.tasks:
+            used[stats.task_id] = rates(self._before.get(stats.task_id), stats)
             self._before[stats.task_id] = stats
-        for gone in self._newest.get(node_id, {}).keys() - used.keys():
-            self._before.pop(gone, None)
-        self._newest[node_id] = used
-        self._add(node_id, now, _sum(used.values()))
-        if sum(map(len, self._newest.values())) <= _MAX_TASKS:
-            for task_id, each in used.items():
-                self._add(task_id, now, each)
-        if now - self._summed >= STEP or now < self._summed:
-            self._summed = now
-            services: defaultdict[str, Used] = defaultdict(Used)
-            for on_node in self._newest.values():
-                for task_id, each in on_node.items():
-                    services[service_of(task_id)] = services[service_of(task_id)].plus(each)
-            for service, total in services.items():
-                if service:
-                    self._add(service, now, total)
-            self._add(ALL, now, _sum(services.values()))
+        self._newest[answer.node_id] = used
+        self._sampled_at[answer.node_id] = now
+        self._take_requests(answer, now)
 
-    def take_requests(self, answer: StatsResponse, now: float) -> None:
+    def _drop_sample(self, node_id: str) -> None:
+        self._newest.pop(node_id, None)
+        self._proxies.pop(node_id, None)
+        self._sampled_at.pop(node_id, None)
+
+    def _take_requests(self, answer: StatsResponse, now: float) -> None:
         """Store the requests that a node's reverse proxy served since its last sample.
 
         A node's first sample only sets the baseline.
@@ -209,28 +154,54 @@ class Figures:
         for key, new in counters.items():
             old = before.get(key, RouteStats()) if process == answer.door_process else RouteStats()
             if (more := new.requests - old.requests) > 0:
-                step = Requests(more, min(more, max(0, new.errors - old.errors)), more * new.latency_seconds)
-                self._add(f"{new.service_id} requests", now, step)
+                step = Requests(more, min(more, max(0, new.errors - old.errors)), more * latency_between(old, new))
+                self._unrecorded[new.service_id].append(step)
                 self._add(f"{new.service_id} requests {new.route}", now, step)
 
-    def take_replicas(self, service_id: str, running: int, has_routes: bool, now: float) -> None:
-        """Store the number of running tasks. Also record zero requests, so that an idle step is not drawn as a gap."""
-        self._add(f"{service_id} replicas", now, [running])
-        if has_routes:
-            self._add(f"{service_id} requests", now, Requests())
+    def record(self, services: Iterable[ServiceView], now: float) -> None:
+        """Add the current samples to the series. Call this once in each step, so that all samples weigh the same."""
+        for node_id, sampled_at in list(self._sampled_at.items()):
+            if abs(now - sampled_at) > _MAX_SAMPLE_AGE:
+                self._drop_sample(node_id)
+        if not self._newest:
+            return
+        tasks: dict[str, Used] = {}
+        for node_id, on_node in self._newest.items():
+            self._add(node_id, now, _sum(on_node.values()))
+            tasks |= on_node
+        self._add(ALL, now, _sum(tasks.values()))
+        if len(tasks) <= _MAX_TASKS:
+            for task_id, used in tasks.items():
+                self._add(task_id, now, used)
+        for service in services:
+            # A service without tasks uses nothing, but the usage of tasks on an unreachable node is unknown.
+            nodes = {cell.node for cell in service.cells if cell.node}
+            if not nodes or not self._newest.keys().isdisjoint(nodes):
+                self._add(service.id, now, _sum(tasks[cell.id] for cell in service.cells if cell.id in tasks))
+            if service.routes or service.id in self._unrecorded:
+                self._add(f"{service.id} requests", now, _sum_of_requests(self._unrecorded[service.id]))
+        self._unrecorded.clear()
 
-    def forget(self, alive: set[str]) -> None:
-        """Drop the series of removed objects."""
-        for key in [key for key in self._lines if key != ALL and key.partition(" ")[0] not in alive]:
-            del self._lines[key]
+    def record_replicas(self, services: Iterable[ServiceView], now: float) -> None:
+        """Add the numbers of ready tasks. Call this after changes too, so that a short outage shows."""
+        for service in services:
+            self._add(f"{service.id} replicas", now, [service.ready])
 
-    def export(self) -> dict[str, list[bytes]]:
+    def forget(self, alive: set[str], now: float) -> None:
+        """Drop the series of removed objects, and those that have expired."""
+        for key, lines in list(self._lines.items()):
+            if lines[-1].is_expired(now) or (key != ALL and key.partition(" ")[0] not in alive):
+                del self._lines[key]
+        for task_id in self._before.keys() - alive:
+            del self._before[task_id]
+
+    def export(self) -> dict[str, list[SavedLine]]:
         """All series, for usage_file.py."""
         return {key: [line.export() for line in lines] for key, lines in self._lines.items()}
 
-    def restore(self, series: Mapping[str, Sequence[bytes]]) -> None:
+    def restore(self, series: Mapping[str, Sequence[SavedLine]]) -> None:
         """Load the output of `export`, either completely or not at all. Raises ValueError."""
-        restored = {key: _new_lines(key) for key in series}
+        restored = {key: new_lines(key) for key in series}
         for key, lines in restored.items():
             for line, data in zip(lines, series[key], strict=True):
                 line.restore(data)
@@ -238,7 +209,7 @@ class Figures:
 
     def _add(self, key: str, now: float, values: Sequence[float]) -> None:
         if key not in self._lines:
-            self._lines[key] = _new_lines(key)
+            self._lines[key] = new_lines(key)
         for line in self._lines[key]:
             line.add(now, values)
 
@@ -255,7 +226,8 @@ def rates(before: TaskStats | None, now: TaskStats) -> Used:
 
 
 def _sum(many: Iterable[Used]) -> Used:
-    total = Used()
-    for each in many:
-        total = total.plus(each)
-    return total
+    return Used(*map(sum, zip(*many, strict=True)))
+
+
+def _sum_of_requests(many: Iterable[Sequence[float]]) -> Requests:
+    return Requests(*map(sum, zip(*many, strict=True)))

@@ -25,6 +25,7 @@ from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.problems_pb2 import Problem
 from flota.v1.reverse_proxy import place_of
+from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import is_one_off, is_presumed_lost, is_release, is_terminal
 from flota.v1.types_pb2 import (
     NodeAvailability,
@@ -90,7 +91,7 @@ class ServiceView:
     updated: int
     hue: int
     cells: tuple[Cell, ...]
-    running: int = 0
+    ready: int = 0
     # The hosts and paths of the service's routes.
     routes: tuple[str, ...] = ()
     # True if a task has failed or was rejected, and the service is not waiting for placement or a dependency.
@@ -235,42 +236,13 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
     rollout = evaluate(service, tasks, nodes, None, 0.0).rollout
     updating, job = updates.is_under_way(service), is_job(service)
     rests = {} if job else {task.id: task for task in at_rest(service, tasks).values()}
-    cells = tuple(
-        _cell(service, task, nodes, hue, updating, task.id in rests)
-        for task in sorted(tasks, key=lambda each: natural(display_name(each)))
-        if task.id in rests or not is_terminal(task)
-    )
+    cells = _cells(service, tasks, nodes, hue, rests)
     # One-off tasks have cells, but do not affect the service's state.
     tasks = [task for task in tasks if not is_one_off(task)]
-    serving = {task.id for task in tasks if not is_release(task)}
-    running = sum(cell.style in ("ok", "new", "old", "unready") for cell in cells if cell.wanted and cell.id in serving)
+    running, ready = _count_replicas(tasks, cells)
     completed = sum(has_done_its_work(service, task) for task in rests.values())
     spec = service.spec
-    is_waiting = bool(service.waits_for) or any(cell.style == "waiting" and cell.note for cell in cells)
-    if spec.stopped:
-        tone, words = "off", "Stopped"
-    elif is_asleep(service):
-        tone, words = "off", "Asleep"
-    elif is_scheduled(service):
-        tone, words = _schedule_state(service)
-    elif updating:
-        rolling = updates.is_rolling_back(service)
-        tone, words = "busy", f"{'Rolling back' if rolling else 'Updating'}, {rollout.ready} of {rollout.desired}"
-    elif job:
-        whole = rollout.desired and rollout.ready >= rollout.desired
-        tone, words = ("ok", "Done") if whole else ("busy", f"{rollout.ready} of {rollout.desired} done")
-    elif updates.is_paused(service):
-        tone, words = "busy", "Update paused"
-    elif completed and completed >= rollout.desired:
-        tone, words = "ok", "Done"
-    elif running + completed < rollout.desired:
-        tone, words = "busy", f"{running} of {rollout.desired} running"
-    elif rollout.cause == RolloutCause.ROLLOUT_CAUSE_UNHEALTHY:
-        tone, words = "busy", f"{rollout.ready} of {rollout.desired} ready"
-    elif rollout.cause == RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK:
-        tone, words = "busy", "Rolled back"
-    else:
-        tone, words = "ok", "Running" if rollout.desired else "No replicas"
+    tone, words = _service_state(service, rollout, running, completed)
     return ServiceView(
         id=service.id,
         name=spec.annotations.name,
@@ -287,13 +259,71 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
         updated=rollout.ready,
         hue=hue,
         cells=cells,
-        running=running,
+        ready=ready,
         routes=tuple(dict.fromkeys(place_of(route) for route in spec.routes if not route.auth_only)),
-        has_crashed=not is_waiting and any(task.status.state in _FAILED[:2] for task in tasks),
+        has_crashed=_has_crashed(service, tasks, cells),
         is_scheduled=is_scheduled(service),
         is_idle=tone == "off",
         is_changing=tone == "busy" and (updating or job or running + completed < rollout.desired),
     )
+
+
+def _cells(
+    service: Service, tasks: list[Task], nodes: Mapping[str, Node], hue: int, rests: Mapping[str, Task]
+) -> tuple[Cell, ...]:
+    """Return the cells of the unfinished tasks, and of the ended ones in `rests`, sorted by name."""
+    updating = updates.is_under_way(service)
+    return tuple(
+        _cell(service, task, nodes, hue, updating, task.id in rests)
+        for task in sorted(tasks, key=lambda each: natural(display_name(each)))
+        if task.id in rests or not is_terminal(task)
+    )
+
+
+def _count_replicas(tasks: list[Task], cells: Sequence[Cell]) -> tuple[int, int]:
+    """Return the number of running replicas, and of the ready ones among them."""
+    replicas = {task.id for task in tasks if not is_release(task)}
+    styles = [cell.style for cell in cells if cell.wanted and cell.id in replicas]
+    ready = sum(style in ("ok", "new", "old") for style in styles)
+    return ready + styles.count("unready"), ready
+
+
+def _has_crashed(service: Service, tasks: list[Task], cells: Sequence[Cell]) -> bool:
+    if service.waits_for or any(cell.style == "waiting" and cell.note for cell in cells):
+        return False
+    return any(task.status.state in _FAILED[:2] for task in tasks)
+
+
+def _service_state(service: Service, rollout: Rollout, running: int, completed: int) -> tuple[str, str]:
+    """The colour and status text of a service."""
+    if service.spec.stopped:
+        return "off", "Stopped"
+    if is_asleep(service):
+        return "off", "Asleep"
+    if is_scheduled(service):
+        return _schedule_state(service)
+    if updates.is_under_way(service):
+        verb = "Rolling back" if updates.is_rolling_back(service) else "Updating"
+        return "busy", f"{verb}, {rollout.ready} of {rollout.desired}"
+    if is_job(service):
+        is_done = 0 < rollout.desired <= rollout.ready
+        return ("ok", "Done") if is_done else ("busy", f"{rollout.ready} of {rollout.desired} done")
+    if updates.is_paused(service):
+        return "busy", "Update paused"
+    return _replica_state(rollout, running, completed)
+
+
+def _replica_state(rollout: Rollout, running: int, completed: int) -> tuple[str, str]:
+    """The colour and status text of a long-running service outside an update."""
+    if completed and completed >= rollout.desired:
+        return "ok", "Done"
+    if running + completed < rollout.desired:
+        return "busy", f"{running} of {rollout.desired} running"
+    if rollout.cause == RolloutCause.ROLLOUT_CAUSE_UNHEALTHY:
+        return "busy", f"{rollout.ready} of {rollout.desired} ready"
+    if rollout.cause == RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK:
+        return "busy", "Rolled back"
+    return "ok", "Running" if rollout.desired else "No replicas"
 
 
 def _schedule_state(service: Service) -> tuple[str, str]:

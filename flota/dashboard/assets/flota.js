@@ -66,8 +66,18 @@ document.addEventListener("visibilitychange", () => (document.hidden ? rest() : 
 addEventListener("pagehide", rest);
 addEventListener("pageshow", follow);
 
-// --- relative times ---
+// --- relative times, and times of day in the browser's time zone ---
+const minutes = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
+const timeFormats = {
+  minutes: new Intl.DateTimeFormat([], minutes),
+  seconds: new Intl.DateTimeFormat([], { ...minutes, second: "2-digit" }),
+  date: new Intl.DateTimeFormat([], { ...minutes, second: "2-digit", month: "short", day: "numeric" }),
+};
 function tellTimes() {
+  for (const time of document.querySelectorAll("[data-local]")) {
+    const text = timeFormats[time.dataset.local].format(new Date(time.dateTime ?? time.value * 1000));
+    if (time.textContent !== text) time.textContent = text;
+  }
   const now = Date.now();
   for (const time of document.querySelectorAll("time[data-ago]")) {
     const seconds = Math.max(0, (now - Date.parse(time.dateTime)) / 1000);
@@ -105,7 +115,7 @@ document.addEventListener("pointerover", (event) => {
 });
 
 // --- keyboard shortcuts ---
-const places = { o: "/", s: "/services", t: "/stacks", n: "/nodes", r: "/resources" };
+const places = { o: "/", s: "/services", t: "/stacks", n: "/nodes", r: "/resources", h: "/history" };
 let going = 0;
 document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;

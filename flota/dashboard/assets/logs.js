@@ -86,7 +86,8 @@
     waiting = [];
     heard = new Map();
     const words = filter.q.value.trim();
-    const query = { ...whose(), q: words, since: filter.since.value };
+    const until = filter.until.value && filter.until.validity.valid ? Date.parse(filter.until.value) / 1000 : "";
+    const query = { ...whose(), q: words, since: filter.since.value, until };
     download.search = new URLSearchParams(query);
     download.hidden = query.name === "";
     if (query.name === "") {
@@ -134,5 +135,10 @@
     if (!on) { const lines = waiting; waiting = []; show(lines); }
   });
   addEventListener("pagehide", () => stream?.close());
+  if (filter.until.dataset.seconds) {
+    const until = new Date(filter.until.dataset.seconds * 1000);
+    // The field has local time, without a zone.
+    filter.until.valueAsNumber = until.getTime() - until.getTimezoneOffset() * 60000;
+  }
   begin();
 }

@@ -50,6 +50,7 @@ def every_page(page: Page) -> Iterator[str]:
         ("logs", "/services/wiki_export/logs", (), "#lines .err"),
         ("change", "/services/shop_site/change", ("Show the differences",), ".plan"),
         ("hook", "/services/shop_api", ("More", "Create a webhook"), "#command"),
+        ("history", "/history", (), "table"),
         ("nodes", "/nodes", (), "table"),
         ("join", "", ("Add a worker",), "#command"),
         ("node", "/nodes/m1", (), "table"),

@@ -33,7 +33,7 @@ async def test_all_pages_render_and_unknown_names_are_escaped(site: Site) -> Non
     paths = ("/services", "/services/web", "/services/web/logs", "/services/web/placement", "/nodes", "/nodes/w1",
              f"/tasks/{task}", f"/tasks/{task}/shell", "/resources/networks", "/resources/secrets",
              "/resources/configs", "/resources/volumes", "/resources/backups", "/stacks", "/new-stack",
-             "/services/web?range=6h")  # fmt: skip
+             "/services/web?range=6h", "/?range=24h", "/nodes/w1?since=1&until=1", "/history")  # fmt: skip
     for path in paths:
         text = await site.get(path)
         assert "</html>" in text

@@ -2,16 +2,12 @@
 
 import asyncio
 import re
-import time
-from pathlib import Path
 
 import aiohttp
 import pytest
 
 from flota.client import services
-from flota.dashboard import service_details, usage_file
-from flota.dashboard.charts import request_charts
-from flota.dashboard.usage_history import STEP, Figures, Requests
+from flota.dashboard import service_details
 from flota.dashboard.view_models import view_service
 from flota.reverse_proxy.model import Target
 from flota.reverse_proxy.traffic import route_counters
@@ -21,29 +17,10 @@ from flota.v1.releases_pb2 import CanaryConfig, Gate
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import RELEASE_SLOT, RUN_SLOTS
-from flota.v1.tasks_pb2 import RouteStats, StatsResponse, TaskStats
+from flota.v1.tasks_pb2 import RouteStats
 from flota.v1.types_pb2 import TaskState
 from tests.unit.cli.stacks import QUICK
 from tests.unit.dashboard.conftest import Site
-
-
-def door(process: int, requests: int, errors: int) -> StatsResponse:
-    stats = RouteStats(service_id="s", route="a.test", requests=requests, errors=errors, latency_seconds=0.02)
-    return StatsResponse(node_id="n", door_process=process, routes=[stats])
-
-
-def test_requests_are_counted_once_across_reverse_proxy_processes() -> None:
-    figures, now = Figures(None), time.time()
-    for age, answer in enumerate([door(2, 7, 1), door(1, 1010, 52), door(1, 1000, 50)][::-1]):
-        figures.take_requests(answer, now - (3 - age) * STEP)
-    assert service_details.figures(figures.lately("s", "a.test")) == ("17", "3 (17.6 %)", "20 ms")
-    figures.forget({"s"})
-    assert sum(one.requests for _, one in figures.requests("s", far=True)) == 17
-
-
-def test_latency_has_the_time_axis_of_the_requests() -> None:
-    points = [(600.0, Requests()), (990.0, Requests(2, 0, 0.1))]
-    assert len({chart.start for chart in request_charts(points, 1000, far=False)}) == 1
 
 
 def test_the_reverse_proxy_counts_requests_by_route() -> None:
@@ -52,22 +29,6 @@ def test_the_reverse_proxy_counts_requests_by_route() -> None:
     text = f"{header}{Target('', route, {}).backend},0,7,0,1,2,0,30\nnobody,0,0,0,9,0,0,0\n"
     expected = RouteStats(service_id="s", route="a.test/api", requests=10, errors=2, latency_seconds=0.03)
     assert route_counters(text, [Target("web", route, {}, "s")]) == [expected]
-
-
-def test_usage_survives_a_restart_and_a_bad_file_is_ignored(tmp_path: Path) -> None:
-    before, after, now, path = Figures(None), Figures(None), time.time(), tmp_path / "usage"
-    for age in range(200, 0, -1):
-        before.take("n", [TaskStats(task_id="t", memory={"used": age})], lambda _: "s", now - age * STEP)
-        before.take_replicas("s", age, True, now - age * STEP)
-    usage_file._write(before.export(), path)
-    usage_file.load(after, path)
-    for figures in (before, after):
-        figures.take_replicas("s", 9, True, now)
-    assert after.export() == before.export()
-    assert [used.memory for _, used in after.points("s", far=False)][-3:] == [3, 2, 1]
-    path.write_bytes(path.read_bytes()[:100])
-    usage_file.load(after, path)
-    assert after.export() == before.export()
 
 
 def test_last_crash_returns_the_newest_crash_with_its_signal() -> None:

@@ -4,8 +4,8 @@ import re
 import time
 
 from flota.dashboard.pages import FIGURES
-from flota.dashboard.usage_history import STEP
-from flota.v1.tasks_pb2 import TaskStats
+from flota.dashboard.periods import STEP
+from flota.v1.tasks_pb2 import StatsResponse, TaskStats
 from tests.unit.dashboard.conftest import Site
 
 
@@ -14,5 +14,7 @@ async def test_the_page_charts_the_usage_of_its_task(site: Site) -> None:
     (task,) = site.cluster.tables.tasks.values()
     usage = [TaskStats(task_id=task.id, memory={"used": 1 << 20})]
     for age in (3, 2, 1):
-        site.server.app[FIGURES].take(task.node_id, usage, lambda _: task.service_id, time.time() - age * STEP)
+        at = time.time() - age * STEP
+        site.server.app[FIGURES].take(StatsResponse(node_id=task.node_id, tasks=usage), at)
+        site.server.app[FIGURES].record([], at)
     assert re.search(r'L[^"]+" class="line', await site.get(f"/tasks/{task.id}"))
