@@ -13,7 +13,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from flota.base.exposition import WrittenFamily
-from flota.base.wall_time import wall_time
+from flota.base.wall_time import age_of, wall_time
 from flota.v1 import ids
 from flota.v1.container_labels import container_labels
 from flota.v1.objects_pb2 import Task
@@ -31,6 +31,11 @@ _ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
 # _PERIOD is the CFS period that crun sets, in microseconds. _SHARES is a cgroup's default CPU shares.
 _PERIOD = 100_000
 _SHARES = 1024
+_OOM_EVENTS = "container_oom_events_total"
+# Seconds for which a container keeps that series after its end. Otherwise no scrape would see the kill that ended it.
+_OOM_EXPORTED_FOR = 300
+# The exit code after SIGKILL.
+_KILLED = 137
 
 
 class Running(NamedTuple):
@@ -58,6 +63,11 @@ class Observer:
         written = self._disk.poll(known)
         used = self._runtime.usage_now(list(known))
         return [Running(*known[task_id], stats, written.get(task_id)) for task_id, stats in used.items()]
+
+    def oom_killed(self) -> list[tuple[Task, TaskStatus]]:
+        """Return the ended containers in which the OOM killer has killed a process."""
+        statuses = [(task, self._find_containers.status(task.id)) for task in self._find_containers.all()]
+        return [(task, one) for task, one in statuses if one and is_over(one.state) and one.container.oom_killed]
 
     def states(self) -> dict[str, int]:
         """Count the containers by Docker state."""
@@ -204,7 +214,7 @@ _SERIES = (
     ),
     _plain("container_memory_swap", "gauge", "Swap in use.", lambda one: one.stats.memory.swap),
     _plain(
-        "container_oom_events_total",
+        _OOM_EVENTS,
         "counter",
         "Processes killed by the OOM killer.",
         lambda one: one.stats.memory.oom_kills,
@@ -272,10 +282,17 @@ _SERIES = (
 
 
 class ContainerMetrics(Collector):
-    """Collects container metrics, one instance per worker. `running` may be called from another thread."""
+    """Collects container metrics, one instance per worker. Both callbacks may run in another thread."""
 
-    def __init__(self, running: Callable[[], Iterable[Running]]) -> None:
+    def __init__(
+        self,
+        running: Callable[[], Iterable[Running]],
+        oom_killed: Callable[[], Iterable[tuple[Task, TaskStatus]]] = tuple,
+    ) -> None:
         self._running = running
+        self._oom_killed = oom_killed
+        # Each container's OOM kills at the last scrape that found it running.
+        self._kills: dict[str, int] = {}
 
     def describe(self) -> Iterator[Metric]:
         """Yield all metric families without samples."""
@@ -290,7 +307,21 @@ class ContainerMetrics(Collector):
                 for one, labels in found
                 for value, more in series.values(one)
             ]
+            if series.name == _OOM_EVENTS:
+                lines += self._final_oom_events(one for one, _ in found)
             yield WrittenFamily(series.name, series.text, series.kind, lines)
+
+    def _final_oom_events(self, running: Iterable[Running]) -> list[str]:
+        """Return the lines of recently ended containers, whose control groups no longer exist."""
+        kills = {one.task.id: one.stats.memory.oom_kills for one in running}
+        lines = []
+        for task, status in self._oom_killed():
+            if task.id not in kills and age_of(status.timestamp.seconds) < _OOM_EXPORTED_FOR:
+                kills[task.id] = self._kills.get(task.id, 0)
+                count = max(1, kills[task.id] + (status.container.exit_code == _KILLED))
+                lines.append(f"{_OOM_EVENTS}{{{_written(labels_of(task))}}} {count}\n")
+        self._kills = kills
+        return lines
 
 
 def _written(labels: Mapping[str, str]) -> str:

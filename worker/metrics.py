@@ -6,9 +6,16 @@ from prometheus_client import REGISTRY, Counter, Gauge, Histogram
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from flota.base.counters import start_at_zero
+from flota.rpc import errors
+
 SESSION = Gauge("flota_worker_session", "1 while this node has a session with a manager.")
 SESSIONS = Counter(
     "flota_worker_sessions", "Sessions with managers that ended or failed to open, by reason.", ["reason"]
+)
+start_at_zero(
+    SESSIONS,
+    (name for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, errors.FlotaError)),
 )
 STARTED = Counter("flota_worker_container_starts", "Containers started.")
 START = Histogram(
@@ -17,6 +24,8 @@ START = Histogram(
     buckets=(0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300),
 )
 ENDED = Counter("flota_worker_tasks_ended", "Tasks that ended, by final state.", ["state"])
+start_at_zero(ENDED, ("complete", "shutdown", "failed", "rejected"))
+OOM_KILLED = Counter("flota_worker_tasks_oom_killed", "Tasks that ended because they ran out of memory.")
 REPORTS = Counter("flota_worker_status_reports", "Status reports sent to managers.")
 REPORTED = Counter("flota_worker_statuses_reported", "Task statuses in these reports.")
 LOGS_SENT = Counter("flota_worker_log_lines_sent", "Log lines delivered to collectors.", ["driver"])

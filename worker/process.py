@@ -435,7 +435,7 @@ class Worker:
         await server.start()
         observer = Observer(containers, self._runtime)
         engine = EngineMetrics(observer.states, lambda: self._components.identity if self._components else None)
-        stack.callback(metrics.register(ContainerMetrics(observer.running), engine))
+        stack.callback(metrics.register(ContainerMetrics(observer.running, observer.oom_killed), engine))
         stack.push_async_callback(task_calls.stop)
         stack.push_async_callback(container_calls.stop)
         stack.push_async_callback(server.stop, _GRACE)

@@ -2,6 +2,9 @@
 
 from prometheus_client import Counter, Gauge, Histogram
 
+from flota.base.counters import start_at_zero
+from flota.v1.types_pb2 import NodeState
+
 SESSIONS = Gauge("flota_dispatcher_sessions", "Workers that have a session with this manager.")
 REGISTRATIONS = Counter("flota_dispatcher_registrations", "Sessions opened.")
 TRANSITIONS = Counter("flota_dispatcher_node_transitions", "Changes of nodes' states, by the new state.", ["state"])
@@ -22,3 +25,6 @@ START = Histogram(
     "From a task's creation to its container running (NEW to RUNNING).",
     buckets=(0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300),
 )
+
+start_at_zero(TRANSITIONS, (state.name.removeprefix("NODE_STATE_").lower() for state in NodeState.DESCRIPTOR.values))
+start_at_zero(UPDATES, ("taken", "old", "gone"))

@@ -2,6 +2,8 @@
 
 from prometheus_client import Counter, Histogram
 
+from flota.base.counters import start_at_zero
+
 LATENCY = Histogram(
     "flota_scheduler_latency_seconds",
     "From a task's creation to its assignment to a node (NEW to ASSIGNED).",
@@ -17,3 +19,4 @@ DECISIONS = Counter(
     "Decisions by result: assigned, no_node (nothing suitable), stale (the task or node had moved on).",
     ["result"],
 )
+start_at_zero(DECISIONS, ("assigned", "no_node", "stale"))

@@ -2,6 +2,8 @@
 
 from prometheus_client import Counter, Gauge, Histogram
 
+from flota.base.counters import start_at_zero
+
 IMAGES = Gauge("flota_worker_images", "Images on this node.")
 BYTES = Gauge("flota_worker_image_bytes", "Bytes of all image layers on this node; shared layers count once.")
 UNPACKED = Counter("flota_worker_layers_unpacked", "Layers unpacked.")
@@ -11,6 +13,7 @@ PULLS = Counter(
     "Image pulls by result: done, failed, given up (cancelled).",
     ["result"],
 )
+start_at_zero(PULLS, ("done", "failed", "given up"))
 PULL = Histogram(
     "flota_worker_image_pull_seconds",
     "Duration of successful image pulls.",

@@ -22,7 +22,7 @@ from flota.v1.listening_ports import (
 )
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_sent_as_set_aside, short_name
-from flota.v1.types_pb2 import ContainerHealth, Mount, TaskStatus
+from flota.v1.types_pb2 import ContainerHealth, Mount, TaskState, TaskStatus
 from flota.worker import metrics
 from flota.worker.runtime.container import ContainerState
 from flota.worker.tasks.clients import Clients
@@ -317,6 +317,8 @@ class Tasks:
             metrics.START.observe(asyncio.get_running_loop().time() - controller.since)
         elif is_over(status.state):
             metrics.ENDED.labels(short_name(status.state).lower()).inc()
+            if status.container.oom_killed and status.state == TaskState.TASK_STATE_FAILED:
+                metrics.OOM_KILLED.inc()
         self._report(controller.id, status)
 
 

@@ -28,6 +28,12 @@ def _rate(series: str, by: str, pick: str = "") -> str:
 
 
 _BY_TASK = "name"
+_REQUESTS = _rate("flota_route_requests_total", "route")
+# Weigh each node's average by its requests, because an idle node keeps its last value.
+_LATENCY = (
+    "sum by (route) (flota_route_response_seconds * on (instance, route) "
+    f"{_rate('flota_route_requests_total', 'instance, route')}) / {_REQUESTS}"
+)
 CLUSTER = (
     Panel("Nodes ready", [(f'sum(swarm_manager_nodes{{state="ready"}}{_LEADER})', "")], numbers=True),
     Panel("Nodes not ready", [(f'sum(swarm_manager_nodes{{state!="ready"}}{_LEADER})', "")], numbers=True),
@@ -37,6 +43,17 @@ CLUSTER = (
         numbers=True,
     ),
     Panel("Leader", [("swarm_manager_leader == 1", "{{instance}}")], numbers=True),
+    Panel("Requests by route", [(_REQUESTS, "{{route}}")], "reqps"),
+    Panel(
+        "Errors by route (status 500 and above)",
+        [(_rate("flota_route_requests_total", "route", '{code="5xx"}'), "{{route}}")],
+        "reqps",
+    ),
+    Panel("Latency by route, moving average", [(_LATENCY, "{{route}}")], "s"),
+    Panel(
+        "Tasks that ran out of memory, by the hour",
+        [("increase(flota_worker_tasks_oom_killed_total[1h])", "{{instance}}")],
+    ),
     Panel("Tasks by state", [(f"sum by (state) (swarm_manager_tasks_total{_LEADER}) > 0", "{{state}}")]),
     Panel("Containers by node", [('engine_daemon_container_states_containers{state="running"}', "{{instance}}")]),
     Panel(

@@ -104,6 +104,9 @@ class Deliveries(_ForEachNotifier):
         notifier, now = self._store.notifiers.get(key), self._clock.now()
         if notifier is None:
             return None
+        for result in ("sent", "failed"):
+            # Start both series at 0 (flota/base/counters.py).
+            MESSAGES.labels(notifier.name, result)
         if (due := send_at(notifier, now)) > now:
             return self._delay_until(due)
         # Receivers that hang must not delay a heartbeat.

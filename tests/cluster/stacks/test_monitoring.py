@@ -12,6 +12,7 @@ import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ services:
   prometheus: {ports: ["9090:9090"]}
   grafana: {image: busybox:latest, command: "sleep 100000"}
 """
+ROUTE = ("--route=page.test", "--port=80")
 # Generates disk and network activity.
 BUSY = (
     "while true; do dd if=/dev/zero of=/file bs=64k count=4 conv=fsync; wget -qO /dev/null http://page/; sleep 1; done"
@@ -52,7 +54,7 @@ def test_no_panel_stays_empty(make_lab: Callable[..., Lab], tmp_path: Path) -> N
     m1.flota("image", "import", "--change", 'ENTRYPOINT ["/bin/prometheus"]', str(image), IMAGE)
     limits = ("--limit-memory=64m", "--network=shop", "--restart-delay=0s", "--stop-grace-period=0s")
     m1.flota("network", "create", "--driver=overlay", "shop")
-    m1.flota("service", "create", "-d", "--name=page", *limits, "busybox", "httpd", "-f", "-h", "/etc")
+    m1.flota("service", "create", "-d", "--name=page", *limits, *ROUTE, "busybox", "httpd", "-f", "-h", "/etc")
     m1.flota("service", "create", "-d", "--name=busy", "--replicas=2", *limits, "busybox", "sh", "-c", BUSY)
 
     folder = tmp_path / "monitoring"
@@ -67,6 +69,21 @@ def test_no_panel_stays_empty(make_lab: Callable[..., Lab], tmp_path: Path) -> N
 
     up = {("flota-managers", "m1"), ("flota-workers", "m1"), ("flota-workers", "w1"), ("prometheus", "localhost:9090")}
     wait_until(lambda: {(one["job"], one["instance"]) for one in found(m1, "up == 1")} == up, "all nodes scraped")
+    # Counters of failures exist before the first failure.
+    for counter in (
+        'flota_worker_tasks_ended_total{state="rejected"}',
+        'flota_worker_image_pulls_total{result="given up"}',
+        'flota_worker_sessions_total{reason="PermissionDenied"}',
+        'flota_dispatcher_node_transitions_total{state="down"}',
+        'flota_dispatcher_status_updates_total{result="gone"}',
+        'flota_scheduler_decisions_total{result="stale"}',
+    ):
+        assert found(m1, counter), counter
+    assert not found(m1, "container_oom_events_total > 0 or flota_worker_tasks_oom_killed_total > 0")
+    hog = ("--name=hog", "--limit-memory=16m", "--restart-condition=none")
+    m1.flota("service", "create", "-d", *hog, "busybox", "tail", "/dev/zero")
+    kills = "container_oom_events_total > 0 and on (instance) flota_worker_tasks_oom_killed_total == 1"
+    wait_until(lambda: found(m1, kills), "the kill is counted")
     # Generate events after the first scrape, so that rates have data.
     m1.flota("service", "update", "--force", "--update-monitor=0s", "page")
     assert set(found_rules(m1)) == set(re.findall(r"alert: (\w+)", RULES))
@@ -79,6 +96,9 @@ def test_no_panel_stays_empty(make_lab: Callable[..., Lab], tmp_path: Path) -> N
         }
 
     def none_empty() -> bool:
+        request = urllib.request.Request(f"http://{m1.address}/hosts", headers={"Host": "page.test"})
+        with suppress(OSError):
+            urllib.request.urlopen(request, timeout=10).close()
         for expression in list(empty):
             if found(m1, expression.replace("$__rate_interval", "30s").replace("$service", ".*")):
                 empty.discard(expression)

@@ -96,3 +96,13 @@ tests:
             exp_annotations:
               summary: Prometheus no longer discovers new nodes
               description: "The daemon of its node was restarted: flota service update --force on Prometheus' service."
+  # The only manager dies, and its series with it.
+  - interval: 1m
+    input_series:
+      - {series: 'swarm_manager_leader{instance="m1"}', values: 1 1 stale}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: NoLeader
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: "No manager leads: containers run on, nothing can be changed"}

@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 
 from flota.cli.monitoring.rules import RULES
 from tests.unit.cli.conftest import Flota
@@ -71,6 +72,29 @@ def test_every_alert_fires_when_it_should(tmp_path: Path) -> None:
     (tmp_path / "rules.yml").write_text(RULES)
     promtool("test", "rules", "alerts.yml", folder=tmp_path)
     assert set(re.findall(r"alert: (\w+)", RULES)) == set(re.findall(r"alertname: (\w+)", ALERTS.read_text()))
+
+
+@needs_promtool
+def test_no_alert_fires_during_an_update(tmp_path: Path) -> None:
+    shutil.copy(ALERTS.with_name("alerts_in_update.yml"), tmp_path)
+    (tmp_path / "rules.yml").write_text(RULES)
+    promtool("test", "rules", "alerts_in_update.yml", folder=tmp_path)
+    series = (tmp_path / "alerts_in_update.yml").read_text()
+    for rule in exported_rules().values():
+        assert all(name in series for name in re.findall(r"\b(?:flota|swarm|container|prometheus)_\w+", rule["expr"]))
+
+
+def exported_rules() -> dict[str, dict]:
+    return {rule["alert"]: rule for group in yaml.safe_load(RULES)["groups"] for rule in group["rules"]}
+
+
+def test_the_alerts_in_the_manual_are_the_tested_ones() -> None:
+    pages = "".join(path.read_text() for path in (ROOT / "docs").rglob("*.md"))
+    rules = [rule for block in re.findall(r"```yaml\n(- alert:.*?)```", pages, re.S) for rule in yaml.safe_load(block)]
+    assert len(rules) == pages.count("- alert:") > 0
+    for rule in rules:
+        exported = exported_rules()[rule["alert"]]
+        assert (rule["expr"], rule.get("for")) == (exported["expr"], exported.get("for"))
 
 
 def test_metrics_host_is_suggested_when_metrics_listen_on_loopback(

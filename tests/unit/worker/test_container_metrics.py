@@ -1,6 +1,7 @@
 """Container metrics with cAdvisor's series names and labels."""
 
 import re
+import time
 
 from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2 import TaskStats
@@ -60,3 +61,23 @@ def test_a_label_value_cannot_inject_lines() -> None:
     (family, *_) = ContainerMetrics(lambda: [running(x='"} 1\nother{a="\\')]).collect()
     assert len(family.lines) == 1
     assert r'container_label_x="\"} 1\nother{a=\"\\"' in family.lines[0]
+
+
+def test_the_kill_that_ends_a_container_is_counted_once_and_exported_for_five_minutes() -> None:
+    container = running()
+    container.stats.memory.oom_kills = 2
+    alive = [container]
+    ended = []
+    collector = ContainerMetrics(lambda: alive, lambda: ended)
+
+    def scrape() -> list[str]:
+        return [line.split()[-1] for family in collector.collect() for line in family.lines if "_oom_" in line]
+
+    assert scrape() == ["2"]
+    status = TaskStatus(timestamp={"seconds": int(time.time())}, container={"oom_killed": True, "exit_code": 137})
+    ended.append((alive.pop().task, status))
+    assert scrape() == scrape() == ["3"]
+    status.container.exit_code = 0
+    assert scrape() == ["2"]
+    status.timestamp.seconds -= 301
+    assert scrape() == []
