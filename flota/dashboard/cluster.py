@@ -181,7 +181,9 @@ class Watched:
                 changed.clear()
                 yield
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(changed.wait(), quiet)
+                    # In Python 3.11, wait_for loses a cancellation that coincides with a change.
+                    async with asyncio.timeout(quiet):
+                        await changed.wait()
         finally:
             self._waiting.discard(changed)
 

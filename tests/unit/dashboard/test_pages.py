@@ -9,7 +9,7 @@ import pytest
 from flota.client.errors import ClientError
 from flota.client.services import change
 from flota.dashboard import serving
-from flota.dashboard.cluster import Tables
+from flota.dashboard.cluster import Tables, Watched
 from flota.rpc.errors import Unavailable
 from flota.specs.rollout.updates import is_paused
 from flota.v1.control_pb2 import UpdateNodeRequest
@@ -316,3 +316,19 @@ async def test_pages_show_the_last_known_state_when_the_managers_are_unreachable
     text = await site.get("/")
     assert "This may be old" in text
     assert "2 tasks of 1 service" in text
+
+
+async def test_a_reader_of_changes_ends_when_it_is_cancelled_during_a_change() -> None:
+    cluster = Watched(None)
+    for turns in range(3):
+        changes = cluster.changes(60)
+        await anext(changes)
+        reader = asyncio.ensure_future(anext(changes))
+        await asyncio.sleep(0)
+        cluster.touch()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        was_waiting = reader.cancel()
+        await asyncio.wait([reader])
+        await changes.aclose()
+        assert reader.cancelled() == was_waiting
