@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from importlib.resources import files
 from pathlib import Path
@@ -135,6 +136,10 @@ def read_logs(page: Page) -> None:
     with page.expect_download() as download:
         page.get_by_role("link", name="Download").click()
     assert re.fullmatch(r"(\S+Z shop_web.1@\w+ \| GET /cart 200 .*\n)+", download.value.path().read_text())
+    for until, has_lines in ((1_000_000_000, False), (int(time.time()), True)):
+        page.goto(f"/logs?name=shop&until={until}")
+        expect(lines.last).to_have_text("End of the log.")
+        assert (lines.count() > 1) == has_lines
 
 
 def use_a_shell(page: Page) -> None:
