@@ -16,7 +16,7 @@ from pathlib import Path
 import structlog
 
 from flota.base.background import in_thread, to_the_end
-from flota.base.durable_files import write_durably
+from flota.base.durable_files import sync_directory, write_durably
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.volumes.states import lacks, needs_choice
@@ -31,7 +31,7 @@ from flota.worker.runtime import mounts
 from flota.worker.volumes import histories, space, storage_markers
 from flota.worker.volumes.identities import refusal
 from flota.worker.volumes.store import BrokenVolume, Volume, VolumeInUse, VolumeNotFound, Volumes, check_name
-from flota.worker.volumes.transfer import fallback, journal, sessions
+from flota.worker.volumes.transfer import fallback, incoming, journal, sessions
 
 _log = structlog.get_logger("volumes")
 # Seconds to wait for exited containers to release a volume.
@@ -56,6 +56,8 @@ class Copies:
         self.volumes = volumes
         self._only_reads = only_reads
         self._receivers: dict[str, sessions.Receiver] = {}
+        # The serial of each volume's last promotion. A failed move must not undo a promotion of its last pass.
+        self._promoted: dict[str, int] = {}
 
     def obstacle(self, volume: Volume, as_copy: bool = False) -> str:
         """Return why a volume can be neither moved nor replaced; empty if it can."""
@@ -70,19 +72,46 @@ class Copies:
         return ""
 
     def state(self, volume: Volume) -> MeasureVolumesResponse.Use:
-        """Return what identifies the state of a volume or copy. Blocks."""
+        """Return what identifies the state of a volume, or the newest complete state of a copy. Blocks."""
+        own = self._own_state(volume)
+        if (last_pass := self._last_pass(volume)) is None:
+            return own
+        newest = self._own_state(last_pass)
+        if newest.epoch == own.epoch:
+            newest.fallback_serial = own.serial
+        return newest
+
+    def _last_pass(self, copy: Volume) -> Volume | None:
+        """Return the copy's duplicate (transfer/incoming.py), if a move has completed it."""
+        duplicate = self.volumes.get(f"{copy.name}/{incoming.NAME}") if copy.copy_of else None
+        if duplicate is None or not duplicate.serial:
+            return None
+        # An earlier release ignores the duplicate, and may have updated the copy since.
+        return None if self._is_overtaken(duplicate, copy) else duplicate
+
+    def _is_overtaken(self, last_pass: Volume, copy: Volume) -> bool:
+        # Only a history can show that, because the serial of a last pass is random.
+        state = self._own_state(last_pass)
+        return bool(state.history.branches) and lacks(state, self._own_state(copy))
+
+    async def open_earlier_layout(self, name: str) -> None:
+        """Convert the volume's copy if it needs that (transfer/fallback.py), and its disk allows it."""
+        with suppress(OSError):
+            if await asyncio.to_thread(fallback.exists, self.volumes.directory / copy_name(name)):
+                async with self._copy_locked(name):
+                    await self._open_copy(name)
+
+    async def _open_copy(self, name: str) -> Volume | None:
+        """Return the volume's copy, in the current layout. Hold its lock."""
+        await to_the_end(asyncio.to_thread(fallback.convert, self.volumes.directory / copy_name(name)))
+        return await asyncio.to_thread(self._plain, copy_name(name), as_copy=True)
+
+    def _own_state(self, volume: Volume) -> MeasureVolumesResponse.Use:
         use = MeasureVolumesResponse.Use(created=volume.created, epoch=volume.epoch, serial=volume.serial)
         # Other storage may hang, and is never copied.
         if not self.obstacle(volume, bool(volume.copy_of)):
             directory = self.volumes.directory / volume.name
             data, pending = directory / "_data", journal.pending_attribute(directory, histories.attribute())
-            if volume.copy_of and fallback.exists(directory):
-                epoch, serial = journal.state(fallback.path(directory))
-                if not volume.serial:
-                    # A move has overwritten the copy in part. A promotion would restore this state.
-                    data, use.epoch, use.serial = fallback.data(directory), epoch, serial
-                elif epoch == volume.epoch:
-                    use.fallback_serial = serial
             use.history.CopyFrom(histories.read(data, pending))
         return use
 
@@ -172,8 +201,8 @@ class Copies:
     async def _prepare(self, request: ReceiveVolumeRequest) -> None:
         name = copy_name(request.name)
         await self._replay_journal(name)
+        copy = await self._open_copy(request.name)
         await asyncio.to_thread(self._refuse_if_later, name, request)
-        copy = await asyncio.to_thread(self._plain, name, as_copy=True)
         if copy is not None and await asyncio.to_thread(self._is_irreplaceable, copy, request):
             await self._keep_as_diverged(copy, request.name)
             copy = None
@@ -185,17 +214,17 @@ class Copies:
 
     async def _keep_as_diverged(self, copy: Volume, name: str) -> None:
         directory = self.volumes.directory / copy.name
-        epoch, serial = await asyncio.to_thread(journal.state, fallback.path(directory))
-        # The last pass of a move is later than the fallback, but the task's other volumes may have only their fallback.
-        has_two_states = bool(serial) and copy.serial not in (0, serial)
-        if not has_two_states:
-            await self._release(copy.name, await asyncio.to_thread(journal.held_serial, directory))
+        # The last pass of a move is later than the copy, but the task's other volumes may have only their copy.
+        await self._detach_duplicate(copy, name)
+        if await self._release(copy.name, await asyncio.to_thread(journal.held_serial, directory)):
             await sessions.replay(directory)
-        diverged = await asyncio.to_thread(self._free_name, name, copy.epoch)
-        await self._rename(copy, diverged, copy_of="")
-        if has_two_states:
-            earlier = replace(copy, name=str(fallback.path(Path(diverged))), copy_of="", epoch=epoch, serial=serial)
-            await self._rename(earlier, await asyncio.to_thread(self._free_name, name, epoch))
+        await self._rename(copy, await asyncio.to_thread(self._free_name, name, copy.epoch), copy_of="")
+
+    async def _detach_duplicate(self, copy: Volume, name: str) -> None:
+        """Keep the copy's duplicate as a diverged volume if it is complete, and delete it otherwise."""
+        if (last_pass := await asyncio.to_thread(self._last_pass, copy)) is not None:
+            await self._rename(last_pass, await asyncio.to_thread(self._free_name, name, last_pass.epoch), copy_of="")
+        await to_the_end(asyncio.to_thread(incoming.discard, self.volumes.directory / copy.name))
 
     def _refuse_if_later(self, name: str, request: ReceiveVolumeRequest) -> None:
         """Leave a later state as it is, so that a user can still promote it."""
@@ -212,7 +241,7 @@ class Copies:
 
     def _has_other_data(self, copy: Volume, replacement: MeasureVolumesResponse.Use, created: str) -> bool:
         """Whether the copy has writes that its replacement lacks, or is a whole copy of another volume of this name."""
-        is_whole = bool(copy.serial) or fallback.exists(self.volumes.directory / copy.name)
+        is_whole = bool(copy.serial)
         is_other = bool(created) and copy.created != created
         return lacks(replacement, self.state(copy)) or (is_other and is_whole)
 
@@ -230,16 +259,9 @@ class Copies:
         async with self._copy_locked(name), self.volumes.lock(name):
             await asyncio.to_thread(space.release_for_promotion, self.volumes.directory / copy_name(name))
             existing = await asyncio.to_thread(self._plain, name)
-            copy = await asyncio.to_thread(self._plain, copy_name(name), as_copy=True)
-            is_outdated = copy is None or (is_promotion and copy.epoch < request.epoch)
-            if is_outdated and existing is not None and (existing.epoch, existing.serial) in (state, new_state):
-                copy, existing = existing, None
-            elif copy is not None and (
-                await self._release(copy.name, request.serial)
-                or (is_promotion and await asyncio.to_thread(self._needs_fallback, copy, request.serial))
-            ):
-                await sessions.replay(self.volumes.directory / copy.name)
-                copy = await asyncio.to_thread(self._plain, copy.name, as_copy=True)
+            copy = await self._to_adopt(request, existing)
+            if copy is existing:
+                existing = None
             if copy is None or not copy.serial:
                 raise FailedPrecondition(f"this node has no whole copy of volume {name}")
             if fault := await asyncio.to_thread(storage_markers.fault, self.volumes.directory / copy.name):
@@ -250,18 +272,34 @@ class Copies:
                 raise FailedPrecondition(f"the copy of volume {name} has another state, {copy.epoch}.{copy.serial}")
             aside = await self._set_aside(existing) if existing is not None else ""
             if copy.name != name:
+                await asyncio.to_thread(space.release_for_promotion, self.volumes.directory / copy.name)
+                await self._detach_duplicate(copy, name)
                 # The absence of `users` shows later that no container has used the volume since its adoption.
                 with suppress(FileNotFoundError):
                     await in_thread((self.volumes.directory / copy.name / "users").rmdir)
             await self._rename(copy, name, copy_of="", epoch=new_state[0], serial=request.serial)
+            self._promoted[name] = request.serial if is_promotion else 0
             return aside
 
-    def _needs_fallback(self, copy: Volume, serial: int) -> bool:
-        # Undoing an adoption may change the epoch, so only the serial identifies the state.
-        return copy.serial != serial and fallback.exists(self.volumes.directory / copy.name)
+    async def _to_adopt(self, request: AdoptCopyRequest, existing: Volume | None) -> Volume | None:
+        """Return the directory that should have the requested state: the copy, its duplicate, or the volume itself."""
+        copy = await self._open_copy(request.name)
+        duplicate = await asyncio.to_thread(self.volumes.get, f"{copy_name(request.name)}/{incoming.NAME}")
+        if duplicate is not None and duplicate.serial == request.serial:
+            return duplicate
+        epochs = request.epoch, request.new_epoch or request.epoch + 1
+        if existing is not None and existing.serial == request.serial and existing.epoch in epochs:
+            is_outdated = copy is None or (bool(request.new_epoch) and copy.epoch < request.epoch)
+            was_duplicate = copy is not None and request.serial > MOVE_SERIALS and copy.serial != request.serial
+            if is_outdated or was_duplicate:
+                return existing
+        if copy is not None and await self._release(copy.name, request.serial):
+            await sessions.replay(self.volumes.directory / copy.name)
+            return await self._open_copy(request.name)
+        return copy
 
     async def retire(self, request: RetireVolumeRequest) -> None:
-        """Turn the volume into a copy, replacing any older copy."""
+        """Turn the volume into a copy, replacing any older copy. An undone move gets its duplicate back."""
         name = request.name
         check_name(name)
         if not await asyncio.to_thread(self._may_retire, request):
@@ -271,7 +309,11 @@ class Copies:
             if volume is None or not await asyncio.to_thread(self._may_retire, request):
                 return
             await self._replay_journal(copy_name(name))
-            if (older := await asyncio.to_thread(self._plain, copy_name(name), as_copy=True)) is not None:
+            older, new_name = await self._open_copy(name), copy_name(name)
+            if older is not None and request.undo and await asyncio.to_thread(self._was_duplicate_of, volume, older):
+                new_name += f"/{incoming.NAME}"
+                await self._detach_duplicate(older, name)
+            elif older is not None:
                 state = await asyncio.to_thread(self.state, volume)
                 if await asyncio.to_thread(self._has_other_data, older, state, volume.created):
                     await self._keep_as_diverged(older, name)
@@ -282,29 +324,55 @@ class Copies:
                 serial = volume.serial
             else:
                 serial = request.serial
-                await self.discard_fallback(name)
+                await self._discard_leftovers(name)
             for reader in await asyncio.to_thread(self.volumes.users, name):
                 # Release readers now. Their own release would wait for the copy's lock, which a receiver holds.
                 await in_thread((self.volumes.directory / name / "users" / reader).unlink)
             # Write the record first, so that no container can mount the volume from now on.
             volume = replace(volume, copy_of=request.home_id, epoch=request.epoch, serial=serial)
             await asyncio.to_thread(self.volumes.write, volume)
-            await self._rename(volume, copy_name(name))
+            await self._rename(volume, new_name)
             # A volume is often moved because the disk is full, so a failed allocation must not fail the move.
             with suppress(OSError):
                 await asyncio.to_thread(space.hold_for_promotion, self.volumes.directory / copy_name(name))
 
-    async def discard_fallback(self, name: str) -> None:
-        """Delete the pre-move data that the volume kept while it was a copy (transfer/fallback.py).
+    def _was_duplicate_of(self, volume: Volume, copy: Volume) -> bool:
+        """Whether a move has sent the volume into a duplicate of this copy."""
+        is_moved = volume.serial > MOVE_SERIALS and volume.created == copy.created and bool(copy.serial)
+        return is_moved and not self._is_overtaken(volume, copy)
 
-        Call it once this node is the volume's home.
-        """
-        await to_the_end(asyncio.to_thread(fallback.discard, self.volumes.directory / name))
+    async def discard_replaced_copy(self, name: str) -> None:
+        """Delete the copy from before the volume moved here. Call it once this node is the volume's home."""
+        await self._discard_leftovers(name)
+        if await asyncio.to_thread(self._has_replaced_copy, name):
+            async with self._copy_locked(name):
+                if await asyncio.to_thread(self._has_replaced_copy, name):
+                    await to_the_end(asyncio.to_thread(self._delete_copy, name))
+            self.volumes.changed()
+
+    def _has_replaced_copy(self, name: str) -> bool:
+        volume, copy = self.volumes.get(name), self.volumes.get(copy_name(name))
+        if volume is None or copy is None or not copy.copy_of or copy.epoch >= volume.epoch:
+            return False
+        return not self._has_other_data(copy, self.state(volume), volume.created)
+
+    def _delete_copy(self, name: str) -> None:
+        directory = self.volumes.directory / copy_name(name)
+        # After a crash, the rest must not count as a complete state.
+        journal.record(directory, journal.state(directory)[0], 0)
+        mounts.delete(directory)
+
+    async def _discard_leftovers(self, name: str) -> None:
+        """Delete the earlier states in the directory of a volume that a release before 0.7.0 has adopted."""
+        for discard in (fallback.discard, incoming.discard):
+            await to_the_end(asyncio.to_thread(discard, self.volumes.directory / name))
 
     def _may_retire(self, request: RetireVolumeRequest) -> bool:
         volume = self.volumes.get(request.name)
         if volume is None or not request.undo:
             return volume is not None and volume.epoch <= request.epoch and self._was_sent(volume.name, request.epoch)
+        if request.serial and self._promoted.get(request.name) == request.serial:
+            return False
         is_untouched = not (self.volumes.directory / request.name / "users").exists()
         is_meant = volume.serial > 0 and request.serial in (0, volume.serial) and volume.epoch == request.epoch + 1
         return bool(volume.copy_of) or (is_untouched and is_meant)
@@ -349,11 +417,8 @@ class Copies:
         def rename() -> None:
             directory = self.volumes.directory
             (directory / volume.name).rename(directory / name)
-            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            for parent in {(directory / volume.name).parent, (directory / name).parent}:
+                sync_directory(parent)
             self.volumes.write(renamed)
 
         self.volumes.branches.end(self.volumes.mountpoint(name))

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -12,13 +12,14 @@ from flota.manager.clock import Clock, timestamp
 from flota.manager.store import ReadTables, Store, Transaction
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.copies.nodes import CopyNodes
-from flota.manager.volumes.copies.promotion import Promotion, current
+from flota.manager.volumes.copies.promotion import Promotion, current, why_no_start
 from flota.manager.volumes.handover.receive_requests import receive_request
 from flota.manager.volumes.handover.transfers import STALL_LIMIT, last_pass
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.specs.volumes.states import is_before_copy, lacks
-from flota.v1.objects_pb2 import Node, VolumeHome
+from flota.specs.node_names import node_name
+from flota.specs.volumes.states import compare_directories, is_before_copy, lacks
+from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.volume_moves import MOVE_SERIALS, newest_state
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
@@ -27,13 +28,21 @@ _log = structlog.get_logger("copies")
 _ATTEMPTS, _RETRY_DELAY = 3, 2.0
 # Before the first report of progress, the target reads its whole copy. It may be this slow, per second.
 _MIN_BYTES, _MIN_FILES = 20 << 20, 200
+# Seconds for a node to say whether it has the last pass of a move.
+_SEARCH_TIMEOUT = 3.0
 
 
-async def sync(chosen: Promotion, store: Store, clock: Clock, nodes: CopyNodes) -> Promotion:
+async def take_along(chosen: Promotion, store: Store, clock: Clock, nodes: CopyNodes) -> Promotion:
+    """Return the promotion of the newest state that can be had. Raises FailedPrecondition, StoreError."""
+    synced = await _sync(chosen, store, clock, nodes)
+    return synced or replace(chosen, newer=await _pass_of_failed_move(chosen, store, nodes))
+
+
+async def _sync(chosen: Promotion, store: Store, clock: Clock, nodes: CopyNodes) -> Promotion | None:
     """Send the stopped volumes to the chosen copy if their home can be read, and return the promotion of that state.
 
     The target holds the passes back until it adopts them, so a failure leaves its copies as they were, and returns
-    `chosen`. Raises FailedPrecondition if a home has changed, and StoreError.
+    None. Raises FailedPrecondition if a home has changed, and StoreError.
     """
     for attempt in range(_ATTEMPTS):
         if not _is_readable(chosen.homes, store):
@@ -50,7 +59,7 @@ async def sync(chosen: Promotion, store: Store, clock: Clock, nodes: CopyNodes) 
             _log.warning("the last sync failed", volume=chosen.homes[0].name, reason=str(error))
         else:
             return await store.update(partial(_record, chosen=chosen, serial=serial, at=began))
-    return chosen
+    return None
 
 
 def _is_readable(homes: Sequence[VolumeHome], tables: ReadTables) -> bool:
@@ -106,3 +115,49 @@ def _record(tx: Transaction, chosen: Promotion, serial: int, at: float) -> Promo
         homes.append(written)
     synced = homes[0].copies[0]
     return replace(chosen, homes=tuple(homes), copy=synced, newer=synced)
+
+
+async def _pass_of_failed_move(chosen: Promotion, tables: ReadTables, nodes: CopyNodes) -> VolumeCopy | None:
+    """Return a complete last pass that is newer than the chosen copy. The home was lost before its move's commit."""
+    first, names = chosen.homes[0], [home.name for home in chosen.homes]
+    if lineages.is_abandoned(first):
+        return None
+    holders = {node.id: node for name in (first.name, f"{first.name}.copy") for node in tables.nodes.by("volume", name)}
+    asked = [node for id, node in sorted(holders.items()) if id != first.node_id and plan.is_ready(node)]
+    found = await asyncio.gather(*(_states(nodes, node.id, names) for node in asked))
+    answers = {node.id: answer for node, answer in zip(asked, found, strict=True)}
+    if (newest := answers.get(chosen.copy.node_id)) is None:
+        return None
+    best = None
+    for node in asked:
+        passes = {home.name: _newer_pass(home, answers[node.id], newest) for home in chosen.homes}
+        serial, *others = {use.serial for use in passes.values()}
+        # The time of the pass is not recorded, but it has all that the chosen copy has.
+        state = chosen.adopted
+        state.node_id, state.hostname, state.epoch, state.serial = node.id, node_name(node), first.epoch, serial
+        is_allowed = node.id == chosen.copy.node_id or not (chosen.is_named or why_no_start(first, state, tables))
+        if serial and not others and is_allowed:
+            best, newest = state, MeasureVolumesResponse(copies=passes)
+    return best
+
+
+async def _states(nodes: CopyNodes, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
+    with suppress(FlotaError, TimeoutError):
+        async with asyncio.timeout(_SEARCH_TIMEOUT):
+            return await nodes.states(node_id, names)
+    return MeasureVolumesResponse()
+
+
+def _newer_pass(
+    home: VolumeHome, node: MeasureVolumesResponse, newest: MeasureVolumesResponse
+) -> MeasureVolumesResponse.Use:
+    """Return a node's last pass from this home if it contains the state in `newest`, or else an empty state."""
+    base = newest.copies.get(home.name) or newest.volumes.get(home.name)
+    # An adoption has raised the epoch.
+    for use, epoch in ((node.volumes.get(home.name), home.epoch + 1), (node.copies.get(home.name), home.epoch)):
+        if base is None or use is None or use.serial <= MOVE_SERIALS or use.epoch != epoch:
+            continue
+        has_later_cycle = use.held_serial or use.has_journal
+        if not has_later_cycle and not use.obstacle and (use == base or compare_directories(base, use).is_contained):
+            return use
+    return MeasureVolumesResponse.Use()

@@ -217,11 +217,9 @@ class Copies(KeyedController[_Key]):
         await self._stop_writers(choose)
         async with self._without_sync_cycles({home.id for home in choose().homes}):
             await self._store.catch_up()
-            chosen = await last_writes.sync(choose(), self._store, self._clock, self._nodes)
+            chosen = await last_writes.take_along(choose(), self._store, self._clock, self._nodes)
             for home in chosen.homes:
-                # The copies share their serial, but each volume has its own epoch.
-                own_copy = next(copy for copy in home.copies if copy.node_id == chosen.copy.node_id)
-                await self._nodes.adopt(home, own_copy)
+                await self._nodes.adopt(home, chosen.state_of(home))
             await self._store.update(lambda tx: promotion.promote(tx, chosen, unattended, self._clock.now()))
         _log.warning("a copy was promoted", volume=chosen.homes[0].name, node=chosen.adopted.hostname)
         return chosen

@@ -43,6 +43,8 @@ class Promotion:
     writers: tuple[Task, ...]
     # The former home answers, and has to stop its writers first.
     awaits_stop: bool = False
+    # A user has named the node of `copy`.
+    is_named: bool = False
     # The state to adopt in place of `copy`, if last_writes.py has found or sent a newer one.
     newer: VolumeCopy | None = None
 
@@ -56,6 +58,12 @@ class Promotion:
         # The home may have been in use again since the last sync of an earlier attempt.
         recorded.is_last_sync = False
         return recorded
+
+    def state_of(self, home: VolumeHome) -> VolumeCopy:
+        """Return `adopted` for one of the volumes. They share the serial, but each has its own epoch."""
+        if (newer := self.newer) is None:
+            return next(copy for copy in home.copies if copy.node_id == self.copy.node_id)
+        return VolumeCopy(node_id=newer.node_id, hostname=newer.hostname, epoch=home.epoch, serial=newer.serial)
 
 
 def is_lost(homes: Sequence[VolumeHome], tables: ReadTables) -> bool:
@@ -118,7 +126,7 @@ def choose(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str = "") -
             raise FailedPrecondition(f"{task_name(task)} still has its lease on {former}: try again when it has ended")
         if plan.is_ready(tables.nodes.get(task.node_id)):
             raise FailedPrecondition(f"{task_name(task)} still uses volume {name} on {former}: stop its service first")
-    return Promotion(tuple(homes), _copy(homes, tables, node_id), writers)
+    return Promotion(tuple(homes), _copy(homes, tables, node_id), writers, is_named=bool(node_id))
 
 
 def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str) -> VolumeCopy:

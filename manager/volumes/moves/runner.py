@@ -87,8 +87,10 @@ class Runner:
                 await self._write(lambda tx: writes.conclude(tx, move, left, self._clock.now(), self._rng))
         elif self._phase() in (VolumeMove.PHASE_FAILED, VolumeMove.PHASE_DONE):
             for home in self._adopted:
-                # If the target is unreachable, the next transfer to it undoes the adoption.
-                await self._retire(move.target_id, home, undo=True)
+                # A promotion may have taken the last pass. If the target is unreachable, the next transfer to it undoes
+                # the adoption.
+                if (self._store.volume_homes.get(home.id) or home).node_id != move.target_id:
+                    await self._retire(move.target_id, home, undo=True)
 
     # Steps before the home changes.
 

@@ -32,11 +32,12 @@ def test_a_copy_is_promoted_when_the_home_is_lost_during_a_move_to_it(make_lab) 
 
         (here / "data/_data/table").write_bytes(os.urandom(16 << 20))
         m1.flota("volume", "move", "--detach", "--bwlimit", "500k", "data", "m1")
-        wait_until(lambda: (there / "data.copy/_data/table").stat().st_size > 5, "a part has arrived", 60)
+        arriving = there / "data.copy/incoming/_data/table"
+        wait_until(lambda: arriving.exists() and arriving.stat().st_size > 5, "a part has arrived", 60)
         lab.kill("w1")
         wait_until(lambda: swarm.running("db")["m1"], "it goes on", 60)
         assert (there / "data/_data/table").read_text() == "whole"
-        assert not list(there.glob("*/fallback*"))
+        assert not list(there.glob("*/incoming"))
 
 
 def test_writers_fail_over_to_their_copies_when_their_node_stalls(make_lab) -> None:

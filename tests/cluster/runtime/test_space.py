@@ -16,7 +16,7 @@ from flota.worker.volumes.transfer import frames, journal
 from flota.worker.volumes.transfer.differ import Differ, scan
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.mirror import Mirror
-from flota.worker.volumes.transfer.receiver import Passes, recover
+from flota.worker.volumes.transfer.receiver import Passes
 from tests.unit.worker.volumes.transfer.trees import account
 
 MIB = 1 << 20
@@ -86,7 +86,7 @@ def test_a_held_pass_is_applied_on_a_disk_that_has_filled_since(disk, source):
             passes.store(Change(frames.BEGIN, "", 1), iter(changes))
     fill(disk)
     assert journal.release(copy, 2)
-    recover(copy)
+    journal.replay(copy)
     assert (journal.state(copy), account(copy / "_data")) == ((1, 2), account(source))
 
 

@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager
 
 from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.features import LEVEL
-from flota.worker.volumes.transfer import journal
+from flota.worker.volumes.transfer import incoming, journal
 from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.volumes import disasters, promises
@@ -26,8 +26,10 @@ from tests.unit.manager.problems.support import found
 
 
 def _consistent_data(directory):
+    if incoming.is_complete(directory):
+        return directory / "incoming/_data"
     is_unfinished = directory.suffix == ".copy" and not journal.state(directory)[1]
-    return directory / ("fallback/_data" if is_unfinished else "_data")
+    return directory / ("nothing" if is_unfinished else "_data")
 
 
 class Promises(promises.Promises):

@@ -5,12 +5,14 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from flota.manager.volumes.moves import writes
 from flota.rpc.errors import Unavailable
 from flota.v1.features import LEVEL
+from flota.v1.volume_moves import MOVE_SERIALS
 from tests.simulation.orchestration.homes import machines, set_swarm
 from tests.simulation.scenes import in_scene
 from tests.simulation.volumes.record import rows_in
-from tests.simulation.volumes.stories import deploy, promote, until
+from tests.simulation.volumes.stories import begin_move, deploy, promote, until
 from tests.simulation.volumes.transfers import Sender
 from tests.simulation.volumes.world import World
 
@@ -152,3 +154,40 @@ async def test_a_long_last_sync_delays_no_other_failover(world, home, holder):
     async with home.volumes.lock("data"):
         await asyncio.sleep(45)
         assert (machines(world, other), writers(world)) == ([holder], [])
+
+
+def last_passes(machine, suffixes):
+    found = (machine.volumes.get(name + suffix) for name in ("data", "wal") for suffix in suffixes)
+    return sum(volume is not None and volume.serial > MOVE_SERIALS for volume in found)
+
+
+@pytest.mark.parametrize("has_copy", [True, False])
+@pytest.mark.parametrize("step", ["one last pass", "both last passes", "one adoption", "both adoptions"])
+@with_two_volumes(nodes=3)
+async def test_a_failover_takes_the_last_pass_of_a_move_if_all_volumes_have_it(world, home, holder, step, has_copy):
+    target = holder if has_copy else next(one for one in world.machines if one not in (home, holder))
+    await begin_move(world, "data", target.id)
+    suffixes = [""] if "adoption" in step else [".copy", ".copy/incoming"]
+    await until(lambda: last_passes(target, suffixes) == (1 if "one" in step else 2))
+    world.stop_leader()
+    await home.lose_power()
+    world.start_leader()
+    await asyncio.sleep(70)
+    [writer] = writers(world)
+    assert (lost_rows(world, writer) == 0) == (step != "one last pass")
+    # A pass that cannot be used is kept.
+    assert rows_in(home.volumes.mountpoint("data"))[-1] in {
+        row for data in target.volumes.directory.rglob("_data") for row in rows_in(data)
+    }
+
+
+@with_two_volumes("copies=2,every=5s,on-loss=copy", nodes=3)
+async def test_a_failover_ignores_a_last_pass_that_sync_cycles_have_overtaken(world, home, holder):
+    [target] = (one for one in world.machines if one not in (home, holder))
+    await begin_move(world, "data", target.id)
+    await until(lambda: last_passes(target, [".copy"]) == 2)
+    await world.store.update(lambda tx: writes.fail(tx, stored(world).move, "cancelled", world.clock.now()))
+    await asyncio.sleep(20)
+    await home.lose_power()
+    await asyncio.sleep(30)
+    assert writers(world) == [holder]

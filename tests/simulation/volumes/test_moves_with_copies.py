@@ -45,7 +45,7 @@ def test_a_disk_is_lost_while_two_volumes_move_to_their_only_copy(step, monkeypa
                 )
             assert not await begin_move(world, "data", target.id)
             steps = {
-                "passes": lambda: not any(volumes.get(f"{name}.copy").serial for name in ("data", "wal")),
+                "passes": lambda: all(volumes.get(f"{name}.copy/incoming") for name in ("data", "wal")),
                 "first adoption": lambda: volumes.get("data") or volumes.get("wal"),
                 "both adoptions": lambda: volumes.get("data") and volumes.get("wal"),
                 "arrived": lambda: all(one.move.phase == VolumeMove.PHASE_DONE for one in homes),
@@ -60,22 +60,23 @@ def test_a_disk_is_lost_while_two_volumes_move_to_their_only_copy(step, monkeypa
             await asyncio.sleep(60)
             assert machines(world, service_id) == [left]
             assert world.promises.promotions == 2
-            assert not list(world.folder.glob("*/volumes/*/fallback*"))
+            assert not list(world.folder.glob("*/volumes/*/incoming"))
 
     run(main())
 
 
 @with_volume("copies=2,every=5s", nodes=2)
-async def test_the_fallback_copy_is_deleted_after_a_completed_or_cancelled_move(world, service_id):
+async def test_the_second_copy_is_deleted_after_a_completed_or_cancelled_move(world, service_id):
     target = world.machine(home(world).copies[0].node_id)
     for cancelled in (True, False):
         assert not await begin_move(world, "data", target.id)
-        await until((target.volumes.directory / "data.copy/fallback").exists)
+        await until((target.volumes.directory / "data.copy/incoming").exists)
         if cancelled:
             await world.store.update(lambda tx: writes.fail(tx, home(world).move, "cancelled", world.clock.now()))
         await asyncio.sleep(30)
         assert (home(world).node_id == target.id) != cancelled
-        assert not list(world.folder.glob("*/volumes/*/fallback*"))
+        assert [volume.name for volume in target.volumes.all()] == ["data.copy" if cancelled else "data"]
+        assert not list(world.folder.glob("*/volumes/*/incoming"))
         assert [copy.epoch for copy in home(world).copies] == [home(world).epoch]
 
 

@@ -62,13 +62,13 @@ async def test_a_user_chooses_between_a_restored_home_and_the_later_state(world,
 @pytest.mark.parametrize("has_last_pass", [False, True])
 @pytest.mark.parametrize("choice", ["promote", "--accept"])
 @with_database("copies=2,every=5s,lease=8s")
-async def test_a_later_copy_is_offered_although_a_move_was_overwriting_it(world, home, other, choice, has_last_pass):
+async def test_a_later_copy_is_offered_although_a_move_to_its_node_had_begun(world, home, other, choice, has_last_pass):
     snapshots = world.take_snapshots()
     await asyncio.sleep(12)
     await begin_move(world, "db", other.id)
-    await until(lambda: not other.volumes.get("db.copy").serial)
-    await until(lambda: other.volumes.get("db.copy").serial or not has_last_pass)
-    later = rows(other, "db.copy" if has_last_pass else "db.copy/fallback")
+    await until(lambda: other.volumes.get("db.copy/incoming"))
+    await until(lambda: other.volumes.get("db.copy/incoming").serial or not has_last_pass)
+    later = rows(other, "db.copy/incoming" if has_last_pass else "db.copy")
     await other.lose_power()
     await world.restore(snapshots, [home], managers=True)
     other.boot()
@@ -81,7 +81,7 @@ async def test_a_later_copy_is_offered_although_a_move_was_overwriting_it(world,
     assert later <= (rows(world.home_of("db")) if choice == "promote" else rows(other, "db.diverged-1"))
 
 
-@pytest.mark.parametrize("suffix", [".copy", ""], ids=["first last pass", "first adoption"])
+@pytest.mark.parametrize("suffix", [".copy/incoming", ""], ids=["first last pass", "first adoption"])
 @on_virtual_time
 async def test_volumes_are_promoted_together_although_a_move_had_finished_only_one(suffix):
     async with SnapshotWorld(1).alive(2) as world:
@@ -109,9 +109,6 @@ async def test_volumes_are_promoted_together_although_a_move_had_finished_only_o
         assert not isinstance(await world.run_command(command), Exception)
         assert other.volumes.get("db").serial == other.volumes.get("wal").serial
         assert later <= rows(other)
-        if suffix:
-            # The promotion gives up the last pass that only one volume has.
-            world.promises.note_restore()
 
 
 @with_database("copies=2,every=2s")

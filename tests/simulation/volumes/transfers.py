@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager, closing, contextmanager
 from flota.rpc.errors import Unavailable
 from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, TransferPeer
 from flota.worker.volumes.copies.snapshots import NoState
-from flota.worker.volumes.transfer import frames, helper
+from flota.worker.volumes.transfer import frames, helper, journal
 from flota.worker.volumes.transfer.differ import Differ, scan
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.mirror import Mirror
-from flota.worker.volumes.transfer.receiver import Passes, recover
+from flota.worker.volumes.transfer.receiver import Passes
 
 
 @contextmanager
@@ -26,7 +26,7 @@ def _as_in_a_helper():
 
 class Receiver:
     def __init__(self, machine, directory, request):
-        self.machine, self.directory, self.helper = machine, directory, self
+        self.machine, self.helper = machine, self
         self.passes = Passes(directory, request.epoch, request.whole, request.held, bool(request.recorded_serial))
         self.peer = TransferPeer(node_id=machine.id, token=str(machine.world.rng.getrandbits(60)))
         self.ended = asyncio.Event()
@@ -55,7 +55,7 @@ class Sender:
             raise Unavailable("no connection")
         with _as_in_a_helper():
             self._differ = self._differ or Differ(
-                self._source, scan(receiver.directory / "_data", receiver.passes.applier.index.seed)
+                self._source, scan(receiver.passes.directory / "_data", receiver.passes.applier.index.seed)
             )
             changes = list(self._differ.changes(False))
         changes.append(Change(frames.END, "", serial, self._differ.index.digest.to_bytes(16)))
@@ -103,7 +103,7 @@ class Sessions:
         yield Sender(machine, source, self._receivers.get(peer.token))
 
     async def replay(self, directory):
-        recover(directory)
+        journal.replay(directory)
 
 
 class Snapshot:

@@ -54,7 +54,7 @@ class RoundCalls:
         with as_api_errors():
             for volume in request.volumes:
                 await asyncio.to_thread(self._copies.source, volume.name, volume.epoch)
-                await self._copies.discard_fallback(volume.name)
+                await self._copies.discard_replaced_copy(volume.name)
             for peer in (peer for target in request.targets for peer in target.peers):
                 peer.host = self._way_to(peer.node_id, peer.host)
             rate = request.bytes_per_second

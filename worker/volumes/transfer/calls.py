@@ -55,6 +55,8 @@ class TransferCalls:
     async def MeasureVolumes(self, request: MeasureVolumesRequest, context: Any) -> MeasureVolumesResponse:
         """Report the size and state of volumes and their copies. This walks their directory trees."""
         with as_api_errors():
+            for name in request.names:
+                await self._copies.open_earlier_layout(name)
             return await asyncio.to_thread(self._measure, list(request.names), request.states_only)
 
     def _measure(self, names: list[str], states_only: bool) -> MeasureVolumesResponse:

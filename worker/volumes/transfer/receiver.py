@@ -11,7 +11,7 @@ from pathlib import Path
 from flota.v1.node_ports import VOLUME_PORTS
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.worker.volumes import space
-from flota.worker.volumes.transfer import fallback, frames, helper, journal
+from flota.worker.volumes.transfer import frames, helper, incoming, journal
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.connection import Connection
 from flota.worker.volumes.transfer.differ import scan
@@ -27,7 +27,7 @@ _FIRST_PORT_LIMIT, _PORT_LIMIT, _SENDER_LIMIT = 3.0, 20.0, 60.0
 
 
 def main(next_order: Callable[[], Order]) -> None:
-    """Receive from the requested sender. Without a sender, only restore the copy's last consistent state."""
+    """Receive from the requested sender. Without a sender, only finish an interrupted pass."""
     order = next_order()
     directory = Path(order["directory"])
     if order["sender_id"]:
@@ -40,14 +40,8 @@ def main(next_order: Callable[[], Order]) -> None:
             helper.say(error=helper.words(error))
             _refuse(connection, helper.words(error))
     else:
-        recover(directory)
+        journal.replay(directory)
         helper.say(done=True)
-
-
-def recover(directory: Path) -> None:
-    """Finish an interrupted staged pass, or roll back the passes of a move."""
-    journal.replay(directory)
-    fallback.restore(directory)
 
 
 def _listen(host: str) -> socket.socket:
@@ -100,19 +94,20 @@ class Passes:
     """Stores the passes of one sender in a copy. `whole`, `held` and `recorded`: see ReceiveVolumeRequest."""
 
     def __init__(self, directory: Path, epoch: int, whole: bool, held: bool, recorded: bool) -> None:
-        if whole:
-            recover(directory)
-        else:
-            journal.replay(directory)
-            fallback.finish_restoring(directory)
-            (fallback.keep if recorded else fallback.discard)(directory)
+        journal.replay(directory)
+        if not whole and recorded and journal.state(directory)[1]:
+            directory = incoming.prepare(directory)
+        elif not (whole and incoming.is_complete(directory)):
+            incoming.discard(directory)
         self.applier = Applier(directory / "_data", scan(directory / "_data"))
-        self._directory, self._epoch, self._whole, self._held = directory, epoch, whole, held
+        # The copy, or its duplicate.
+        self.directory = directory
+        self._epoch, self._whole, self._held = epoch, whole, held
         self._held_serial = 0
 
     def store(self, begin: Change, changes: Iterator[Change]) -> Change:
         """Store one pass durably, and return its END frame."""
-        directory, epoch = self._directory, self._epoch
+        directory, epoch = self.directory, self._epoch
         if begin != Change(frames.BEGIN, "", epoch):
             raise TransferError(f"a pass of epoch {begin.number} was refused: the home's is {epoch}")
         if self._held_serial and journal.release(directory, self._held_serial):
@@ -122,7 +117,8 @@ class Passes:
             journal.record(directory, epoch, 0)
             space.hold_for_promotion(directory)
             return _apply_pass(self.applier, directory, epoch, changes)
-        end = journal.stage(directory, epoch, _preallocating(_in_order(changes, had, epoch), directory), self._held)
+        changes = _replacing_duplicate(_preallocating(_in_order(changes, had, epoch), directory), directory)
+        end = journal.stage(directory, epoch, changes, self._held)
         self._held_serial = end.number if self._held else 0
         return end if self._held else _apply_pass(self.applier, directory, epoch, None)
 
@@ -180,6 +176,18 @@ def _preallocating(changes: Iterator[Change], directory: Path) -> Iterator[Chang
             space.require(directory, "applying the changes to the copy", size, files)
             space.hold_for_promotion(directory, size)
         yield change
+
+
+def _replacing_duplicate(changes: Iterator[Change], directory: Path) -> Iterator[Change]:
+    """Keep the last pass of a failed move until a newer state has arrived, or needs its space."""
+    try:
+        for change in changes:
+            if change.kind == frames.END:
+                incoming.discard(directory)
+            yield change
+    except space.NoSpace:
+        incoming.discard(directory)
+        raise
 
 
 def _apply_pass(applier: Applier, directory: Path, epoch: int, changes: Iterator[Change] | None) -> Change:

@@ -113,6 +113,6 @@ async def receiving(
 
 
 async def replay(directory: Path) -> None:
-    """Restore a copy's last consistent state after an interrupted pass or failed move. Raises Unavailable, OSError."""
+    """Apply a copy's journal, if it has one. Raises Unavailable, OSError."""
     async with _helper("receiver", directory=str(directory), sender_id="") as helper:
         await helper.answer()

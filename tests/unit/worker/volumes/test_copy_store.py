@@ -27,7 +27,7 @@ from flota.worker.volumes.copies.calls import RoundCalls, why_not_sent
 from flota.worker.volumes.copies.snapshots import NoState
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volume, VolumeInUse, Volumes
-from flota.worker.volumes.transfer import fallback, frames, journal, sessions
+from flota.worker.volumes.transfer import fallback, frames, incoming, journal, sessions
 from flota.worker.volumes.transfer.calls import TransferCalls
 from flota.worker.volumes.transfer.differ import Differ
 from flota.worker.volumes.transfer.frames import Change
@@ -198,49 +198,69 @@ async def test_an_adoption_can_be_repeated_and_only_a_promotion_takes_a_later_cy
     assert ("volumes" in synced) == bool(expected)
 
 
-async def test_a_promotion_after_a_failed_move_uses_the_copy_from_before_the_move(copies):
-    put(copies, "data.copy", copy_of="home", epoch=1, serial=5)
-    fallback.keep(directory := copies.volumes.directory / "data.copy")
-    (directory / "users").mkdir()
-    (directory / "_data/file").write_text("moved")
-    journal.record(directory, 1, LAST_PASS)
-    await copies.adopt(adoption(LAST_PASS))
-    assert contents(copies) == {"data": "moved"}
+def keep_fallback(directory):
+    """Do what a release before 0.7.0 did before a move overwrote a whole copy."""
+    if (state := journal.state(directory))[1]:
+        shutil.copytree(directory / "_data", directory / "fallback/_data")
+        journal.record(directory / "fallback", *state)
+
+
+@pytest.fixture(params=["current layout", "0.6.0"])
+def receive_move(copies, request):
+    """Create a copy, and let a move send up to the given state. Returns the histories of the two."""
+
+    def receive(serial, epoch=1):
+        put(copies, "data.copy", copy_of="home", epoch=1, serial=5)
+        directory = copies.volumes.directory / "data.copy"
+        earlier = copies.volumes.branches.advance(directory / "_data")
+        if request.param == "0.6.0":
+            keep_fallback(directory)
+        else:
+            directory = incoming.prepare(directory)
+        (directory / "_data/file").write_text("moved")
+        later = copies.volumes.branches.advance(directory / "_data")
+        journal.record(directory, epoch, serial)
+        return earlier, later
+
+    return receive
+
+
+async def test_a_promotion_of_the_copy_keeps_the_last_pass_of_a_failed_move(copies, receive_move):
+    receive_move(LAST_PASS)
+    for _ in range(2):
+        await copies.adopt(adoption(LAST_PASS))
+        assert contents(copies) == {"data": "moved", "data.copy": "data.copy"}
     await copies.adopt(AdoptCopyRequest(name="data", home_id="home", epoch=1, serial=5, new_epoch=2))
-    assert contents(copies) == {"data": "data.copy"}
+    assert contents(copies) == {"data": "data.copy", "data.diverged-1": "moved"}
     assert sorted(os.listdir(copies.volumes.directory / "data")) == ["_data", "volume.json"]
 
 
-def overwrite_by_move(copies, serial):
-    put(copies, "data.copy", copy_of="home", epoch=1, serial=5)
-    directory = copies.volumes.directory / "data.copy"
-    history = copies.volumes.branches.advance(directory / "_data")
-    fallback.keep(directory)
-    (directory / "_data/file").write_text("moved")
-    journal.record(directory, 1, serial)
-    return directory, history
-
-
-async def test_a_repeated_promotion_of_a_last_pass_does_not_roll_it_back(copies):
-    overwrite_by_move(copies, LAST_PASS)
+@pytest.mark.parametrize("new_epoch", [2, 3])
+async def test_neither_a_repetition_nor_the_move_undoes_the_promotion_of_a_last_pass(copies, receive_move, new_epoch):
+    receive_move(LAST_PASS)
     for _ in range(2):
-        await copies.adopt(AdoptCopyRequest(name="data", home_id="home", epoch=1, serial=LAST_PASS, new_epoch=3))
-        assert (contents(copies), records(copies)) == ({"data": "moved"}, {"data": ("", 3, LAST_PASS)})
+        await copies.adopt(
+            AdoptCopyRequest(name="data", home_id="home", epoch=1, serial=LAST_PASS, new_epoch=new_epoch)
+        )
+        await copies.retire(RetireVolumeRequest(name="data", home_id="home", epoch=1, serial=LAST_PASS, undo=True))
+    await copies.discard_replaced_copy("data")
+    assert (contents(copies), records(copies)) == ({"data": "moved"}, {"data": ("", new_epoch, LAST_PASS)})
 
 
-async def test_a_last_pass_and_its_fallback_are_both_set_aside(copies):
-    overwrite_by_move(copies, LAST_PASS)
+async def test_a_home_keeps_a_copy_with_writes_that_its_volume_lacks(copies, receive_move):
+    receive_move(LAST_PASS)
+    await copies.adopt(adoption(LAST_PASS))
+    copies.volumes.branches.end(copies.volumes.mountpoint("data.copy"))
+    copies.volumes.branches.advance(copies.volumes.mountpoint("data.copy"))
+    await copies.discard_replaced_copy("data")
+    assert list(records(copies)) == ["data", "data.copy"]
+
+
+async def test_a_last_pass_and_its_copy_are_both_set_aside(copies, receive_move):
+    receive_move(LAST_PASS)
     await copies._prepare(ReceiveVolumeRequest(name="data", home_id="home"))
     assert contents(copies) == {"data.diverged-1": "moved", "data.diverged-1-2": "data.copy"}
     assert records(copies)["data.diverged-1-2"] == ("", 1, 5)
-
-
-def test_a_copy_reports_its_history_after_an_interrupted_rollback(copies):
-    directory, history = overwrite_by_move(copies, 0)
-    (directory / "_data").rename(directory / "fallback/overwritten")
-    (directory / "fallback/_data").rename(directory / "_data")
-    state = copies.state(copies.volumes.get("data.copy"))
-    assert (state.serial, state.history) == (5, history)
 
 
 @pytest.mark.parametrize("held", [False, True])
@@ -295,7 +315,7 @@ async def test_only_the_volume_of_the_request_becomes_a_copy(copies, before, req
 async def test_a_volume_is_retired_once_it_was_sent_and_has_no_writer(copies, monkeypatch):
     monkeypatch.setattr(copy_store, "_RELEASE_LIMIT", 0.0)
     put(copies, "data", serial=5)
-    fallback.keep(copies.volumes.directory / "data")
+    keep_fallback(copies.volumes.directory / "data")
     request = RetireVolumeRequest(name="data", home_id="home", epoch=1)
     for container in ("reader", "writer"):
         await copies.volumes.hold_existing(container, "data")
@@ -439,7 +459,7 @@ async def test_a_sync_cycle_is_recorded_beside_the_data_before_it_is_sent(copies
         return [outcome.no_state or dict(outcome.faults) async for outcome in calls.CopyVolumes(stream(requests), None)]
 
     fill(copies, {"data": ("", *had)})
-    fallback.keep(directory := copies.volumes.directory / "data")
+    keep_fallback(directory := copies.volumes.directory / "data")
     snapshots = SimpleNamespace(renew=renew, kept=lambda names: nullcontext(SimpleNamespace(paths=[tmp_path])))
     calls = RoundCalls(copies, snapshots, lambda: None, lambda node_id, host: "way")
     assert (await cycles(), await cycles(0, 1)) == ([], ["busy", {"full": "no space"}])
@@ -483,11 +503,10 @@ async def test_a_retirement_waits_for_the_writer_and_then_checks_the_volume_agai
     ("recorded", "expected"),
     [((1, 0), (1, 5, 0)), ((1, LAST_PASS), (1, LAST_PASS, 5)), ((2, LAST_PASS), (2, LAST_PASS, 0))],
 )
-def test_an_overwritten_copy_reports_the_states_that_it_can_restore(copies, recorded, expected):
-    directory, earlier = overwrite_by_move(copies, 0)
-    later = copies.volumes.branches.advance(directory / "_data")
-    journal.record(directory, *recorded)
-    state = copies.state(copies.volumes.get("data.copy"))
+async def test_a_copy_reports_its_complete_states_during_a_move(copies, receive_move, recorded, expected):
+    earlier, later = receive_move(recorded[1], epoch=recorded[0])
+    answer = await TransferCalls(copies, None, None).MeasureVolumes(MeasureVolumesRequest(names=["data"]), None)
+    state = answer.copies["data"]
     assert (state.epoch, state.serial, state.fallback_serial) == expected
     assert state.history == (later if recorded[1] else earlier)
 
@@ -495,7 +514,7 @@ def test_an_overwritten_copy_reports_the_states_that_it_can_restore(copies, reco
 @pytest.mark.parametrize(("serial", "name"), [(5, "data.diverged-1"), (0, "data.copy")])
 async def test_a_copy_of_an_earlier_volume_is_kept_only_if_it_has_a_whole_state(copies, serial, name):
     announced = fill(copies, {"data.copy": ("home", 1, serial)})
-    fallback.keep(directory := copies.volumes.directory / "data.copy")
+    keep_fallback(directory := copies.volumes.directory / "data.copy")
     journal.record(directory, 1, 0)
     await copies._prepare(
         ReceiveVolumeRequest(name="data", home_id="home", epoch=1, created="2026-02-02T00:00:00+00:00")

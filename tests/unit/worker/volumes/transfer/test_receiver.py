@@ -53,7 +53,7 @@ def session(copy, epoch=2, whole=True, held=False, recorded=False):
         yield Change(frames.END, "", serial, (differ.index.digest ^ (fault == "digest")).to_bytes(16))
 
     passes = receiver.Passes(copy, epoch, whole, held, recorded)
-    differ = Differ(copy.parent / "source", scan(copy / "_data", passes.applier.index.seed))
+    differ = Differ(copy.parent / "source", scan(passes.directory / "_data", passes.applier.index.seed))
     with closing(passes.applier):
         yield send
 
@@ -113,13 +113,27 @@ def test_a_held_pass_is_applied_only_after_the_managers_have_recorded_it(copy, r
 
 
 @pytest.mark.parametrize(("recorded", "expected"), [(True, (2, 5, "5")), (False, (2, 9, "9"))])
-def test_a_failed_move_restores_the_copy_that_the_managers_know(copy, recorded, expected, synced, no_open_files):
+def test_a_move_does_not_overwrite_the_copy_that_the_managers_know(copy, recorded, expected, synced, no_open_files):
     for is_recorded in (True, recorded):
         with session(copy, whole=False, recorded=is_recorded) as send:
             assert "*" in synced
             send(9)
-    with session(copy):
-        assert (state_of(copy), list(copy.glob("fallback*"))) == (expected, [])
+    assert (state_of(copy), (copy / "incoming").exists()) == (expected, recorded)
+
+
+@pytest.mark.parametrize(
+    ("serial", "cycle", "is_kept"), [(9, "cut", True), (9, "", False), (9, "full", False), (0, "cut", False)]
+)
+def test_only_a_complete_duplicate_is_kept_until_a_cycle_arrives_or_needs_its_space(
+    copy, serial, cycle, is_kept, monkeypatch
+):
+    with session(copy, whole=False, recorded=True) as send:
+        send(serial)
+    if cycle == "full":
+        monkeypatch.setattr(space, "room", lambda place: Size(0, 0))
+    with session(copy) as send, suppress(TransferError):
+        send(6, cycle)
+    assert (copy / "incoming").exists() == is_kept
 
 
 @pytest.mark.parametrize("whole", [True, False])
