@@ -33,8 +33,10 @@ class BadContainer(ContainerError):
 class BadProgram(BadContainer):
     """The container's program cannot be executed. `problem` says why, without the program's name."""
 
-    def __init__(self, message: str, problem: str, *, is_missing: bool = False) -> None:
+    def __init__(self, message: str, problem: str, *, is_missing: bool = False, is_certain: bool = True) -> None:
         super().__init__(message)
+        # False if only a start can tell.
+        self.is_certain = is_certain
         self.problem = problem
         # The exit status that a shell would give.
         self.code = 127 if is_missing else 126

@@ -168,6 +168,9 @@ class Maker:
         targets = frozenset(mount["destination"] for mount in config["mounts"])
         restricted = _on_host(account, users) if account.uid else None
         if fault := self._lookups.program_fault(container, paths.rootfs, targets, restricted):
+            if fault.is_certain and container.task.standby:
+                # The old task still serves, and would be stopped before this one is tried.
+                raise fault.with_traceback(None)
             config["annotations"] |= start_failures.annotations(container, fault)
         if self.program.name == "crun" and "seccomp" in config["linux"] and not spec.seccomp_profile:
             self.filters.compile_default(config["process"]["capabilities"]["bounding"])

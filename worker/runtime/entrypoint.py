@@ -1,7 +1,9 @@
-"""Finds out why a container's program cannot be executed. The result only explains a start that has failed.
+"""Finds out why a container's program cannot be executed.
 
 The kernel returns the same error for a missing interpreter, a missing loader and a missing program, and reports it only
 inside the container. Only programs in the image are checked, not those on mounts.
+
+A fault explains a start that has failed. If it is certain, it also rejects a replacement before the old task stops.
 """
 
 import os
@@ -13,12 +15,11 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from flota.worker.runtime import rootfs_paths
+from flota.worker.runtime import binary_formats, rootfs_paths
 from flota.worker.runtime.container import BadProgram
 from flota.worker.runtime.users import Account
 
 _HEAD = 4096
-_BINFMT_MISC = Path("/proc/sys/fs/binfmt_misc")
 _INTERPRETER = 3
 _MACHINES = {2: "sparc", 3: "i386", 8: "mips", 20: "ppc", 21: "ppc64", 22: "s390x", 40: "arm", 62: "x86_64"}
 _MACHINES |= {183: "aarch64", 243: "riscv64", 258: "loongarch64"}
@@ -41,12 +42,31 @@ def check(
     `covered` returns whether a container path is on a mount, and thus not in the image. `account` has the user's IDs
     on the host, and is None for root.
     """
-    if any(map(covered, _places(program, directory, search))):
-        return
-    found = find(root, program, directory, search)
-    if found is None:
-        where = "" if "/" in program else f" (PATH is {':'.join(search)})"
-        raise _bad(program, f"is not in the image{where}", is_missing=True)
+    faults: list[BadProgram] = []
+    for place in _places(program, directory, search):
+        if covered(place):
+            return
+        if not rootfs_paths.is_there(root, place):
+            continue
+        try:
+            _check_file(root, place, directory, covered, account, has_init)
+        except BadProgram as fault:
+            is_executable = _is_executable(rootfs_paths.resolve(root, place))
+            # The runtime tries only the first executable file. The init process goes on to the next ones.
+            if not fault.is_certain or (is_executable and not has_init):
+                raise
+            faults.insert(0 if is_executable else len(faults), fault)
+        else:
+            return
+    if faults:
+        raise faults[0]
+    where = "" if "/" in program else f" (PATH is {':'.join(search)})"
+    raise _bad(program, f"is not in the image{where}", is_missing=True)
+
+
+def _check_file(
+    root: Path, found: str, directory: str, covered: Callable[[str], bool], account: Account | None, has_init: bool
+) -> None:
     file = rootfs_paths.resolve(root, found)
     mode = file.lstat().st_mode
     if not stat.S_ISREG(mode):
@@ -54,7 +74,9 @@ def check(
     if not mode & 0o111:
         raise _bad(found, f"is not executable: its mode is {stat.S_IMODE(mode):04o}")
     if account is not None and not _may_execute(account, file.lstat()):
-        raise _bad(found, f"is not executable for the container's user: its mode is {stat.S_IMODE(mode):04o}")
+        # An access control list or a capability may allow it.
+        problem = f"is not executable for the container's user: its mode is {stat.S_IMODE(mode):04o}"
+        raise _bad(found, problem, is_certain=False)
     with file.open("rb") as content:
         head = content.read(_HEAD)
     if has_init and not head.startswith((b"#!", b"\x7fELF")):
@@ -87,8 +109,10 @@ def _may_execute(account: Account, file: os.stat_result) -> bool:
     return bool(file.st_mode & (stat.S_IXGRP if file.st_gid in account.groups else stat.S_IXOTH))
 
 
-def _bad(program: str, problem: str, *, is_missing: bool = False) -> BadProgram:
-    return BadProgram(f"the program to run, {program!r}, {problem}", problem, is_missing=is_missing)
+def _bad(program: str, problem: str, *, is_missing: bool = False, is_certain: bool = True) -> BadProgram:
+    return BadProgram(
+        f"the program to run, {program!r}, {problem}", problem, is_missing=is_missing, is_certain=is_certain
+    )
 
 
 def _needed(program: str, head: bytes) -> str:
@@ -97,12 +121,13 @@ def _needed(program: str, head: bytes) -> str:
         # For the kernel, the carriage return of a Windows line ending is part of the name.
         words = re.findall(rb"[^ \t\0]+", head[2:].split(b"\n", 1)[0])
         if not words:
-            raise _bad(program, "has an empty #! line")
+            raise _bad(program, "has an empty #! line", is_certain=False)
         return os.fsdecode(words[0])
     if head.startswith(b"\x7fELF") and len(head) >= 64:
         return _loader(program, head)
-    if not _other_formats():
-        raise _bad(program, "is neither a program nor a script with a #! line")
+    if not binary_formats.is_registered(program, head):
+        # The kernel may have formats that the worker cannot list, but those are binary.
+        raise _bad(program, "is neither a program nor a script with a #! line", is_certain=b"\0" not in head)
     return ""
 
 
@@ -110,7 +135,10 @@ def _loader(program: str, head: bytes) -> str:
     wide, order = head[4] == 2, "<" if head[5] == 1 else ">"
     machine = _MACHINES.get(struct.unpack_from(f"{order}H", head, 18)[0], "another architecture")
     here = platform.machine()
-    if machine != here and machine not in _ALSO.get(here, ()) and not _other_formats():
+    if machine != here and machine not in _ALSO.get(here, ()):
+        if binary_formats.is_registered(program, head) or binary_formats.is_emulated(head):
+            # An emulator has its own rules for finding the loader.
+            return ""
         raise _bad(program, f"is made for {machine}; this node is {here}")
     for kind, offset, size in _segments(head, wide, order):
         if kind == _INTERPRETER and offset + size <= len(head):
@@ -129,11 +157,3 @@ def _segments(head: bytes, wide: bool, order: str) -> Iterator[tuple[int, int, i
         if at + layout.size > len(head):
             return
         yield layout.unpack_from(head, at)
-
-
-def _other_formats() -> bool:
-    """Whether further formats are registered with the kernel (binfmt_misc), such as an emulator's."""
-    try:
-        return bool(set(os.listdir(_BINFMT_MISC)) - {"register", "status"})
-    except OSError:
-        return False

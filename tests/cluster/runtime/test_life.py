@@ -199,7 +199,7 @@ async def test_a_program_that_cannot_run_is_refused_with_the_cause(
         ("exit 1", True, "(1)"),
     ],
 )
-async def test_a_start_is_explained_only_if_it_has_failed(
+async def test_a_start_is_explained_or_refused_only_if_it_fails(
     world: RuntimeHost, runtime: Runtime, script: str, init: bool, error: str
 ) -> None:
     (world.layers / "base/start").write_text(f"{script}\n")
@@ -207,6 +207,14 @@ async def test_a_start_is_explained_only_if_it_has_failed(
     # One-off tasks have no log.
     for log in (Log(), Log(kept=False)):
         assert error in (await run(runtime, world.container("/start", init=init, log=log))).describe()
+    # A replacement is rejected before its old task stops, but only if it cannot run.
+    replacement = world.container("/start", init=init)
+    replacement.task.standby = True
+    if cause := error.partition(": ")[2]:
+        with pytest.raises(BadContainer, match=cause):
+            await runtime.create(replacement)
+    else:
+        assert (await run(runtime, replacement)).code == 1
 
 
 async def test_the_command_defaults_to_the_images_and_is_required(world: RuntimeHost, runtime: Runtime) -> None:

@@ -138,6 +138,29 @@ def test_a_program_or_interpreter_on_a_mount_is_not_checked(root: Path) -> None:
     entrypoint.check(root, "p/../p", "/", [], lambda path: path.startswith("/bin"))
 
 
+def test_only_the_init_process_goes_on_to_a_later_program_in_path(root: Path) -> None:
+    for path, text in {"a/p": "#!/bin/none\n", "a/b/p": "#!/a/b/file\n"}.items():
+        (root / path).write_text(text)
+        (root / path).chmod(0o755)
+    for search in (["/a", "/a/b"], ["/a", "/mounted"]):
+        entrypoint.check(root, "p", "/", search, lambda path: path == "/mounted/p", has_init=True)
+        with pytest.raises(BadContainer, match="needs '/bin/none'"):
+            entrypoint.check(root, "p", "/", search, lambda path: path == "/mounted/p")
+
+
+@pytest.mark.parametrize("rule", ["extension .x", "offset 1\nmagic 4142\nmask dfff"])
+def test_a_registered_format_excuses_only_its_own_files(root: Path, rule: str, monkeypatch) -> None:
+    (entries := root / "formats").mkdir()
+    (entries / "x").write_text(f"enabled\ninterpreter /bin/x\nflags: F\n{rule}\n")
+    monkeypatch.setattr("flota.worker.runtime.binary_formats._ENTRIES", entries)
+    for name, text in {"p.x": " aB", "q": " ab"}.items():
+        (root / name).write_text(text)
+        (root / name).chmod(0o755)
+    entrypoint.check(root, "/p.x", "/", [], lambda _: False)
+    with pytest.raises(BadContainer, match="is neither"):
+        entrypoint.check(root, "/q", "/", [], lambda _: False)
+
+
 def test_a_relative_program_path_is_resolved_from_the_working_directory(root: Path) -> None:
     (root / "a/b/run").write_text("#!/a/b/file\n")
     (root / "a/b/run").chmod(0o755)

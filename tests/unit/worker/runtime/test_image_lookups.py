@@ -56,6 +56,7 @@ def test_a_program_is_checked_for_the_containers_user(root):
     assert fault(file.st_uid, 4321) is None
     assert fault(4321, file.st_gid) is None
     assert "not executable for the container's user: its mode is 0754" in str(fault(4321, 4321))
+    assert not fault(4321, 4321).is_certain
 
 
 def test_a_file_that_could_not_be_opened_is_not_treated_as_missing(root, monkeypatch):
