@@ -88,3 +88,8 @@ def _is_of_registry(reference: str, image_id: str, names: Collection[str]) -> bo
     except ValueError:
         return False
     return any(one.name == repository and one.digest not in ("", image_id) for one in map(ImageReference.parse, names))
+
+
+def pull_receipt(name: ImageReference, login: str) -> str:
+    """Return the value by which a node tells the leader that the image's repository has accepted this login."""
+    return hashlib.sha256(f"{name.name} {image_key(str(name))} {login}".encode()).hexdigest()

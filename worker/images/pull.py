@@ -7,6 +7,7 @@ way.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
 from functools import partial
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from flota.base.background import cancel
 from flota.base.fairness import FairLimiter, current_owner
 from flota.rpc.errors import Unavailable
+from flota.specs.image_ownership import pull_receipt
 from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import digest_of, made
 from flota.worker.images.compression import Readable
@@ -39,6 +41,8 @@ if TYPE_CHECKING:
 _MAX_PULLS, _MAX_STACK_PULLS = 14, 8
 
 _UNKNOWN = Provenance()
+# The leader stores a grant within seconds of a pull, so only recent pulls matter.
+_MAX_RECEIPTS = 200
 
 _Work = Callable[[Report], Coroutine[Any, Any, str]]
 # The second item is the credentials for a registry pull, or the image ID for a copy from other nodes.
@@ -73,6 +77,8 @@ class Puller:
         self._pulls: dict[_Key, list[_Pull]] = {}
         self._tasks: set[asyncio.Task[str]] = set()
         self._stopping = False
+        # (image ID, receipt) for the latest pulls with a login. A hash of a password is not written to disk.
+        self.receipts = deque[tuple[str, str]](maxlen=_MAX_RECEIPTS)
 
     async def pull(
         self, name: ImageReference, auth: str, report: Report, platform: MachinePlatform, kept_for: tuple[str, ...] = ()
@@ -182,6 +188,9 @@ class Puller:
             blobs = list(zip(manifest.layers, manifest.sizes, strict=True))
             image = made(configuration, [_absent] * len(blobs), names=(name,), digests=digests, manifest=manifest.data)
             image = replace(image, indexes=tuple(one.data for one in chain[:-1]), provenance=provenance)
+            if provenance.with_login:
+                # The report that announces the image must already have the receipt.
+                self.receipts.append((manifest.config, pull_receipt(name, auth)))
             image_id = await self.transfers.complete(repository, image, blobs, report, trusted=False)
             report(Progress(f"Digest: {digests[0]}"))
             return image_id

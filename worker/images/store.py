@@ -105,7 +105,9 @@ class ImageStore:
         self._freeing = asyncio.Lock()
         self._freed_at = -math.inf
         self._collecting: asyncio.Task[None] | None = None
-        self.shared = SharedImages(self._index, self._layers, self._saving, self._puller.transfers.offers)
+        self.shared = SharedImages(
+            self._index, self._layers, self._saving, self._puller.transfers.offers, self._puller.receipts
+        )
 
     @property
     def nodes(self) -> "OtherNodes | None":

@@ -1,7 +1,8 @@
 """Decides which services get a private image from other nodes when its registry does not give it out.
 
-A service is granted an image once it has run it, and the image's registry has accepted the service's login. Running it
-is not enough, because a node runs a cached image for every service. Services with the same stored login share a grant.
+A service is granted an image once its registry has accepted the service's login. A node's pull with that login proves
+it, even if the login has expired since. Otherwise the registry is asked. Running the image proves nothing, because a
+node runs a cached image for every service. Services with the same stored login share a grant.
 Grants are stored in the service's history. Images are identified by `image_key`.
 """
 
@@ -18,11 +19,12 @@ from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.operations.image_pins import Registry, resolve
 from flota.manager.store import Store, StoreError, Transaction
 from flota.rpc.errors import FlotaError, PermissionDenied
-from flota.specs.image_ownership import image_key
+from flota.specs.image_ownership import image_key, pull_receipt
 from flota.specs.rules.images import same_registry
 from flota.specs.services.hooks import steps_of
 from flota.specs.services.task_images import for_node, images_of
 from flota.v1.image_references import ImageReference
+from flota.v1.images_pb2 import GetImageHoldersResponse
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import Mount, TaskState
 
@@ -58,6 +60,8 @@ class Claim(NamedTuple):
     service_id: str
     image: str
     login: str
+    # Whether a node has pulled the image with that login.
+    is_proven: bool
 
 
 class Granter:
@@ -79,10 +83,9 @@ class Granter:
         backoff = _MIN_BACKOFF
         while True:
             try:
-                async with self._limiter:
-                    if await self._is_accepted(claim, holders):
-                        await self._store.update(partial(_record, claim))
-                        return
+                if claim.is_proven or await self._is_accepted(claim, holders):
+                    await self._store.update(partial(_record, claim))
+                    return
             except PermissionDenied:
                 # Frequent attempts with a wrong password could lock its account.
                 backoff = _MAX_BACKOFF
@@ -92,15 +95,37 @@ class Granter:
             backoff = min(2 * backoff, _MAX_BACKOFF)
 
     async def _is_accepted(self, claim: Claim, holders: ImageHolders) -> bool:
-        # A node that has run the image already knows the login, and may reach a registry that the managers cannot.
-        node_id = last_node_to_run(self._store, claim.service_id, image_key(claim.image))
+        node_id = _node_to_ask(self._store, holders, claim.service_id, image_key(claim.image))
         if not node_id:
             return False
-        digest = (await resolve(self._registry_of(node_id), claim.image, claim.login)).digest
+        async with self._limiter:
+            digest = (await resolve(self._registry_of(node_id), claim.image, claim.login)).digest
         held = holders.find(digest, node_id)
-        # A node resolves an image ID by itself, and any other repository could claim to have the digest.
-        repositories = held.private_repositories
-        return held.id != digest and (not repositories or ImageReference.parse(claim.image).name in repositories)
+        # A node resolves an image ID by itself.
+        return held.id != digest and _is_source(claim.image, held)
+
+
+def _is_source(image: str, held: GetImageHoldersResponse) -> bool:
+    """Whether nodes got the image from the named repository. Any other one could claim to have the digest."""
+    return not held.private_repositories or ImageReference.parse(image).name in held.private_repositories
+
+
+def _was_pulled_with(holders: ImageHolders, image: str, login: str) -> bool:
+    try:
+        receipt = pull_receipt(ImageReference.parse(image), login)
+    except ValueError:
+        return False
+    image_id = holders.with_receipt(image_key(image), receipt)
+    return bool(image_id) and _is_source(image, holders.find(image_id, ""))
+
+
+def _node_to_ask(store: Store, holders: ImageHolders, service_id: str, key: str) -> str:
+    """Return a node that already knows the login, and may reach a registry that the managers cannot; or "".
+
+    Its task need not have started, because the login may expire before the task is healthy.
+    """
+    nodes = {task.node_id for task in store.tasks.by("service", service_id) if not task.HasField("one_off")}
+    return last_node_to_run(store, service_id, key) or min(nodes & holders.nodes_with(key), default="")
 
 
 def claims_of(store: Store, holders: ImageHolders, service: Service) -> Iterator[Claim]:
@@ -108,10 +133,12 @@ def claims_of(store: Store, holders: ImageHolders, service: Service) -> Iterator
     for spec in (service.spec.task, service.previous_spec.task):
         for image in images_of(spec):
             key = image_key(image)
-            is_open = holders.may_be_private(key) and key not in _grants(store, service)
-            if is_open and last_node_to_run(store, service.id, key):
-                login = spec.container.registry_auth if same_registry(image, spec.container.image) else ""
-                yield Claim(service.id, image, login)
+            if not holders.may_be_private(key) or key in _grants(store, service):
+                continue
+            login = spec.container.registry_auth if same_registry(image, spec.container.image) else ""
+            is_proven = bool(login) and _was_pulled_with(holders, image, login)
+            if is_proven or _node_to_ask(store, holders, service.id, key):
+                yield Claim(service.id, image, login, is_proven)
 
 
 def _record(claim: Claim, tx: Transaction) -> None:

@@ -147,6 +147,11 @@ class ImageHolders:
         """Whether nodes have a registry's image by this reference that none of them got without credentials."""
         return any(image_id not in self._public for image_id in self.registry_images(reference))
 
+    def with_receipt(self, reference: str, receipt: str) -> str:
+        """Return the id of the image for which a holder of `reference` has reported this pull receipt, or ""."""
+        held = (image for node_id in self.nodes_with(reference) for image in self._reports[node_id].images)
+        return next((image.id for image in held if receipt in image.pull_receipts), "")
+
     def _named(self, image_id: str, name: str) -> int:
         """Return when the image was tagged with `name`, or its creation time if that is unknown.
 

@@ -74,6 +74,7 @@ class HeldImage(_message.Message):
     BUILT_FOR_FIELD_NUMBER: _builtins.int
     PUBLIC_FIELD_NUMBER: _builtins.int
     PRIVATE_REPOSITORIES_FIELD_NUMBER: _builtins.int
+    PULL_RECEIPTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The digest (sha256:…) of the image configuration."""
     copied: _builtins.bool
@@ -106,6 +107,10 @@ class HeldImage(_message.Message):
     def private_repositories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If the node has the image only because of a login: the full names of the repositories that it came from."""
 
+    @_builtins.property
+    def pull_receipts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """A hash of the name and login of each recent pull (image_ownership.py). Workers before 0.7.0 send none."""
+
     def __init__(
         self,
         *,
@@ -120,10 +125,11 @@ class HeldImage(_message.Message):
         built_for: _builtins.str = ...,
         public: _builtins.bool = ...,
         private_repositories: _abc.Iterable[_builtins.str] | None = ...,
+        pull_receipts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_for", b"built_for", "copied", b"copied", "created_at", b"created_at", "digests", b"digests", "id", b"id", "named_at", b"named_at", "platform", b"platform", "private_repositories", b"private_repositories", "public", b"public", "pulled_tags", b"pulled_tags", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_for", b"built_for", "copied", b"copied", "created_at", b"created_at", "digests", b"digests", "id", b"id", "named_at", b"named_at", "platform", b"platform", "private_repositories", b"private_repositories", "public", b"public", "pull_receipts", b"pull_receipts", "pulled_tags", b"pulled_tags", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,11 +2,14 @@
 
 import asyncio
 import copy
+from unittest.mock import AsyncMock
 
 from flota.manager.dispatcher.images.grants import is_granted, last_node_to_run
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.replicator import ImageReplicator
 from flota.rpc.errors import PermissionDenied
+from flota.specs.image_ownership import pull_receipt
+from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import HeldImage, HeldImages
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.objects_pb2 import VolumeHome
@@ -172,3 +175,25 @@ async def test_a_standby_that_has_the_image_but_may_not_take_the_task_is_listed(
         await world.store.update(lambda tx: tx.update(drained))
         (problem,) = await listed("")
         assert problem.pending, "maintenance raises no alarm"
+
+
+@on_virtual_time
+async def test_a_pull_grants_an_image_to_its_login_even_if_that_has_expired() -> None:
+    async with jobs() as world:
+        holders, report = ImageHolders(world.rng, lambda _: "host"), copy.deepcopy(PRIVATE)
+        node_id = next(iter(world.store.nodes)).id
+        holders.put(node_id, PRIVATE)
+        services = {}
+        for name, host, login in (("puller", "r", "expired"), ("cached", "r", "bad"), ("elsewhere", "other", "own")):
+            image = f"{host}.test/app:1@{DIGEST}"
+            task = f'container {{ image: "{image}" registry_auth: "{login}" }}'
+            services[name] = await world.add(f"replicated {{ replicas: 1 }} task {{ {task} }}", name)
+            if name != "cached":
+                report.images[0].pull_receipts.append(pull_receipt(ImageReference.parse(image), login))
+        replicator = asyncio.create_task(ImageReplicator(world.store, lambda: holders, AsyncMock(), Registry).run())
+        # The registry refuses all three before the node's report arrives.
+        await asyncio.sleep(30)
+        holders.put(node_id, report)
+        await asyncio.sleep(30)
+        assert [name for name, service in services.items() if is_granted(world.store, service.id, DIGEST)] == ["puller"]
+        replicator.cancel()

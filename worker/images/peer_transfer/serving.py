@@ -5,7 +5,7 @@ work to do. A node that is refused tries another node, or retries.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Any
@@ -64,8 +64,12 @@ Access = Callable[[GetImageAccessRequest], Awaitable[bool]]
 class SharedImages:
     """Reads the images in `index`; `saving` recreates the tars of their layers."""
 
-    def __init__(self, index: IndexStore, layers: Layers, saving: Images, offers: Offers) -> None:
+    def __init__(
+        self, index: IndexStore, layers: Layers, saving: Images, offers: Offers, receipts: Collection[tuple[str, str]]
+    ) -> None:
+        """`receipts` is a live view of Puller.receipts."""
         self.offers = offers
+        self._receipts = receipts
         self._index = index
         self._layers = layers
         self._saving = saving
@@ -93,6 +97,9 @@ class SharedImages:
                 held.public = record.provenance.anonymous
                 if record.provenance.with_login and not (held.public or record.built or record.named):
                     held.private_repositories.extend(sorted({name.partition("@")[0] for name in record.digests}))
+                if record.provenance.with_login:
+                    receipts = {receipt for pulled_id, receipt in self._receipts if pulled_id == image_id}
+                    held.pull_receipts.extend(sorted(receipts))
                 if known.HasField("created_at"):
                     held.created_at.CopyFrom(known.created_at)
                 found.append(held)

@@ -7,6 +7,8 @@ import threading
 import pytest
 
 from flota.rpc.errors import FlotaError
+from flota.specs.image_ownership import pull_receipt
+from flota.v1.image_references import ImageReference
 from flota.worker.images import sources
 from flota.worker.images.errors import PullRefused
 from flota.worker.images.index import Index
@@ -190,3 +192,11 @@ async def test_all_pages_of_tags_are_read(nodes, registry, monkeypatch):
     monkeypatch.setattr(repository, "_MAX_PAGES", 1)
     with pytest.raises(FlotaError, match="more than 1 pages"):
         await nodes[0].tagged(name)
+
+
+async def test_a_node_reports_a_receipt_for_a_pull_but_not_for_a_cached_image(nodes, registry, pinned):
+    registry.before = private
+    for auth in (AUTH, WRONG):
+        await nodes[0].provide(pinned, login(auth))
+    (held,) = nodes[0].shared.held()
+    assert held.pull_receipts == [pull_receipt(ImageReference.parse(pinned), AUTH)]
