@@ -171,6 +171,16 @@ class Resolver:
             known = self._with_itself(question, known, *replica)
         return wire.reply(question, wire.NOERROR, known, limit)
 
+    def is_declared(self, name: str, networks: Sequence[str], links: Links) -> bool:
+        """Whether a user has written this name out, unlike a generated one such as `web.NETWORK` or `web.1`."""
+        declared = set(links)
+        for network_id in networks:
+            for service in self.model.services(network_id):
+                declared.update(service.aliases)
+            for peer in self.model.peers(network_id):
+                declared.update(peer.aliases, (peer.hostname, peer.service_name or peer.task_name))
+        return _service_name(name) in map(str.lower, declared)
+
     def _with_itself(self, question: wire.Question, known: list[bytes], task: Task, is_checked: bool) -> list[bytes]:
         """If the query is for the task's own service, put the task's address first and drop the virtual address."""
         for place in task.networks:

@@ -8,12 +8,15 @@ import socket
 import struct
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
+from typing import Any, TypeVar
 
 from flota.base.background import cancel
 from flota.overlay.dns import wire
 from flota.overlay.dns.resolver import Links, Resolver, may_be_public
 from flota.overlay.dns.sockets import Client, Sockets
 from flota.overlay.dns.upstream import TIMEOUT, HostConfiguration, Upstream
+
+T = TypeVar("T")
 
 # The number of queries to read from one socket before serving other tasks.
 _BURST = 32
@@ -22,6 +25,8 @@ _IDLE = 10.0
 _CONNECTIONS = 256
 # The maximum pending upstream queries per task, so that a flood does not starve other tasks. Further ones are dropped.
 _WAITING = 1024
+# Seconds that a name of the swarm waits for upstream records, unless it is a domain whose servers may still answer.
+_OWN_NAME_WAIT = 0.3
 
 
 class Server:
@@ -52,7 +57,7 @@ class Server:
         self.links: Links = {}
         self.task_id = ""
         self._tcp_queries: set[asyncio.Task[None]] = set()
-        self._forwards: set[asyncio.Task[None]] = set()
+        self._forwards: set[asyncio.Task[Any]] = set()
         self._loop.add_reader(sockets.datagram, self._readable)
         self._accept()
 
@@ -105,13 +110,23 @@ class Server:
 
     async def _ask_upstream(self, data: bytes, question: wire.Question, local: bytes | None, *, stream: bool) -> bytes:
         """`local` is the empty answer for a name of the swarm, which exists whatever the upstream servers say."""
-        if self._nameservers or not self.has_uplink:
-            answer = await self._upstream.ask(data, question, self._nameservers, stream)
-        elif servers := (await self._host.read()).nameservers:
-            answer = await self._upstream.ask(data, question, servers, stream)
+        uses_own = self._nameservers or not self.has_uplink
+        servers = self._nameservers if uses_own else (await self._host.read()).nameservers
+        if servers or uses_own:
+            asking = self._upstream.ask(data, question, servers, stream)
         else:
-            answer = await self._upstream.ask_localhost(data, question, stream)
-        return answer if local is None or wire.response_code(answer) == wire.NOERROR else local
+            asking = self._upstream.ask_localhost(data, question, stream)
+        if local is None:
+            return await asking
+        # The query goes on after the wait, so that its answer is cached and shows that the servers work.
+        query = _keep(self._forwards, asking)
+        await asyncio.wait([query], timeout=_OWN_NAME_WAIT)
+        if not query.done():
+            is_domain = self._resolver.is_declared(question.name, self._networks, self.links)
+            if not is_domain or self._upstream.failing.issuperset(servers):
+                return local
+        answer = await query
+        return answer if wire.response_code(answer) == wire.NOERROR else local
 
     def _accept(self) -> None:
         if (listener := self._sockets.stream) is not None and listener.fileno() >= 0:
@@ -162,7 +177,7 @@ class Server:
         return answer
 
 
-def _keep(tasks: set[asyncio.Task[None]], work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+def _keep(tasks: set[asyncio.Task[Any]], work: Coroutine[None, None, T]) -> asyncio.Task[T]:
     task = asyncio.create_task(work)
     tasks.add(task)
     task.add_done_callback(tasks.discard)

@@ -134,6 +134,8 @@ class Upstream:
         self._port = port
         self._clock = clock
         self._unreachable_until: dict[str, float] = {}
+        # The servers that left their last query unanswered.
+        self.failing: set[str] = set()
         self._outages = Outages(clock, service_id)
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
         self._cache: OrderedDict[tuple[object, ...], tuple[float, float, bytes, wire.Times]] = OrderedDict()
@@ -194,6 +196,7 @@ class Upstream:
                     if answer is not None and not _is_error(answer):
                         return answer
                     refusal = refusal or answer
+            self.failing |= unanswered
             return refusal
         finally:
             await cancel(*asked)
@@ -212,6 +215,7 @@ class Upstream:
             slow_timer.cancel()
         self._unreachable_until.pop(server, None)
         unanswered.discard(server)
+        self.failing.discard(server)
         if not _is_error(answer):
             self._outages.answered(server)
         return data[:2] + answer[2:]

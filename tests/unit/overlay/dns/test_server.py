@@ -24,7 +24,7 @@ from tests.unit.overlay.dns.support import a_model, ask, serving
 
 
 @asynccontextmanager
-async def client_of_server(**behaviour):
+async def client_of_server(nameservers=(), **behaviour):
     """Yield a socket that is connected to a server, and the upstream server, which is resolv.conf's default."""
     model = a_model(("n1", "web", "10.0.1.5/24"), ("n1", "mail.example.org", "10.0.1.6/24"))
     datagram, client = (socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) for _ in range(2))
@@ -32,7 +32,7 @@ async def client_of_server(**behaviour):
     client.connect(datagram.getsockname())
     async with serving("127.0.0.1", **behaviour) as (upstream, port), asyncio.timeout(30):
         sockets, host = Sockets(datagram, None, has_uplink=True), HostConfiguration(Path("/dev/null"))
-        server = Server(sockets, ["n1"], (), Resolver(model, Random(1)), Upstream(port=port), host)
+        server = Server(sockets, ["n1"], nameservers, Resolver(model, Random(1)), Upstream(port=port), host)
         try:
             yield client, upstream
         finally:
@@ -56,7 +56,7 @@ async def next_answer(client):
     ],
 )
 async def test_a_real_domain_keeps_all_records_but_its_addresses(name, kind, records):
-    async with client_of_server() as (client, _):
+    async with client_of_server(["127.0.0.1"]) as (client, _):
         client.send(DNSRecord.question(name, kind).pack())
         assert await next_answer(client) == (wire.NOERROR, records)
 
@@ -158,3 +158,23 @@ def test_names_that_missed_a_change_are_removed_and_then_saved_in_full(tmp_path)
     (tmp_path / "dns-names.new").rmdir()
     saved.save(model, [], complete=False)
     assert saved.load().networks == model.networks
+
+
+@pytest.mark.parametrize(("name", "records"), [("web.app", 0), ("web.0.t0", 0), ("mail.example.org", 1)])
+async def test_only_a_declared_domain_waits_for_a_slow_server(name, records, monkeypatch):
+    monkeypatch.setattr("flota.overlay.dns.server._OWN_NAME_WAIT", 0)
+    async with client_of_server(["127.0.0.1"], missed=1) as (client, _):
+        client.send(DNSRecord.question(name, "TXT").pack())
+        assert await next_answer(client) == (wire.NOERROR, records)
+
+
+async def test_no_name_of_the_swarm_waits_for_a_dead_server_until_it_has_answered_again(monkeypatch):
+    monkeypatch.setattr("flota.overlay.dns.server._OWN_NAME_WAIT", 0)
+    async with client_of_server(["127.0.0.1"], missed=2) as (client, _):
+        with monkeypatch.context() as patch:
+            patch.setattr("flota.overlay.dns.upstream.TIMEOUT", 0.2)
+            client.send(DNSRecord.question("site.test").pack())
+            assert await next_answer(client) == (wire.SERVFAIL, 0)
+        for name, records in (("mail.example.org", 0), ("site.test", 1), ("mail.example.org", 1)):
+            client.send(DNSRecord.question(name, "MX").pack())
+            assert await next_answer(client) == (wire.NOERROR, records)
