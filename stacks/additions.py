@@ -32,7 +32,7 @@ def apply_additions(stack: Stack, existing: Mapping[str, Service], cluster: Clus
                 text = (
                     f"network_mode: host {'stays in effect, although' if on_host else 'is ignored, because'} {conflict}"
                 )
-                findings.append(stack.located(Finding(text, Severity.NOTE, service=name, key="network_mode")))
+                findings.append(stack.located(Finding(text, service=name, key="network_mode")))
             specs.append(_merged(spec, additions, on_host=on_host))
         else:
             specs.append(spec)

@@ -33,7 +33,8 @@ def test_only_the_leader_says_whether_host_mode_applies(working, flota, tmp_path
         (file := tmp_path / "compose.yml").write_text(f"services: {{a: {{image: x, network_mode: host, {ports}}}}}")
         return flota("stack", "deploy", "--detach", "--resolve-image=never", "-c", str(file), name).err
 
-    assert deploy("new", "ports: ['81:80']").count("host is ignored") == 1
+    (line,) = (line for line in deploy("new", "ports: ['81:80']").splitlines() if "host is ignored" in line)
+    assert "warning" in line.lower()
     deploy("old", "")
     notes = deploy("old", "ports: ['82:80']")
     assert "host stays in effect" in notes
