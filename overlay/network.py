@@ -40,6 +40,7 @@ from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.kernel.own_addresses import interface_of, source_toward
 from flota.overlay.kernel.threads import KernelThread, NamespaceThreads, open_home
 from flota.overlay.load_balancing.loader import Balancer
+from flota.overlay.load_balancing.waiting_flows import WaitingFlows
 from flota.overlay.policy.loader import Policies
 from flota.overlay.probing.data_path.listeners import ListenerCheck
 from flota.overlay.probing.data_path.prober import DataPathProber
@@ -136,7 +137,8 @@ class Network:
             self._model, self._tasks, self.encryption.keys_with_session, underlay, self._node_id
         )
         policies = self.policies = Policies(run, threads, self._model, self._tasks)
-        reconciler = Reconciler(wanted, self.encryption, kernel, segments, balancer, publisher, policies)
+        waiting_flows = WaitingFlows(run, threads, wanted)
+        reconciler = Reconciler(wanted, self.encryption, kernel, segments, balancer, publisher, policies, waiting_flows)
         self._reconciler = reconciler
         self._repair = KernelRepair(
             kernel,

@@ -528,9 +528,8 @@ def _placement(task: Task) -> _Placement | None:
         *(("config", reference.config_id) for reference in container.configs),
     ]
     sent = as_sent(task)
-    return _Placement(
-        task.node_id, tuple(dict.fromkeys(needs)), is_ready(sent) or is_last_resort(sent), is_starting(task)
-    )
+    may_serve = is_ready(sent) or (is_last_resort(sent) and not task.status.container.defers_traffic)
+    return _Placement(task.node_id, tuple(dict.fromkeys(needs)), may_serve, is_starting(task))
 
 
 def _concerns_peers(old: Task, new: Task) -> bool:

@@ -82,6 +82,11 @@ def is_stale_in_node(
     return is_local(original.destination) and udp_target(original.destination, original.port) is not None
 
 
+def waits_for(backends: Container[bytes], flow: Flow) -> bool:
+    """Whether a connection was balanced to one of `backends`, which has not answered its SYN."""
+    return flow.has_dnat and flow.reply.source in backends and flow.is_unanswered_tcp
+
+
 def is_diverted_tunnel(nodes: Container[bytes], vxlan_port: int, flow: Flow) -> bool:
     """Whether a published port took a flow of flota's tunnels, because it began before `nodes` were exempt."""
     original = flow.original

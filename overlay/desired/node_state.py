@@ -88,6 +88,10 @@ class DesiredState:
             result |= self._state(network_id).paths
         return result
 
+    def passed_over(self, network_id: str) -> frozenset[str]:
+        """Return the addresses of the tasks that got traffic while they were starting, and get none now."""
+        return frozenset(self._state(network_id).passed_over)
+
     def _state(self, network_id: str) -> NetworkState:
         """Return a network's state, updated to the current model."""
         if self._revision != self.model.revision:

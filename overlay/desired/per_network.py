@@ -26,6 +26,8 @@ class NetworkState:
         self._former: dict[str, str] = {}
         self.paths: Paths = {}
         self._lost: Set[str] = frozenset()
+        # The addresses of the tasks that got traffic while they were starting, and get none now.
+        self.passed_over: set[str] = set()
         # By service: its peers, its part of `balance`, and the addresses of its living tasks.
         self._members: dict[str, dict[str, NetworkPeer]] = {}
         self._balances: dict[str, Balance] = {}
@@ -61,6 +63,10 @@ class NetworkState:
         for task_id in _changed(self._peers, peers):
             old, new = self._peers.pop(task_id, None), peers.get(task_id)
             self.table.change(old, new)
+            if old is not None and (new is None or new.ready):
+                self.passed_over.difference_update(_addresses(old))
+            elif old is not None and old.ready and old.starting:
+                self.passed_over.update(_addresses(old))
             if old is not None:
                 del self._members[old.service_id][task_id]
                 (stale if old.ready else affected).add(old.service_id)

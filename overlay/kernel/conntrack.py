@@ -28,7 +28,7 @@ _ORIGINAL, _REPLY = 1, 2  # CTA_TUPLE_…
 _ID, _ZONE = 12, 18  # CTA_ID, CTA_ZONE
 _ADDRESSES, _PROTOCOL = 1, 2  # CTA_TUPLE_IP, CTA_TUPLE_PROTO
 _INFO, _TCP_INFO, _TCP_STATE = 4, 1, 1  # CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE
-_ESTABLISHED = 3  # TCP_CONNTRACK_ESTABLISHED
+_SYN_SENT, _ESTABLISHED = 1, 3  # TCP_CONNTRACK_…
 _BUFFER = 256 * 1024
 # The number of conntrack entries in the reading thread's namespace.
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
@@ -58,9 +58,16 @@ class Flow(NamedTuple):
 
     @property
     def is_established_tcp(self) -> bool:
+        return self._has_tcp_state(_ESTABLISHED)
+
+    @property
+    def is_unanswered_tcp(self) -> bool:
+        return self._has_tcp_state(_SYN_SENT)
+
+    def _has_tcp_state(self, state: int) -> bool:
         info = self.protocol_info
         return any(
-            (protocol, kind) == (_TCP_INFO, _TCP_STATE) and info[value] == _ESTABLISHED
+            (protocol, kind) == (_TCP_INFO, _TCP_STATE) and info[value] == state
             for protocol, start, end in _attributes(info, 0, len(info))
             for kind, value, _ in _attributes(info, start, end)
         )

@@ -23,6 +23,7 @@ from flota.overlay.kernel.refused_changes import Attempt, applying
 from flota.overlay.kernel.threads import KernelThread
 from flota.overlay.load_balancing.loader import Balancer
 from flota.overlay.load_balancing.reload_pacing import QUIET, Growth, rest_after
+from flota.overlay.load_balancing.waiting_flows import WaitingFlows
 from flota.overlay.policy.loader import Policies
 from flota.overlay.tasks.segments import Segments, Uplinks
 from flota.overlay.wireguard.encryption import Encryption
@@ -43,6 +44,7 @@ class Reconciler:
         balancer: Balancer,
         publisher: Publisher,
         policies: Policies,
+        waiting_flows: WaitingFlows,
     ) -> None:
         """`segments` are only ever used on the thread `kernel`."""
         self._wanted = wanted
@@ -52,6 +54,7 @@ class Reconciler:
         self._balancer = balancer
         self._publisher = publisher
         self._policies = policies
+        self._waiting_flows = waiting_flows
         self._held: set[str] = set()
         self._dirty: set[str] = set()
         # The tasks whose last update of virtual addresses failed.
@@ -165,8 +168,15 @@ class Reconciler:
         if self._wanted.ingress() or not self._publisher.is_idle():
             ways = await self._kernel.call(self._segments.uplinks)
         async with self._rules:
+            passed_over = {network_id: self._wanted.passed_over(network_id) for network_id in networks}
             # Run both concurrently: they use different namespaces, and the kernel is slow for each.
-            return refused.union(*await asyncio.gather(self._program_balance(networks), self._publish(dirty, ways)))
+            refused.update(*await asyncio.gather(self._program_balance(networks), self._publish(dirty, ways)))
+        for network_id in networks - refused:
+            with self._applying("waiting connections") as attempt:
+                await self._waiting_flows.free(network_id, passed_over[network_id])
+            if attempt.failed:
+                refused.add(network_id)
+        return refused
 
     async def _hold(self, dirty: set[str]) -> set[str]:
         """Create or release the ingress network. Returns `dirty` if the kernel refused."""

@@ -33,6 +33,7 @@ from flota.v1.task_states import is_canary, is_replica
 from flota.v1.types_pb2 import ContainerStatus
 from flota.worker.runtime.container import ContainerError
 from flota.worker.tasks.dependencies import TaskDependencies
+from flota.worker.tasks.front_ports import FrontPort
 
 _log = structlog.get_logger("tasks")
 
@@ -40,6 +41,8 @@ _log = structlog.get_logger("tasks")
 _QUICK_START = 0.5
 # Seconds after which the wait is also reported as the task's error. `service ps` and Docker's client show only errors.
 _SLOW_START = 10.0
+# Seconds in which the clients' nodes move waiting connections to a ready task (load_balancing/waiting_flows.py).
+_HOLD_LINGER = 5.0
 # Limits in seconds of the pause between polls of a starting task.
 _MIN_PAUSE, _MAX_PAUSE = 0.02, 0.5
 # Seconds until the first poll of a running task, and the least pause between later ones.
@@ -122,6 +125,8 @@ class PortMonitor:
         self.ports = sorted(reported_ports(known))
         self.timed_out = known.listen_timed_out and known.HasField("running_at")
         self._is_waiting = known.awaits_ports
+        self._front = FrontPort(known, task().front_port_lead)
+        self._held_until = -math.inf
         # None if an earlier worker may have held ports.
         self._held = None if known.pid else False
         self.are_served_closed = known.served_ports_closed
@@ -134,11 +139,13 @@ class PortMonitor:
         container.served_ports_closed = self.are_served_closed
         container.listen_timed_out = self.timed_out
         container.awaits_ports = self._is_waiting
+        container.defers_traffic = self._is_waiting and self._front.defers_traffic
+        container.front_port_lead = self._front.lead
 
     def has_changed(self, reported: ContainerStatus) -> bool:
         """Whether a waiting task's status lacks something that the managers decide by."""
-        known = reported.awaits_ports, reported.served_ports_closed, reported_ports(reported)
-        return self._is_waiting and known != (True, self.are_served_closed, set(self.ports))
+        known = reported.awaits_ports, reported.defers_traffic, reported.served_ports_closed, reported_ports(reported)
+        return self._is_waiting and known != (True, self._front.defers_traffic, self.are_served_closed, set(self.ports))
 
     async def until_listening(self, report: Callable[[str, str], None], *, is_checked: bool) -> None:
         """Wait until the task listens as expected, or may start anyway. `report` gets a message and an error."""
@@ -159,6 +166,8 @@ class PortMonitor:
             if not is_awaited(task, listening, is_checked=is_checked):
                 return
             missing = _awaited_ports(task) - listening
+            lacks_inner_port = not missing <= self._exposed.value(task)
+            self._front.decide(now(), may_defer=lacks_inner_port and self._holds_connections())
             named = _in_words(missing) if missing else "a TCP port"
             on_loopback = missing & await self._loopback_ports() if waited >= _SLOW_START else set()
             state = _open_ports(listening, on_loopback)
@@ -174,11 +183,18 @@ class PortMonitor:
             report(AWAITS_PORTS + named, f"{AWAITS_PORTS}{named}; {state}" if waited >= _SLOW_START else "")
             await asyncio.sleep(min(max(waited / 10, _MIN_PAUSE), _MAX_PAUSE))
 
+    def _holds_connections(self) -> bool:
+        assert self._parts.listeners is not None
+        return self._parts.listeners.holds_connections(self._task())
+
     async def _hold(self, is_waiting: bool) -> None:
-        """Let connections to closed ports wait, for as long as those to the service do."""
+        """Let connections to closed ports wait, a little longer than those to the service do."""
         task, listeners = self._task(), self._parts.listeners
         assert listeners is not None
-        held = is_waiting and listeners.holds_connections(task)
+        now = asyncio.get_running_loop().time()
+        if is_waiting and self._holds_connections():
+            self._held_until = now + _HOLD_LINGER
+        held = is_waiting and now < self._held_until
         if held != self._held:
             self._held = held
             try:
@@ -217,6 +233,7 @@ class PortMonitor:
             _log.debug("cannot list the listening ports of a task", task=task.id, reason=str(error))
             return None
         listening = listening - self._proxy_ports.value(task)
+        self._front.observe(asyncio.get_running_loop().time(), listening, self._exposed.value(task))
         self.are_served_closed = task.must_listen and _serves_nothing(task, listening)
         # A task that has stopped serving must not remove ports from those that its service's next tasks wait for.
         ports = listening.union(self.ports) if self.are_served_closed else listening

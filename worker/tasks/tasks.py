@@ -326,6 +326,7 @@ def _has_other_ports(status: TaskStatus, stored: TaskStatus) -> bool:
     are_equal = reported_ports(status.container) == reported_ports(stored.container)
     are_equal &= status.container.served_ports_closed == stored.container.served_ports_closed
     are_equal &= status.container.awaits_ports == stored.container.awaits_ports
+    are_equal &= status.container.defers_traffic == stored.container.defers_traffic
     return status.state == stored.state <= RUNNING and not are_equal
 
 

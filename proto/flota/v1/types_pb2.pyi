@@ -2148,6 +2148,8 @@ class ContainerStatus(_message.Message):
     LISTEN_TIMED_OUT_FIELD_NUMBER: _builtins.int
     SERVED_PORTS_CLOSED_FIELD_NUMBER: _builtins.int
     AWAITS_PORTS_FIELD_NUMBER: _builtins.int
+    DEFERS_TRAFFIC_FIELD_NUMBER: _builtins.int
+    FRONT_PORT_LEAD_FIELD_NUMBER: _builtins.int
     LISTENING_UDP_PORTS_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
@@ -2172,6 +2174,10 @@ class ContainerStatus(_message.Message):
     """A running task with `must_listen` has none of the published or routed ports open that its service served."""
     awaits_ports: _builtins.bool
     """A STARTING task runs, has passed its health check, and waits only for ports. Workers before 0.6.0 never set it."""
+    defers_traffic: _builtins.bool
+    """With `awaits_ports`: connections keep waiting, because the open ports may depend on the closed ones. Since 0.7.0."""
+    front_port_lead: _builtins.float
+    """Seconds from the first published or routed port to the last unpublished one (front_ports.py). Since 0.7.0."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp:
         """When the container's main process was started."""
@@ -2238,6 +2244,8 @@ class ContainerStatus(_message.Message):
         listen_timed_out: _builtins.bool = ...,
         served_ports_closed: _builtins.bool = ...,
         awaits_ports: _builtins.bool = ...,
+        defers_traffic: _builtins.bool = ...,
+        front_port_lead: _builtins.float = ...,
         listening_udp_ports: _abc.Iterable[_builtins.int] | None = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
@@ -2246,7 +2254,7 @@ class ContainerStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "written_paths", b"written_paths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "defers_traffic", b"defers_traffic", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "front_port_lead", b"front_port_lead", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "written_paths", b"written_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

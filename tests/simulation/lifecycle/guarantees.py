@@ -283,6 +283,9 @@ def never_worse_than_swarm(record: Record) -> Violations:
         # The runs of a program that exits by design may end together by chance.
         exits = [run for run in record.runs if run.answers_from < run.failed and start < run.failed < end]
         allowed += sum(RESTART_DELAY + run.behaviour.listens_after for run in exits)
+        # Connections wait for a dropped port that used to open after the served one, as an application behind nginx.
+        dropped = (run.behaviour for run in stopped if version and run.behaviour.other_port != version.other_port)
+        allowed += 2 * max([0, *(old.other_port_after - old.listens_after for old in dropped)])
         ticks = (start + tick * TICK for tick in range(int((end - start) / TICK)))
         outage = sum(TICK for time in ticks if not _is_answered(record, time))
         # A replacement is on trial beside an old task that counts as ready, even if that task does not answer.

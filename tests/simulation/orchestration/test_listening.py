@@ -130,3 +130,28 @@ async def test_a_started_task_without_its_published_port_fails_the_update(image,
         await world.until(lambda: world.store.services.get(web).update_status.state == UpdateStatus.STATE_PAUSED, 200)
         assert "listens on none" in world.store.services.get(web).update_status.failure
         assert len(world.listening()) == left
+
+
+class FrontedKernel(SlowKernel):
+    """Port 80 opens at once, and forwards to the slow application's port."""
+
+    async def listening_ports(self, task, pids):
+        return {80, 9000} if self.listens(task.id) else {80}
+
+
+@virtual
+async def test_a_single_replica_gets_no_traffic_before_the_application_behind_its_front_port_listens(monkeypatch):
+    monkeypatch.setattr(SlowMachine, "kernel_kind", FrontedKernel)
+    monkeypatch.setattr(FrontedKernel, "holds_connections", lambda *_: True)
+    async with SlowWeather(1).alive(nodes=1) as world:
+        spec = world.spec("web")
+        spec.endpoint.ports.add(target_port=80, published_port=8080)
+        web = await world.deploy(spec)
+        await asyncio.sleep(2 * LISTENS_AFTER)
+        for image in ("app:2", "app:3"):
+            await world.set_image(web, image)
+            for _ in range(40):
+                await asyncio.sleep(0.5)
+                assert world.machines[0].balanced <= world.listening()
+            (program,) = world.programs(web)
+            assert (program.task.spec.container.image, world.machines[0].balanced) == (image, {program.task.id})

@@ -9,6 +9,7 @@ from flota.overlay.load_balancing import messages
 from tests.unit.overlay.inputs import a_change
 from tests.unit.overlay.testbed import (
     APP,
+    INGRESS,
     INTERNAL,
     REFUSED,
     changed,
@@ -92,3 +93,24 @@ async def test_the_kernel_has_the_table_that_the_docstring_shows(testbed):
     node.nft("table ip flota {" + messages.__doc__.split("table ip flota {")[1].split("\n    }\n")[0] + "\n}")
     for chain in ("output", "refuse", "prerouting", "forward"):
         assert web.nft(f"list chain ip flota {chain}") == node.nft(f"list chain ip flota {chain}")
+
+
+@pytest.mark.parametrize("is_published", [False, True])
+@in_testbed
+async def test_waiting_connections_leave_a_starting_task_and_established_ones_stay(testbed, is_published):
+    place = INGRESS if is_published else APP
+    ports = [{"published_port": port, "target_port": port} for port in (80, 81) if is_published]
+    node = await testbed.node(place, service("web", place, 100, ports=ports))
+    slow = await node.run(task("web5", place), starting=True)
+    await node.overlay.hold_closed_ports(slow.task, True)
+    client = node if is_published else await node.run(task("client7", APP))
+    address = "192.0.2.1" if is_published else VIRTUAL[0]
+    established = client.connect(address)
+    waiting = client.dial(address, 81)
+    quick = await node.run(task("web6", place), ready=False)
+    quick.listen(81)
+    await testbed.assign(changed(quick.peers[0], ready=True), changed(slow.peers[0], ready=False))
+    await node.overlay.hold_closed_ports(slow.task, False)
+    assert waiting.send(b"x") == 1
+    established.client.send(b"x")
+    assert established.accepted.recv(1) == b"x"

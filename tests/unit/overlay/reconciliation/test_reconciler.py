@@ -106,7 +106,7 @@ class Machine:
         self.parts = Parts()
         wanted = self.here.wanted
         parts: Any = self.parts
-        self.reconciler = Reconciler(wanted, parts, parts, parts, parts, parts, parts)
+        self.reconciler = Reconciler(wanted, parts, parts, parts, parts, parts, parts, AsyncMock())
 
     def spoken(self) -> None:
         """Mark the first complete assignment as received."""

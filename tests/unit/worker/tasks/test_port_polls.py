@@ -120,3 +120,62 @@ async def test_a_port_that_closes_is_no_longer_reported_while_the_served_port_is
     life = adopted(node, task_with(**SERVER), container={"listening_ports": [80, 90]})
     await settle()
     assert life.controller.status.container.listening_ports == [80]
+
+
+@virtual
+async def test_a_slow_task_refuses_connections_only_after_they_could_move_to_a_ready_task():
+    node = Node()
+    node.holds_connections, node.hold_closed_ports = Mock(return_value=True), AsyncMock()
+    Life(node, task_with(**SERVER))
+    await asyncio.sleep(3)
+    node.holds_connections.return_value = False
+    for is_held in (True, False):
+        await asyncio.sleep(4)
+        assert node.hold_closed_ports.call_args.args[1] is is_held
+
+
+@pytest.mark.parametrize(
+    ("listening", "lead", "holds", "defers"),
+    [
+        # Connections that can wait do so for the application behind a front port.
+        ({80}, 5, True, True),
+        # After a crash they would be refused instead.
+        ({80}, 5, False, False),
+        # A port that the old task had from the start may have been dropped.
+        ({80}, 0, True, False),
+        # Peers that open their published port only after they have met reach each other at once.
+        ({9000}, 5, True, False),
+    ],
+)
+@virtual
+async def test_a_front_port_gets_traffic_after_twice_its_usual_lead_at_the_latest(listening, lead, holds, defers):
+    node = Node()
+    node.holds_connections = lambda task: holds
+    life = Life(node, task_with(**SERVER | {"awaited_ports": [80, 9000], "front_port_lead": lead}))
+    await asyncio.sleep(20)
+    node.listening = listening
+    for seconds, expected in ((1, defers), (8, defers), (3, False)):
+        await asyncio.sleep(seconds)
+        assert life.controller.status.container.defers_traffic is expected
+
+
+@pytest.mark.parametrize(
+    ("first", "seconds", "lead"),
+    [
+        # The lead is the time from the front port to the unpublished one.
+        (80, 8, 8),
+        (9000, 8, 0),
+        # A port that opens just after the wait may have needed traffic, and a much later one opens on demand.
+        (80, 11, 5),
+        (80, 40, 0),
+    ],
+)
+@virtual
+async def test_a_task_reports_the_lead_of_its_front_port(first, seconds, lead):
+    node = Node(listening={first})
+    node.holds_connections = lambda task: True
+    life = Life(node, task_with(**SERVER | {"awaited_ports": [80, 9000], "front_port_lead": 5}))
+    await asyncio.sleep(seconds)
+    node.listening = {80, 9000}
+    await asyncio.sleep(1)
+    assert life.controller.status.container.front_port_lead == pytest.approx(lead, abs=0.6)
