@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import aclosing, suppress
 
 from flota.base.wall_time import wall_time_ns
-from flota.client.reconnect import RECONNECT_SECONDS, is_manager_lost
+from flota.client.reconnect import fail_over
 from flota.client.session import Session
+from flota.rpc.resuming import resumed
 from flota.specs.log_cursor import LogCursor
 from flota.specs.ownership import STACK
-from flota.v1.logs_pb2 import LogMessage, LogOptions, LogSelector, SubscribeLogsRequest
+from flota.v1.logs_pb2 import LogMessage, LogOptions, LogSelector, SubscribeLogsMessage, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Service
 from flota.v1.plain_text import plain
 
-_RETRY_SECONDS = 0.2
 # An incomplete line is emitted once it reaches this length.
 _MAX_LINE = 1 << 20
 # For `last_lines`: the timeout in seconds, and the maximum characters per line.
@@ -77,41 +76,27 @@ async def follow(
 ) -> None:
     """Write the existing lines to `writer` and, with options.follow, new ones until the stream ends.
 
-    A followed stream that breaks is reopened at the same position, without duplicates. Before each stream is opened,
+    A stream that breaks is reopened at the same position, without duplicates. Before each stream is opened,
     `reselect` may change `selector`; it returns False if there is nothing more to follow.
     """
-    import grpc
-
     cursor = LogCursor(options, wall_time_ns())
-    deadline = 0.0
+
+    async def subscribe() -> AsyncIterator[SubscribeLogsMessage]:
+        if reselect is None or await reselect():
+            request = SubscribeLogsRequest(selector=selector, options=cursor.options())
+            async for answer in session.logs.SubscribeLogs(request):
+                yield answer
+
     try:
-        while True:
-            began, answered = time.monotonic(), False
-            try:
-                if reselect is not None and not await reselect():
-                    return
-                stream = session.logs.SubscribeLogs(SubscribeLogsRequest(selector=selector, options=cursor.options()))
-                async for answer in stream:
-                    answered = True
-                    for warning in answer.warnings:
-                        writer.warn(warning)
-                    for start in answer.starts:
-                        cursor.start_at(start)
-                    for message in answer.messages:
-                        if cursor.advance(message):
-                            await writer.write(message)
-                    writer.flush()
-                return
-            except grpc.aio.AioRpcError as error:
-                # Reconnect only if a stream was established. A leader before 0.3.0 sends no confirmation, so a stream
-                # that stayed open for RECONNECT_SECONDS also counts as established.
-                if answered or time.monotonic() > began + RECONNECT_SECONDS:
-                    deadline = time.monotonic() + RECONNECT_SECONDS
-                gone = is_manager_lost(session, error) and options.follow
-                if not gone or time.monotonic() > deadline:
-                    raise
-            session.doubt_manager()
-            await asyncio.sleep(_RETRY_SECONDS)
+        async with aclosing(
+            resumed(subscribe, lambda error: cursor.can_resume and fail_over(session, error))
+        ) as answers:
+            async for answer in answers:
+                for warning in answer.warnings:
+                    writer.warn(warning)
+                for message in cursor.new_lines(answer):
+                    await writer.write(message)
+                writer.flush()
     finally:
         await writer.finish()
         writer.flush()

@@ -9,20 +9,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
-from flota.client.errors import Unavailable, status_of
+from flota.client.errors import Unavailable
+from flota.rpc.resuming import RECONNECT_SECONDS, RETRY_SECONDS, is_stream_lost
 
 if TYPE_CHECKING:
     from flota.client.session import Session
 
 T = TypeVar("T")
-# A stream breaks when the leader fails. Another manager takes over well within this time.
-RECONNECT_SECONDS = 30.0
-_RETRY_SECONDS = 0.2
-
-
-def is_stream_lost(error: BaseException) -> bool:
-    """Whether a stream ended because its manager stopped. A graceful shutdown may cancel the streams first."""
-    return status_of(error) in ("UNAVAILABLE", "CANCELLED")
 
 
 def is_manager_lost(session: Session, error: BaseException) -> bool:
@@ -34,6 +27,14 @@ def is_manager_lost(session: Session, error: BaseException) -> bool:
     from flota.v1.error_reasons import Reason
 
     return is_stream_lost(error) or (reason_of(error) is Reason.NOT_A_MANAGER and not session.one_node)
+
+
+def fail_over(session: Session, error: BaseException) -> bool:
+    """Return whether a stream has lost its manager. If so, the session begins to search for another one."""
+    if not is_manager_lost(session, error):
+        return False
+    session.doubt_manager()
+    return True
 
 
 async def until_true(session: Session, read: Callable[[Callable[[], None]], Awaitable[bool]]) -> None:
@@ -62,7 +63,7 @@ async def until_true(session: Session, read: Callable[[Callable[[], None]], Awai
         if received:
             # Count from the loss, not from the last message: a stream may be idle for hours.
             lost_at, received = loop.time(), False
-        await asyncio.sleep(_RETRY_SECONDS)
+        await asyncio.sleep(RETRY_SECONDS)
 
 
 async def until_answered(session: Session, ask: Callable[[], Awaitable[T]]) -> T:
@@ -78,4 +79,4 @@ async def until_answered(session: Session, ask: Callable[[], Awaitable[T]]) -> T
             if loop.time() >= lost_at + RECONNECT_SECONDS:
                 raise
             session.doubt_manager()
-        await asyncio.sleep(_RETRY_SECONDS)
+        await asyncio.sleep(RETRY_SECONDS)

@@ -27,6 +27,8 @@ from flota.rpc.errors import FlotaError
 
 _log = structlog.get_logger("gateway")
 STDOUT, STDERR = 1, 2
+# A frame of this stream makes Docker's client stop, with the frame's text as its error.
+SYSTEM_ERROR = 3
 # Seconds to wait for the client to read the headers. Generous, to allow for busy machines.
 _HEAD_LIMIT = 5.0
 _GONE_INTERVAL = 1.0

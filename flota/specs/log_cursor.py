@@ -8,7 +8,7 @@ import copy
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from flota.v1.logs_pb2 import LogMessage, LogOptions, LogPosition
+from flota.v1.logs_pb2 import LogMessage, LogOptions, LogPosition, SubscribeLogsMessage
 
 # The maximum number of tracked tasks. Beyond that, the least recently active task resumes by time instead.
 MAX_POSITIONS = 10_000
@@ -40,6 +40,17 @@ class LogCursor:
         self._positions = {(one.node_id, one.task_id): position_of(one) for one in positions}
         self._opened_at: dict[tuple[str, str], Position] = {}
         self._forgotten_until = 0
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether a broken stream can continue. A tail without follow cannot: its end has moved meanwhile."""
+        return self._requested.follow or not self._requested.HasField("tail")
+
+    def new_lines(self, answer: SubscribeLogsMessage) -> list[LogMessage]:
+        """Record the positions in a message from the leader, and return its lines without duplicates."""
+        for start in answer.starts:
+            self.start_at(start)
+        return [message for message in answer.messages if self.advance(message)]
 
     def advance(self, message: LogMessage) -> bool:
         """Record a line.

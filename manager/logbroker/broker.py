@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from typing import Any
 
+from flota.manager.logbroker.missing_nodes import attribute_to_tasks
 from flota.manager.logbroker.term import Term
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
@@ -53,6 +54,8 @@ class LogBroker(logs_pb2_grpc.LogsServicer, logs_pb2_grpc.LogBrokerServicer):
         subscription = term.subscribe(request)
         try:
             async for message in subscription.messages():
+                if message.missing_nodes:
+                    attribute_to_tasks(message, request.selector, self._store)
                 yield message
         finally:
             term.unsubscribe(subscription)

@@ -12,6 +12,7 @@ node is skipped with a warning. With follow, it causes only a warning, and resum
 import asyncio
 import copy
 import heapq
+import math
 from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
@@ -21,6 +22,7 @@ from operator import itemgetter
 
 from flota.base.wall_time import wall_time_ns
 from flota.manager.logbroker.metrics import LINES
+from flota.manager.logbroker.missing_nodes import MissingNodes
 from flota.manager.logbroker.selection import Selection
 from flota.rpc.errors import FlotaError, NotFound
 from flota.specs.log_cursor import MAX_POSITIONS, LogCursor
@@ -102,6 +104,7 @@ class Subscription:
         self._leaving = False
         self._nodes: dict[str, _NodePart] = {}
         self._warnings: list[str] = []
+        self._missing = MissingNodes()
         self._starts: list[LogPosition] = []
         # A lazy merge of the lines that are ready to send, and their number.
         self._merged: Iterator[tuple[int, LogMessage]] = iter(())
@@ -139,12 +142,16 @@ class Subscription:
         """Return the request for a connected node: all its lines, or only those after the last that it sent."""
         asked = self._nodes[node_id]
         asked.part, asked.warned, asked.publisher, asked.at = Part.OPEN, False, None, self._time()
+        self._missing.discard(node_id)
         options = asked.cursor.options()
         options.follow = options.follow and not self.selection.sole_name
         return SubscriptionMessage(id=self.id, selector=self._request.selector, options=options)
 
-    def warn(self, node_id: str, why: str) -> None:
-        """Warn that a node's lines are missing, once until it reconnects. Without follow, the node is skipped."""
+    def warn(self, node_id: str, why: str, *, is_gone: bool = False) -> None:
+        """Warn that a node's lines are missing, once until it reconnects. Without follow, the node is skipped.
+
+        `is_gone`: the node is down or removed, so it is not expected to return within seconds.
+        """
         asked = self._nodes[node_id]
         if asked.part is Part.DONE and not self._follows:
             return
@@ -152,7 +159,11 @@ class Subscription:
             asked.part = Part.DONE
         if not asked.warned:
             asked.warned = True
+            self._missing.add(node_id, f"node {self._name_of(node_id)} {why}", self._time())
             self.note(node_id, why)
+        if is_gone:
+            self._missing.expire(node_id)
+            self._changed.set()
 
     def note(self, node_id: str, text: str) -> None:
         """Warn the subscriber about a node, without skipping the node."""
@@ -254,8 +265,11 @@ class Subscription:
             if self._until is not None and self._follows and self._past(self._until):
                 self.leave()
             self._merge()
-            if self._ready or self._warnings or self._starts:
-                yield self._next()
+            missing = self._missing.take_due(self._time() if self._follows else math.inf)
+            if self._ready or self._warnings or self._starts or missing:
+                message = self._next()
+                message.missing_nodes.extend(missing)
+                yield message
             elif self._ended or self._is_over():
                 if self.selection.sole_name and not self._has_logs:
                     raise NotFound(f"no node has logs of {self.selection.sole_name}")
@@ -311,6 +325,7 @@ class Subscription:
         """Wait for new lines. Warn about nodes that stay unreachable, or stop waiting for them."""
         self._changed.clear()
         deadlines = [deadline for asked in self._nodes.values() if (deadline := self._deadline(asked)) is not None]
+        deadlines += [due + _MOMENT for due in self._missing.deadlines()]
         if self._until is not None and self._follows:
             deadlines.append(self._time() + max(0.0, (self._until - wall_time_ns()) / 1e9) + _MOMENT)
         try:

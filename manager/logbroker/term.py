@@ -117,11 +117,11 @@ class Term:
         node = self._store.nodes.get(node_id)
         listener = self._listeners.get(node_id)
         if node is None:
-            subscription.warn(node_id, "was removed from the cluster: lines are missing")
+            subscription.warn(node_id, "was removed from the cluster: lines are missing", is_gone=True)
         elif listener is not None:
             self._ask(subscription, node_id, listener)
         elif node.status.state == NodeState.NODE_STATE_DOWN:
-            subscription.warn(node_id, "is down: lines are missing")
+            subscription.warn(node_id, "is down: lines are missing", is_gone=True)
 
     def _ask(self, subscription: Subscription, node_id: str, listener: Listener) -> None:
         """Send the subscription to a worker. Warn the subscriber if the worker's release would ignore some options."""
@@ -247,4 +247,4 @@ class Term:
     def _warn_of(self, node_id: str, why: str) -> None:
         for subscription in self._subscriptions.values():
             if node_id in subscription:
-                subscription.warn(node_id, why)
+                subscription.warn(node_id, why, is_gone=True)

@@ -6,8 +6,8 @@ After a change of leader it resumes from the last event, and prints no event twi
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,7 +15,9 @@ import click
 from flota.base.wall_time import wall_time_ns
 from flota.cli.failures import BadFlag
 from flota.cli.output.screen import echo, echo_rendered
-from flota.client import reconnect
+from flota.client.reconnect import fail_over
+from flota.rpc.resuming import resumed
+from flota.specs.event_cursor import EventCursor
 from flota.v1.control_pb2 import EventsRequest
 from flota.v1.store_pb2 import SwarmEvent
 
@@ -128,33 +130,19 @@ async def follow(session: Session, request: EventsRequest, printer: EventPrinter
 
 
 async def _follow(session: Session, request: EventsRequest, printer: EventPrinter) -> None:
-    last, printed = 0, set[str]()
+    cursor = EventCursor()
     began = wall_time_ns()
 
-    async def read(on_message: Callable[[], None]) -> bool:
-        nonlocal last, printed
-        opened = time.monotonic()
-        try:
-            async for event in session.control.Events(request):
-                on_message()
-                if event.version.index < last:
-                    continue
-                if event.version.index > last:
-                    last, printed = event.version.index, set()
-                if event.id in printed:
-                    continue
-                printed.add(event.id)
-                printer.print(event)
-                # From now on, deduplicate by index instead of by time: the next leader's clock may be behind.
-                request.since.FromSeconds(0)
-            return True
-        finally:
-            # A stream that stayed open this long counts as connected, even without events.
-            if time.monotonic() - opened > reconnect.RECONNECT_SECONDS:
-                on_message()
-            # Before the first event, resume from the command's start time. An unreachable manager is noticed only after
-            # some seconds, so resuming from now could miss events.
-            if not request.HasField("since"):
-                request.since.FromNanoseconds(began)
+    def may_resume(error: BaseException) -> bool:
+        # Before the first event, resume from the command's start time. An unreachable manager is noticed only after
+        # some seconds, so resuming from now could miss events.
+        if not request.HasField("since"):
+            request.since.FromNanoseconds(began)
+        return fail_over(session, error)
 
-    await reconnect.until_true(session, read)
+    async with aclosing(resumed(lambda: session.control.Events(request), may_resume, retry_first=True)) as events:
+        async for event in events:
+            if cursor.advance(event.version.index, event.kind, event.id):
+                printer.print(event)
+                # From now on, resume by version instead of by time: the next leader's clock may be behind.
+                request.since.FromSeconds(0)

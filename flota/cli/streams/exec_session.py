@@ -21,7 +21,7 @@ import grpc
 from flota.cli.failures import INTERRUPTED, OUTPUT_CLOSED, CommandFailed, ConnectionLost, discard_output
 from flota.cli.streams import terminal
 from flota.client.errors import status_of
-from flota.client.reconnect import is_stream_lost
+from flota.rpc.resuming import is_stream_lost
 from flota.specs.syntax.detach_keys import Detaching
 from flota.v1.tasks_pb2 import (
     AttachRequest,

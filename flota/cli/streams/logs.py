@@ -17,6 +17,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from flota.cli.output.screen import echo, escaped
 from flota.client.formatting import short_id
 from flota.client.logs import LineSink
+from flota.client.reconnect import is_manager_lost
 from flota.specs.line_breaks import LineBreaks, Previews
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream
 from flota.v1.task_states import slot_name
@@ -155,7 +156,7 @@ class Writer(LineSink):
         try:
             return (await self.session.control.GetTask(GetTaskRequest(task_id=task_id))).task
         except grpc.aio.AioRpcError as error:
-            if error.code() in (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNAVAILABLE):
+            if error.code() == grpc.StatusCode.NOT_FOUND or is_manager_lost(self.session, error):
                 return None  # The task was removed, but its logs remain: use its id.
             raise
 
@@ -170,7 +171,7 @@ class Writer(LineSink):
                 node = (await self.session.control.GetNode(GetNodeRequest(node_id=node_id))).node
                 name = node.description.hostname
             except grpc.aio.AioRpcError as error:
-                if error.code() not in (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.UNAVAILABLE):
+                if error.code() != grpc.StatusCode.NOT_FOUND and not is_manager_lost(self.session, error):
                     raise
             self._hostnames[node_id] = name or node_id
         return self._hostnames[node_id]

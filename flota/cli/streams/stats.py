@@ -7,16 +7,22 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from flota.cli.output.screen import echo, order
 from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
+from flota.client.errors import status_of
 from flota.client.formatting import natural, short_id
+from flota.client.reconnect import fail_over, is_manager_lost
 from flota.client.summaries import cpu_percent
+from flota.rpc.resuming import resumed
 from flota.specs.syntax.units import format_size
 from flota.v1.tasks_pb2 import StatsRequest, StatsResponse, TaskStats
+from flota.v1.types_pb2 import NodeState
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -33,6 +39,8 @@ _COLUMNS = (
     Column("PIDs", "PIDS"),
 )
 _INTERVAL = 1.0
+# The statuses with which the leader refuses a task that does not run.
+_NOT_RUNNING = ("NOT_FOUND", "FAILED_PRECONDITION")
 _NEW_SCREEN = "\x1b[H\x1b[J"
 
 
@@ -55,6 +63,11 @@ class Board:
                 echo(f"Warning: {warning}", err=True)
         self._before |= self._nodes.get(answer.node_id, {})
         self._nodes[answer.node_id] = {one.task_id: one for one in answer.tasks}
+
+    def clear(self) -> None:
+        """Remove all rows, because their samples are out of date."""
+        for node_id in list(self._nodes):
+            self.take(StatsResponse(node_id=node_id))
 
     def name_nodes(self, names: dict[str, str]) -> None:
         """Set the hostnames, by node ID."""
@@ -89,39 +102,81 @@ class Board:
         }
 
 
-async def _hostnames(session: Session) -> dict[str, str]:
-    """Return the hostnames by node ID. Empty on a worker, which shows only its own tasks."""
+async def _read_nodes(session: Session, tasks: Sequence[str], board: Board) -> None:
+    """Give the board the hostnames, and warn of nodes that are down. A worker cannot list nodes."""
     import grpc
 
     from flota.cli.output.tasks import hostnames
     from flota.v1.control_pb2 import ListNodesRequest
 
     try:
-        return hostnames((await session.control.ListNodes(ListNodesRequest())).nodes)
+        nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
     except grpc.aio.AioRpcError:
-        return {}
+        return
+    names = hostnames(nodes)
+    board.name_nodes(names)
+    for node in nodes:
+        # The leader warns only of the nodes that it asks.
+        if not tasks and node.status.state == NodeState.NODE_STATE_DOWN:
+            warning = f"statistics are missing: node {names[node.id]} is down"
+            board.take(StatsResponse(node_id=node.id, warnings=[warning]))
 
 
 async def once(session: Session, tasks: Sequence[str], board: Board) -> None:
     """Print once, from two samples a second apart."""
-    board.name_nodes(await _hostnames(session))
+    await _read_nodes(session, tasks, board)
     for number in range(2):
         if number:
             await asyncio.sleep(_INTERVAL)
-        async for answer in session.tasks.Stats(StatsRequest(tasks=tasks)):
+        async for answer in resumed(
+            lambda: session.tasks.Stats(StatsRequest(tasks=tasks)), partial(fail_over, session), retry_first=number > 0
+        ):
             board.take(answer)
     board.show()
 
 
+async def _is_running(session: Session, task: str) -> bool:
+    import grpc
+
+    try:
+        async for _ in session.tasks.Stats(StatsRequest(tasks=[task])):
+            pass
+    except grpc.aio.AioRpcError as error:
+        if status_of(error) not in _NOT_RUNNING or is_manager_lost(session, error):
+            raise
+        return False
+    return True
+
+
 async def watch(session: Session, tasks: Sequence[str], board: Board, *, live: bool) -> None:
-    """Print repeatedly, until interrupted or until none of the named tasks is left."""
-    board.name_nodes(await _hostnames(session))
-    request = StatsRequest(tasks=tasks, stream=True)
-    request.interval.FromMilliseconds(int(_INTERVAL * 1000))
+    """Print repeatedly, until interrupted or until none of the named tasks is left. Survives a change of leader."""
+    was_lost = False
+
+    def may_resume(error: BaseException) -> bool:
+        nonlocal was_lost
+        was_lost = True
+        board.clear()
+        return fail_over(session, error)
+
+    async def samples() -> AsyncIterator[StatsResponse]:
+        running = tasks
+        if was_lost:
+            await _read_nodes(session, tasks, board)
+            # The leader refuses the whole request if one named task has ended meanwhile.
+            running = [task for task in tasks if await _is_running(session, task)]
+        if tasks and not running:
+            return
+        request = StatsRequest(tasks=running, stream=True)
+        request.interval.FromMilliseconds(int(_INTERVAL * 1000))
+        async for answer in session.tasks.Stats(request):
+            yield answer
+
+    await _read_nodes(session, tasks, board)
     showing = asyncio.create_task(_show(board, live))
     try:
-        async for answer in session.tasks.Stats(request):
-            board.take(answer)
+        async with aclosing(resumed(samples, may_resume)) as answers:
+            async for answer in answers:
+                board.take(answer)
     finally:
         showing.cancel()
         await asyncio.gather(showing, return_exceptions=True)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
+from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
@@ -15,6 +15,7 @@ import grpc.aio
 from aiohttp import web
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.base.background import cancel
 from flota.base.wall_time import seconds_until, wall_time_ns
 from flota.docker_api import selection
 from flota.docker_api.filters import Filters
@@ -23,15 +24,13 @@ from flota.docker_api.streams import Streaming
 from flota.docker_api.translation.events import KINDS, Event, event_of, events_of
 from flota.docker_api.translation.machine import is_manager
 from flota.rpc.errors import InvalidArgument
+from flota.rpc.resuming import is_stream_lost, resumed
 from flota.specs.docker_api.values import parse_time
+from flota.specs.event_cursor import EventCursor
 from flota.specs.services.command_lines import HIDDEN
 from flota.v1.containers_pb2 import ContainerEvent, WatchContainersRequest
 from flota.v1.control_pb2 import EventsRequest, WatchRequest
 from flota.v1.local_pb2 import InfoRequest
-
-# A manager closes the watch when it loses leadership. Reconnect every _PAUSE seconds for up to _TIMEOUT seconds, which
-# is ample for an election.
-_PAUSE, _TIMEOUT = 0.2, 30.0
 
 
 def _moment(call: Call, name: str) -> Timestamp | None:
@@ -62,14 +61,20 @@ async def events(call: Call) -> web.StreamResponse:
     containers, past = await _opened_containers(call, since)
     async with Streaming(call, "application/json") as out:
         if watch is not None and since is not None:
-            past += await _past(call, EventsRequest(since=since, until=until), version)
+            request, cursor = EventsRequest(since=since, until=until), EventCursor()
+            past += [one async for one in resumed(lambda: _past(call, request, version, cursor), retry_first=True)]
         for at, event in sorted(past, key=lambda one: one[0]):
             if _passes(event, wanted) and (until is None or at <= until.ToNanoseconds()):
                 await out.line(event.shape(at))
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limit):
-                following = [_follow(call, watch, out, wanted)] if watch is not None else []
-                await asyncio.gather(*following, _follow_containers(call, containers, out, wanted))
+        following = [asyncio.create_task(_follow_containers(call, containers, out, wanted))]
+        if watch is not None:
+            following.append(asyncio.create_task(_follow(call, watch, version, out, wanted)))
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(limit):
+                    await asyncio.gather(*following)
+        finally:
+            await cancel(*following)
     return out.response
 
 
@@ -102,13 +107,14 @@ async def _follow_containers(call: Call, watch: Any, out: Streaming, wanted: Fil
         watch.cancel()
 
 
-async def _past(call: Call, request: EventsRequest, version: int) -> list[tuple[int, Event]]:
-    """Return the managers' retained swarm events with their times, up to the store version where the watch begins."""
-    return [
-        (message.at.ToNanoseconds(), Event(message.kind, message.action, message.id, dict(message.attributes)))
-        async for message in call.backend.control.Events(request)
-        if message.kind in KINDS and message.version.index <= version
-    ]
+async def _past(
+    call: Call, request: EventsRequest, version: int, cursor: EventCursor
+) -> AsyncIterator[tuple[int, Event]]:
+    """Yield the managers' retained events with their times, from the cursor to the version where a watch begins."""
+    async for message in call.backend.control.Events(request):
+        index = message.version.index
+        if message.kind in KINDS and index <= version and cursor.advance(index, message.kind, message.id):
+            yield message.at.ToNanoseconds(), Event(message.kind, message.action, message.id, dict(message.attributes))
 
 
 async def _opened(call: Call) -> tuple[Any, int]:
@@ -122,28 +128,39 @@ async def _opened(call: Call) -> tuple[Any, int]:
     return watch, 0
 
 
-async def _follow(call: Call, watch: Any, out: Streaming, wanted: Filters) -> None:
-    broken = 0.0
-    while True:
+async def _follow(call: Call, watch: Any, version: int, out: Streaming, wanted: Filters) -> None:
+    """Send the swarm's events after `version`. The retained events fill the gap between two watches."""
+    cursor = EventCursor()
+
+    async def changes() -> AsyncIterator[tuple[int, Event]]:
+        nonlocal watch, version
         try:
             if watch is None:
-                watch, _ = await _opened(call)
+                watch, version = await _opened(call)
+                async for missed in _past(call, EventsRequest(since=Timestamp()), version, cursor):
+                    yield missed
+            cursor.start_at(version + 1)
             async for message in watch:
-                broken = 0.0
+                # Record changes without an event too, because the retained events include some of them.
+                kind = message.object.WhichOneof("kind")
+                cursor.advance(message.version.index, kind, getattr(message.object, kind).id)
                 for event in events_of(message):
-                    if _passes(event, wanted):
-                        await out.line(event.shape(wall_time_ns()))
-        except grpc.aio.AioRpcError as error:
-            if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED):
-                raise
-            broken = broken or time.monotonic()
-            if time.monotonic() - broken > _TIMEOUT:
-                raise
+                    yield wall_time_ns(), event
         finally:
             if watch is not None:
                 watch.cancel()
-        watch = None
-        await asyncio.sleep(_PAUSE)
+            watch = None
+
+    # As in Docker, the response outlasts a lost quorum: it also carries the events of this node's containers.
+    async with contextlib.aclosing(resumed(changes, _may_resume, retry_first=True, forever=True)) as stream:
+        async for at, event in stream:
+            if _passes(event, wanted):
+                await out.line(event.shape(at))
+
+
+def _may_resume(error: BaseException) -> bool:
+    fell_behind = isinstance(error, grpc.aio.AioRpcError) and error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+    return fell_behind or is_stream_lost(error)
 
 
 ROUTES: list[Route] = [("GET", "/events", events)]

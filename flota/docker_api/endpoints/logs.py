@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import aclosing
 from typing import Any, TypeAlias
 from urllib.parse import quote_plus
 
@@ -10,11 +11,15 @@ import grpc.aio
 from aiohttp import web
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.base.wall_time import wall_time_ns
+from flota.docker_api.failures import failure_of
 from flota.docker_api.http import Call, Route
-from flota.docker_api.streams import MULTIPLEXED, RAW, STDERR, STDOUT, Streaming, frame
+from flota.docker_api.streams import MULTIPLEXED, RAW, STDERR, STDOUT, SYSTEM_ERROR, Streaming, frame
 from flota.rpc.errors import InvalidArgument
+from flota.rpc.resuming import is_stream_lost, resumed
 from flota.specs.docker_api.values import iso_time, parse_time
 from flota.specs.line_breaks import LineBreaks, Previews
+from flota.specs.log_cursor import LogCursor
 from flota.specs.services.replicas import has_one_replica
 from flota.v1.control_pb2 import GetServiceRequest, GetTaskRequest
 from flota.v1.logs_pb2 import (
@@ -78,39 +83,71 @@ async def task(call: Call) -> web.StreamResponse:
 
 
 async def _subscribed(call: Call, selector: LogSelector, tty: bool, *, is_one_log: bool = True) -> web.StreamResponse:
-    request = SubscribeLogsRequest(selector=selector, options=options(call))
-    request.options.previews &= is_one_log
-    return await lines(call, call.backend.logs.SubscribeLogs(request), tty)
+    """Stream the lines of tasks, also across a change of leader."""
+    wanted = options(call)
+    wanted.previews &= is_one_log
+    cursor = LogCursor(wanted, wall_time_ns())
+    encoder = _Encoder(call, tty)
+
+    def subscribe() -> Subscription:
+        return call.backend.logs.SubscribeLogs(SubscribeLogsRequest(selector=selector, options=cursor.options()))
+
+    batches = resumed(subscribe, lambda error: cursor.can_resume and is_stream_lost(error), retry_first=True)
+    async with Streaming(call, encoder.content_type) as out, aclosing(batches):
+        try:
+            async for batch in batches:
+                if data := encoder.lines([*batch.missing_nodes, *cursor.new_lines(batch)]):
+                    await out.write(data)
+        except grpc.aio.AioRpcError as error:
+            await out.write(encoder.error(error))
+            raise
+    return out.response
 
 
-async def lines(
-    call: Call, subscription: Subscription, tty: bool, attributes: Mapping[str, str] | None = None
-) -> web.StreamResponse:
-    """Stream log lines, each in a multiplexing frame unless the container has a terminal.
-
-    With details=1, a line is prefixed with `attributes`, or by default with the ids of its node, service and task.
-    """
-    timestamps, details = call.flag("timestamps"), call.flag("details")
-    breaks = LineBreaks()
-    previews = Previews()
-    modern = call.version >= (1, 42)
-    async with Streaming(call, (RAW if tty else MULTIPLEXED) if modern else RAW) as out:
+async def lines(call: Call, subscription: Subscription, tty: bool, attributes: Mapping[str, str]) -> web.StreamResponse:
+    """Stream the lines of a container on this node."""
+    encoder = _Encoder(call, tty, attributes)
+    async with Streaming(call, encoder.content_type) as out:
         try:
             async for batch in subscription:
-                parts = bytearray()
-                for message in batch.messages:
-                    text = _line(message, timestamps, details, attributes)
-                    if not (timestamps or details):
-                        text = breaks.before(message) + previews.remainder(message, text)
-                    elif message.unfinished:
-                        # Docker's client expects every frame to begin with the prefix, so end the line at once.
-                        text += b"\n"
-                    parts += text if tty else frame(_number(message), text)
-                if parts:
-                    await out.write(bytes(parts))
+                if data := encoder.lines(batch.messages):
+                    await out.write(data)
         finally:
             subscription.cancel()
     return out.response
+
+
+class _Encoder:
+    """Encodes log lines, each in a multiplexing frame unless the container has a terminal.
+
+    With details=1, a line is prefixed with `attributes`, or by default with the ids of its node, service and task.
+    """
+
+    def __init__(self, call: Call, tty: bool, attributes: Mapping[str, str] | None = None) -> None:
+        self.content_type = MULTIPLEXED if call.version >= (1, 42) and not tty else RAW
+        self._timestamps = call.flag("timestamps")
+        self._details = call.flag("details")
+        self._tty = tty
+        self._attributes = attributes
+        self._breaks = LineBreaks()
+        self._previews = Previews()
+
+    def lines(self, messages: Iterable[LogMessage]) -> bytes:
+        parts = bytearray()
+        for message in messages:
+            text = _line(message, self._timestamps, self._details, self._attributes)
+            if not (self._timestamps or self._details):
+                text = self._breaks.before(message) + self._previews.remainder(message, text)
+            elif message.unfinished:
+                # Docker's client expects every frame to begin with the prefix, so end the line at once.
+                text += b"\n"
+            parts += text if self._tty else frame(_number(message), text)
+        return bytes(parts)
+
+    def error(self, error: grpc.aio.AioRpcError) -> bytes:
+        """Encode the reason why the stream ends early, as Docker does."""
+        text = f"Error grabbing logs: {failure_of(error)}\n".encode()
+        return text if self._tty else frame(SYSTEM_ERROR, text)
 
 
 def _number(message: LogMessage) -> int:

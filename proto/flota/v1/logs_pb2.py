@@ -26,7 +26,7 @@ from flota.v1 import auth_pb2 as flota_dot_v1_dot_auth__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13\x66lota/v1/logs.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"l\n\x0bLogSelector\x12\x13\n\x0bservice_ids\x18\x01 \x03(\t\x12\x10\n\x08task_ids\x18\x02 \x03(\t\x12\x14\n\x0cservice_name\x18\x03 \x01(\t\x12\r\n\x05stack\x18\x04 \x01(\t\x12\x11\n\ttask_name\x18\x05 \x01(\t\"\xff\x02\n\nLogOptions\x12\x0e\n\x06\x66ollow\x18\x01 \x01(\x08\x12\x11\n\x04tail\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12)\n\x05since\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12$\n\x07streams\x18\x04 \x03(\x0e\x32\x13.flota.v1.LogStream\x12)\n\x05until\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06\x61\x63\x63\x65ss\x18\x06 \x01(\x08\x12\x10\n\x08\x61rchived\x18\x07 \x01(\x08\x12\x0c\n\x04text\x18\x08 \x01(\t\x12\x13\n\x0bignore_case\x18\t \x01(\x08\x12#\n\x06resume\x18\n \x01(\x0b\x32\x13.flota.v1.LogResume\x12\x11\n\tresumable\x18\x0b \x01(\x08\x12#\n\x06search\x18\x0c \x01(\x0b\x32\x13.flota.v1.LogSearch\x12\x15\n\rtail_in_range\x18\r \x01(\x08\x12\x10\n\x08previews\x18\x14 \x01(\x08\x42\x07\n\x05_tail\"H\n\tLogSearch\x12\r\n\x05texts\x18\x01 \x03(\t\x12\r\n\x05regex\x18\x02 \x01(\x08\x12\x0e\n\x06\x62\x65\x66ore\x18\x03 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\r\"5\n\tLogResume\x12(\n\tpositions\x18\x01 \x03(\x0b\x32\x15.flota.v1.LogPosition\"o\n\x0bLogPosition\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12-\n\ttimestamp\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07ordinal\x18\x04 \x01(\r\"w\n\nLogContext\x12\x12\n\nservice_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07task_id\x18\x03 \x01(\t\x12\x14\n\x0cservice_name\x18\x04 \x01(\t\x12\x0c\n\x04slot\x18\x05 \x01(\x04\x12\x0f\n\x07resumed\x18\x06 \x01(\x08\"\xcb\x01\n\nLogMessage\x12%\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x14.flota.v1.LogContext\x12-\n\ttimestamp\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12#\n\x06stream\x18\x03 \x01(\x0e\x32\x13.flota.v1.LogStream\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x0f\n\x07ordinal\x18\x05 \x01(\r\x12\x12\n\nunfinished\x18\x06 \x01(\x08\x12\x0f\n\x07preview\x18\x14 \x01(\x08\"f\n\x14SubscribeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12%\n\x07options\x18\x02 \x01(\x0b\x32\x14.flota.v1.LogOptions\"w\n\x14SubscribeLogsMessage\x12&\n\x08messages\x18\x01 \x03(\x0b\x32\x14.flota.v1.LogMessage\x12\x10\n\x08warnings\x18\x02 \x03(\t\x12%\n\x06starts\x18\x03 \x03(\x0b\x32\x15.flota.v1.LogPosition\"\x1c\n\x1aListenSubscriptionsRequest\"\x80\x01\n\x13SubscriptionMessage\x12\n\n\x02id\x18\x01 \x01(\t\x12\'\n\x08selector\x18\x02 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12%\n\x07options\x18\x03 \x01(\x0b\x32\x14.flota.v1.LogOptions\x12\r\n\x05\x63lose\x18\x04 \x01(\x08\"\xc2\x01\n\x12PublishLogsMessage\x12\x17\n\x0fsubscription_id\x18\x01 \x01(\t\x12&\n\x08messages\x18\x02 \x03(\x0b\x32\x14.flota.v1.LogMessage\x12\r\n\x05\x63lose\x18\x03 \x01(\x08\x12\x11\n\tcaught_up\x18\x04 \x01(\x08\x12\x10\n\x08has_logs\x18\x05 \x01(\x08\x12\x10\n\x08warnings\x18\x06 \x03(\t\x12%\n\x06starts\x18\x07 \x03(\x0b\x32\x15.flota.v1.LogPosition\"\x15\n\x13PublishLogsResponse\";\n\x10PurgeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\"T\n\x14PurgeNodeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12\x13\n\x0bonly_stacks\x18\x02 \x03(\t\"\xda\x01\n\x11PurgeLogsResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x17\n\x0fof_other_stacks\x18\x03 \x01(\x04\x12\x14\n\x0cnot_archived\x18\x04 \x01(\x04\x12\x42\n\x0c\x66\x61iled_nodes\x18\x05 \x03(\x0b\x32,.flota.v1.PurgeLogsResponse.FailedNodesEntry\x1a\x32\n\x10\x46\x61iledNodesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01*U\n\tLogStream\x12\x1a\n\x16LOG_STREAM_UNSPECIFIED\x10\x00\x12\x15\n\x11LOG_STREAM_STDOUT\x10\x01\x12\x15\n\x11LOG_STREAM_STDERR\x10\x02\x32\x65\n\x04Logs\x12]\n\rSubscribeLogs\x12\x1e.flota.v1.SubscribeLogsRequest\x1a\x1e.flota.v1.SubscribeLogsMessage\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x32\xcf\x01\n\tLogBroker\x12h\n\x13ListenSubscriptions\x12$.flota.v1.ListenSubscriptionsRequest\x1a\x1d.flota.v1.SubscriptionMessage\"\n\x8a\xc9\x18\x06\n\x02\x01\x02\x10\x01\x30\x01\x12X\n\x0bPublishLogs\x12\x1c.flota.v1.PublishLogsMessage\x1a\x1d.flota.v1.PublishLogsResponse\"\n\x8a\xc9\x18\x06\n\x02\x01\x02\x10\x01(\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13\x66lota/v1/logs.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"l\n\x0bLogSelector\x12\x13\n\x0bservice_ids\x18\x01 \x03(\t\x12\x10\n\x08task_ids\x18\x02 \x03(\t\x12\x14\n\x0cservice_name\x18\x03 \x01(\t\x12\r\n\x05stack\x18\x04 \x01(\t\x12\x11\n\ttask_name\x18\x05 \x01(\t\"\xff\x02\n\nLogOptions\x12\x0e\n\x06\x66ollow\x18\x01 \x01(\x08\x12\x11\n\x04tail\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12)\n\x05since\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12$\n\x07streams\x18\x04 \x03(\x0e\x32\x13.flota.v1.LogStream\x12)\n\x05until\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06\x61\x63\x63\x65ss\x18\x06 \x01(\x08\x12\x10\n\x08\x61rchived\x18\x07 \x01(\x08\x12\x0c\n\x04text\x18\x08 \x01(\t\x12\x13\n\x0bignore_case\x18\t \x01(\x08\x12#\n\x06resume\x18\n \x01(\x0b\x32\x13.flota.v1.LogResume\x12\x11\n\tresumable\x18\x0b \x01(\x08\x12#\n\x06search\x18\x0c \x01(\x0b\x32\x13.flota.v1.LogSearch\x12\x15\n\rtail_in_range\x18\r \x01(\x08\x12\x10\n\x08previews\x18\x14 \x01(\x08\x42\x07\n\x05_tail\"H\n\tLogSearch\x12\r\n\x05texts\x18\x01 \x03(\t\x12\r\n\x05regex\x18\x02 \x01(\x08\x12\x0e\n\x06\x62\x65\x66ore\x18\x03 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\r\"5\n\tLogResume\x12(\n\tpositions\x18\x01 \x03(\x0b\x32\x15.flota.v1.LogPosition\"o\n\x0bLogPosition\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12-\n\ttimestamp\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07ordinal\x18\x04 \x01(\r\"w\n\nLogContext\x12\x12\n\nservice_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07task_id\x18\x03 \x01(\t\x12\x14\n\x0cservice_name\x18\x04 \x01(\t\x12\x0c\n\x04slot\x18\x05 \x01(\x04\x12\x0f\n\x07resumed\x18\x06 \x01(\x08\"\xcb\x01\n\nLogMessage\x12%\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x14.flota.v1.LogContext\x12-\n\ttimestamp\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12#\n\x06stream\x18\x03 \x01(\x0e\x32\x13.flota.v1.LogStream\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x0f\n\x07ordinal\x18\x05 \x01(\r\x12\x12\n\nunfinished\x18\x06 \x01(\x08\x12\x0f\n\x07preview\x18\x14 \x01(\x08\"f\n\x14SubscribeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12%\n\x07options\x18\x02 \x01(\x0b\x32\x14.flota.v1.LogOptions\"\xa4\x01\n\x14SubscribeLogsMessage\x12&\n\x08messages\x18\x01 \x03(\x0b\x32\x14.flota.v1.LogMessage\x12\x10\n\x08warnings\x18\x02 \x03(\t\x12%\n\x06starts\x18\x03 \x03(\x0b\x32\x15.flota.v1.LogPosition\x12+\n\rmissing_nodes\x18\x04 \x03(\x0b\x32\x14.flota.v1.LogMessage\"\x1c\n\x1aListenSubscriptionsRequest\"\x80\x01\n\x13SubscriptionMessage\x12\n\n\x02id\x18\x01 \x01(\t\x12\'\n\x08selector\x18\x02 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12%\n\x07options\x18\x03 \x01(\x0b\x32\x14.flota.v1.LogOptions\x12\r\n\x05\x63lose\x18\x04 \x01(\x08\"\xc2\x01\n\x12PublishLogsMessage\x12\x17\n\x0fsubscription_id\x18\x01 \x01(\t\x12&\n\x08messages\x18\x02 \x03(\x0b\x32\x14.flota.v1.LogMessage\x12\r\n\x05\x63lose\x18\x03 \x01(\x08\x12\x11\n\tcaught_up\x18\x04 \x01(\x08\x12\x10\n\x08has_logs\x18\x05 \x01(\x08\x12\x10\n\x08warnings\x18\x06 \x03(\t\x12%\n\x06starts\x18\x07 \x03(\x0b\x32\x15.flota.v1.LogPosition\"\x15\n\x13PublishLogsResponse\";\n\x10PurgeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\"T\n\x14PurgeNodeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12\x13\n\x0bonly_stacks\x18\x02 \x03(\t\"\xda\x01\n\x11PurgeLogsResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x17\n\x0fof_other_stacks\x18\x03 \x01(\x04\x12\x14\n\x0cnot_archived\x18\x04 \x01(\x04\x12\x42\n\x0c\x66\x61iled_nodes\x18\x05 \x03(\x0b\x32,.flota.v1.PurgeLogsResponse.FailedNodesEntry\x1a\x32\n\x10\x46\x61iledNodesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01*U\n\tLogStream\x12\x1a\n\x16LOG_STREAM_UNSPECIFIED\x10\x00\x12\x15\n\x11LOG_STREAM_STDOUT\x10\x01\x12\x15\n\x11LOG_STREAM_STDERR\x10\x02\x32\x65\n\x04Logs\x12]\n\rSubscribeLogs\x12\x1e.flota.v1.SubscribeLogsRequest\x1a\x1e.flota.v1.SubscribeLogsMessage\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x32\xcf\x01\n\tLogBroker\x12h\n\x13ListenSubscriptions\x12$.flota.v1.ListenSubscriptionsRequest\x1a\x1d.flota.v1.SubscriptionMessage\"\n\x8a\xc9\x18\x06\n\x02\x01\x02\x10\x01\x30\x01\x12X\n\x0bPublishLogs\x12\x1c.flota.v1.PublishLogsMessage\x1a\x1d.flota.v1.PublishLogsResponse\"\n\x8a\xc9\x18\x06\n\x02\x01\x02\x10\x01(\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,8 +41,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LOGBROKER'].methods_by_name['ListenSubscriptions']._serialized_options = b'\212\311\030\006\n\002\001\002\020\001'
   _globals['_LOGBROKER'].methods_by_name['PublishLogs']._loaded_options = None
   _globals['_LOGBROKER'].methods_by_name['PublishLogs']._serialized_options = b'\212\311\030\006\n\002\001\002\020\001'
-  _globals['_LOGSTREAM']._serialized_start=2126
-  _globals['_LOGSTREAM']._serialized_end=2211
+  _globals['_LOGSTREAM']._serialized_start=2172
+  _globals['_LOGSTREAM']._serialized_end=2257
   _globals['_LOGSELECTOR']._serialized_start=87
   _globals['_LOGSELECTOR']._serialized_end=195
   _globals['_LOGOPTIONS']._serialized_start=198
@@ -59,26 +59,26 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LOGMESSAGE']._serialized_end=1150
   _globals['_SUBSCRIBELOGSREQUEST']._serialized_start=1152
   _globals['_SUBSCRIBELOGSREQUEST']._serialized_end=1254
-  _globals['_SUBSCRIBELOGSMESSAGE']._serialized_start=1256
-  _globals['_SUBSCRIBELOGSMESSAGE']._serialized_end=1375
-  _globals['_LISTENSUBSCRIPTIONSREQUEST']._serialized_start=1377
-  _globals['_LISTENSUBSCRIPTIONSREQUEST']._serialized_end=1405
-  _globals['_SUBSCRIPTIONMESSAGE']._serialized_start=1408
-  _globals['_SUBSCRIPTIONMESSAGE']._serialized_end=1536
-  _globals['_PUBLISHLOGSMESSAGE']._serialized_start=1539
-  _globals['_PUBLISHLOGSMESSAGE']._serialized_end=1733
-  _globals['_PUBLISHLOGSRESPONSE']._serialized_start=1735
-  _globals['_PUBLISHLOGSRESPONSE']._serialized_end=1756
-  _globals['_PURGELOGSREQUEST']._serialized_start=1758
-  _globals['_PURGELOGSREQUEST']._serialized_end=1817
-  _globals['_PURGENODELOGSREQUEST']._serialized_start=1819
-  _globals['_PURGENODELOGSREQUEST']._serialized_end=1903
-  _globals['_PURGELOGSRESPONSE']._serialized_start=1906
-  _globals['_PURGELOGSRESPONSE']._serialized_end=2124
-  _globals['_PURGELOGSRESPONSE_FAILEDNODESENTRY']._serialized_start=2074
-  _globals['_PURGELOGSRESPONSE_FAILEDNODESENTRY']._serialized_end=2124
-  _globals['_LOGS']._serialized_start=2213
-  _globals['_LOGS']._serialized_end=2314
-  _globals['_LOGBROKER']._serialized_start=2317
-  _globals['_LOGBROKER']._serialized_end=2524
+  _globals['_SUBSCRIBELOGSMESSAGE']._serialized_start=1257
+  _globals['_SUBSCRIBELOGSMESSAGE']._serialized_end=1421
+  _globals['_LISTENSUBSCRIPTIONSREQUEST']._serialized_start=1423
+  _globals['_LISTENSUBSCRIPTIONSREQUEST']._serialized_end=1451
+  _globals['_SUBSCRIPTIONMESSAGE']._serialized_start=1454
+  _globals['_SUBSCRIPTIONMESSAGE']._serialized_end=1582
+  _globals['_PUBLISHLOGSMESSAGE']._serialized_start=1585
+  _globals['_PUBLISHLOGSMESSAGE']._serialized_end=1779
+  _globals['_PUBLISHLOGSRESPONSE']._serialized_start=1781
+  _globals['_PUBLISHLOGSRESPONSE']._serialized_end=1802
+  _globals['_PURGELOGSREQUEST']._serialized_start=1804
+  _globals['_PURGELOGSREQUEST']._serialized_end=1863
+  _globals['_PURGENODELOGSREQUEST']._serialized_start=1865
+  _globals['_PURGENODELOGSREQUEST']._serialized_end=1949
+  _globals['_PURGELOGSRESPONSE']._serialized_start=1952
+  _globals['_PURGELOGSRESPONSE']._serialized_end=2170
+  _globals['_PURGELOGSRESPONSE_FAILEDNODESENTRY']._serialized_start=2120
+  _globals['_PURGELOGSRESPONSE_FAILEDNODESENTRY']._serialized_end=2170
+  _globals['_LOGS']._serialized_start=2259
+  _globals['_LOGS']._serialized_end=2360
+  _globals['_LOGBROKER']._serialized_start=2363
+  _globals['_LOGBROKER']._serialized_end=2570
 # @@protoc_insertion_point(module_scope)

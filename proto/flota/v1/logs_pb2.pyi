@@ -359,6 +359,7 @@ class SubscribeLogsMessage(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     STARTS_FIELD_NUMBER: _builtins.int
+    MISSING_NODES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogMessage]:
         """Existing lines are merged by time across all tasks and nodes. Later lines are sent as they arrive. Each task's
@@ -373,16 +374,23 @@ class SubscribeLogsMessage(_message.Message):
     def starts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogPosition]:
         """With LogOptions.resumable: the positions of followed tasks that had no line to send. Time 0 = the log was empty."""
 
+    @_builtins.property
+    def missing_nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogMessage]:
+        """For clients that can only show lines: a line of standard error for each node whose lines are missing, in the context
+        of a selected task. With follow, a node that returns within seconds gets none. Unset before 0.7.0.
+        """
+
     def __init__(
         self,
         *,
         messages: _abc.Iterable[Global___LogMessage] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         starts: _abc.Iterable[Global___LogPosition] | None = ...,
+        missing_nodes: _abc.Iterable[Global___LogMessage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "starts", b"starts", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "missing_nodes", b"missing_nodes", "starts", b"starts", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,4 +1,4 @@
-"""The leader dies during six operations. Simulations check each of them at many more moments."""
+"""The leader dies during seven operations. Simulations check each of them at many more moments."""
 
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.failover import deploys, pagers, schedules, volumes
+from tests.cluster.failover import deploys, pagers, schedules, streams, volumes
 from tests.cluster.failover.stages import Stage
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
@@ -17,6 +17,7 @@ OPERATIONS = (
     deploys.webhook_triggers_a_deploy_that_the_next_leader_finishes,
     pagers.next_leader_resolves_an_incident_and_heartbeats_end_with_the_quorum,
     schedules.dead_leader_is_reported_once_and_no_run_is_duplicated,
+    streams.logs_events_and_stats_continue,
     volumes.next_leader_finishes_a_move,
     volumes.next_leader_retries_a_backup,
 )
@@ -28,7 +29,7 @@ def leader(swarm):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.needs("git", "restic")
+@pytest.mark.needs("docker", "git", "restic")
 def test_operations_continue_under_the_next_leader(make_lab, tmp_path):
     lab = make_lab(3, 1)
     with LabSwarm(lab) as swarm, ExitStack() as stack, ThreadPoolExecutor(len(OPERATIONS)) as pool:

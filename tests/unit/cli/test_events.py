@@ -140,7 +140,7 @@ def test_every_event_type_is_a_valid_filter():
 
 
 async def test_a_stream_that_fails_before_its_first_event_is_reopened(monkeypatch) -> None:
-    monkeypatch.setattr("flota.client.reconnect.RECONNECT_SECONDS", 0.01)
+    monkeypatch.setattr("flota.rpc.resuming.RECONNECT_SECONDS", 0.01)
     printed = []
 
     async def stream(request):

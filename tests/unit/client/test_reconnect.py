@@ -9,6 +9,7 @@ import pytest
 from flota.client import logs, reconnect
 from flota.client.session import Session
 from flota.node.node import NOT_MANAGER
+from flota.rpc import resuming
 from flota.v1.logs_pb2 import LogOptions, LogSelector, SubscribeLogsMessage
 
 LOST = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
@@ -20,10 +21,10 @@ async def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """A clock that the test advances manually."""
     clock = SimpleNamespace(now=1000.0)
     loop = SimpleNamespace(time=lambda: clock.now)
-    monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=loop.time))
-    monkeypatch.setattr(logs, "_RETRY_SECONDS", 0)
+    monkeypatch.setattr(resuming, "time", SimpleNamespace(monotonic=loop.time))
+    monkeypatch.setattr(resuming, "RETRY_SECONDS", 0)
     monkeypatch.setattr(reconnect, "asyncio", SimpleNamespace(get_running_loop=lambda: loop, sleep=asyncio.sleep))
-    monkeypatch.setattr(reconnect, "_RETRY_SECONDS", 0)
+    monkeypatch.setattr(reconnect, "RETRY_SECONDS", 0)
     return clock
 
 

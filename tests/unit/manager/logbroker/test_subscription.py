@@ -3,6 +3,9 @@
 import asyncio
 from collections.abc import Iterator
 
+import pytest
+
+from flota.manager.logbroker.missing_nodes import GRACE
 from flota.manager.logbroker.subscription import MAX_WAITING, Subscription
 from flota.v1.logs_pb2 import LogMessage, SubscribeLogsRequest
 from tests.simulation.virtual_time import run
@@ -112,5 +115,24 @@ def test_short_lines_of_many_nodes_are_taken_and_merged_in_small_steps() -> None
         got = [message.messages async for message in sub.messages()]
         assert max(map(len, got)) <= 1000
         assert [line.timestamp.nanos for part in got for line in part] == list(range(nodes * each))
+
+    run(story())
+
+
+# A missing node gets a line at once, unless it may still return to a followed log. If it returns in time, it gets none.
+@pytest.mark.parametrize(
+    ("follow", "is_gone", "returns", "named_after"),
+    [(False, False, False, [0]), (True, True, False, [0]), (True, False, False, [GRACE]), (True, False, True, [])],
+)
+def test_a_node_is_named_in_a_line_only_if_its_absence_lasts(follow, is_gone, returns, named_after) -> None:
+    async def story() -> None:
+        sub = subscription(follow)
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        sub.warn("w1", "broke off", is_gone=is_gone)
+        if returns:
+            loop.call_later(GRACE - 1, sub.question, "w1")
+        loop.call_later(100, sub.end)
+        assert [round(loop.time() - began) async for one in sub.messages() if one.missing_nodes] == named_after
 
     run(story())
