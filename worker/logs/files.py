@@ -340,10 +340,14 @@ class LogFile:
 
         That number is `count` + 1 if the file has more lines. Partial entries do not count as lines.
         """
+        size = os.fstat(file.fileno()).st_size
         if count == 0:
-            return os.fstat(file.fileno()).st_size, 0
+            return size, 0
         seen = 0
-        for entry, end in self._backwards(file, limit):
+        for entry, end in self._backwards(file, size if limit is None else min(size, limit)):
+            if end > size:
+                # conmon is still writing this entry.
+                continue
             seen += entry.ends and (self._until is None or entry.time <= self._until)
             if seen > count:
                 return end, seen

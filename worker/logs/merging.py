@@ -111,6 +111,9 @@ class Reader:
             self._context.service_name, self._context.slot = log.origin.service_name, log.origin.slot
         # Without follow, later lines are left out: a task may write faster than its log is read.
         self._asked_at = TO_THE_END if options.follow else wall_time_ns()
+        # For a tail without follow: the number of lines that are still to be read. A search counts its own tail.
+        self._tail_left = None if options.follow or matches else tail
+        self._is_open = False
         self._newest = 0
         self._after = after
         # The position of the last line that was read.
@@ -155,6 +158,10 @@ class Reader:
             ended = self.ended
             self.changed.clear()
             entries = self._file.read()
+            if not self._is_open and self._tail_left is not None:
+                # The first read has located the tail, so a busy task has written it after the request.
+                self._asked_at = wall_time_ns()
+            self._is_open = True
             is_over = not self._accept(entries if entries is not None else self._unfinished() if ended else [])
             if entries is not None:
                 self.changed.set()
@@ -212,6 +219,10 @@ class Reader:
             # A timestamp after `now` does not count as written after the request: the clock has been set back.
             if entry.time > self._until or self._asked_at < entry.time <= now:
                 return False
+            if self._tail_left is not None and entry.ends:
+                if not self._tail_left:
+                    return False
+                self._tail_left -= 1
             previous, count = self._last or self._file.before_tail
             ordinal = count + 1 if entry.time == previous else 1
             self._last = entry.time, ordinal

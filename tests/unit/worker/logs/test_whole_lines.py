@@ -115,3 +115,16 @@ async def test_a_prompt_appears_without_further_output(conmon, monkeypatch):
         assert [message.data for message in await anext(batches)] == LINES[:-1]
         asyncio.get_running_loop().call_later(0.1, monkeypatch.undo)
         assert [message.data for message in await anext(batches)] == [b"no end"]
+
+
+@pytest.mark.parametrize("follow", [False, True])
+def test_the_tail_of_a_busy_task_has_the_requested_length(conmon, monkeypatch, follow):
+    monkeypatch.setattr(merging, "wall_time_ns", lambda: BEGIN + conmon.lines * 1_000_000)
+    with closing(Reader(TaskLog("t", "s", conmon.path, False), LogOptions(tail=2, follow=follow))) as reader:
+        conmon.write("a", "b", "c", "d")
+        # conmon takes the timestamp before it writes, and may write an entry in several parts.
+        conmon.raw(b"2026-01-01T00:00:00.012000000+00:00 stdout F e")
+        reader.read_part()
+        conmon.raw(b"\n")
+        reader.read_part()
+        assert b"".join(message.data for message in merged([reader])) == (b"c\nd\ne\n" if follow else b"c\nd\n")
