@@ -41,6 +41,7 @@ from flota.worker.local_failure_detection import Autonomy
 from flota.worker.logs import LogPublisher, TaskLog
 from flota.worker.logs.archive import Archive
 from flota.worker.logs.entries import AccessParser
+from flota.worker.logs.shipping.redirects import redirect_backlogs
 from flota.worker.node_checks import NodeChecks
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.saved_conditions import SavedConditions
@@ -135,7 +136,7 @@ class ClusterComponents:
             (self.autonomy, *takers, tasks, load),
             self._reporter,
             session_messages,
-            (self._logs.run, self._reverse_proxy.sleepers.run, load.run),
+            (self._logs.run, partial(redirect_backlogs, runtime.shipper), self._reverse_proxy.sleepers.run, load.run),
             answering,
             self._in_force,
         )

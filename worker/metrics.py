@@ -8,6 +8,7 @@ from prometheus_client.registry import Collector
 
 from flota.base.counters import start_at_zero
 from flota.rpc import errors
+from flota.v1 import log_drivers
 
 SESSION = Gauge("flota_worker_session", "1 while this node has a session with a manager.")
 SESSIONS = Counter(
@@ -32,6 +33,13 @@ LOGS_SENT = Counter("flota_worker_log_lines_sent", "Log lines delivered to colle
 LOGS_REFUSED = Counter("flota_worker_log_attempts_failed", "Failed attempts to send logs to a collector.", ["driver"])
 LOGS_HELD_UP = Gauge("flota_worker_log_collectors_away", "Log collectors that are unreachable now.", ["driver"])
 LOGS_LOST = Counter("flota_worker_log_gaps", "Log files deleted before a collector had them.", ["driver"])
+LOGS_DROPPED = Counter(
+    "flota_worker_log_lines_dropped",
+    "Log lines that a collector refused, or that the buffer had no space for.",
+    ["driver"],
+)
+for _counter in (LOGS_SENT, LOGS_REFUSED, LOGS_LOST, LOGS_DROPPED):
+    start_at_zero(_counter, log_drivers.REMOTE)
 VOLUME_PAUSE = Histogram(
     "flota_worker_volume_pause_seconds",
     "How long writers were frozen for a consistent state of their volumes.",

@@ -50,6 +50,7 @@ class Code(StrEnum):
     LOG_SET_ASIDE = "manager-log-set-aside"
     CLOCK_SKEW = "clock-skew"
     LOGS_NOT_SHIPPED = "logs-not-shipped"
+    LOGS_DROPPED = "logs-dropped"
     PATH_LOSS = "data-path-loss"
     BALANCER_LOSS = "load-balancer-loss"
     PROXY_DOWN = "proxy-down"

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from typing import Any
 
+from flota.manager.logbroker.collectors import collector_of
 from flota.manager.logbroker.missing_nodes import attribute_to_tasks
 from flota.manager.logbroker.term import Term
 from flota.manager.store import Store
@@ -10,6 +11,8 @@ from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import Unavailable
 from flota.v1 import logs_pb2_grpc
 from flota.v1.logs_pb2 import (
+    GetLogCollectorsRequest,
+    GetLogCollectorsResponse,
     ListenSubscriptionsRequest,
     PublishLogsMessage,
     PublishLogsResponse,
@@ -20,6 +23,8 @@ from flota.v1.logs_pb2 import (
 
 # The timeout in seconds for a node's response.
 ANSWER_LIMIT = 5.0
+# GetLogCollectors ignores further names.
+_MAX_SERVICES = 1000
 
 
 class LogBroker(logs_pb2_grpc.LogsServicer, logs_pb2_grpc.LogBrokerServicer):
@@ -78,3 +83,10 @@ class LogBroker(logs_pb2_grpc.LogsServicer, logs_pb2_grpc.LogBrokerServicer):
         """Raises Unavailable, PermissionDenied."""
         await self._now().publish(current_caller().node_id, requests)
         return PublishLogsResponse()
+
+    async def GetLogCollectors(self, request: GetLogCollectorsRequest, context: Any) -> GetLogCollectorsResponse:
+        """Raises Unavailable."""
+        await self._store.catch_up()
+        node_id = current_caller().node_id
+        names = set(request.service_names[:_MAX_SERVICES])
+        return GetLogCollectorsResponse(collectors={name: collector_of(self._store, name, node_id) for name in names})

@@ -20,9 +20,10 @@ from flota.v1.ids import new_id
 from flota.v1.network_options import STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.reverse_proxy import USUAL_PORT
+from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.target_ports import target_ports_of
 from flota.v1.task_states import is_terminal, kind_of_slot
-from flota.v1.types_pb2 import HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, TaskState
+from flota.v1.types_pb2 import Driver, HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, TaskState
 
 Desired: TypeAlias = "TaskState.ValueType"
 
@@ -65,16 +66,24 @@ def new_task(
     task.endpoint.spec.CopyFrom(service.spec.endpoint)
     if service.HasField("job_status"):
         task.job_iteration.CopyFrom(service.job_status.iteration)
-    if task.spec.HasField("log_driver"):
-        task.log_driver.CopyFrom(task.spec.log_driver)
-    elif cluster is not None and cluster.spec.HasField("default_log_driver"):
-        task.log_driver.CopyFrom(cluster.spec.default_log_driver)
-    if cluster is not None and cluster.recovery.drill and task.log_driver.name in log_drivers.REMOTE:
-        # Logs from a recovery drill must not reach the production swarm's log collector.
-        task.ClearField("log_driver")
+    if (log_driver := log_driver_of(task.spec, cluster)) is not None:
+        task.log_driver.CopyFrom(log_driver)
     if why:
         note(task, by, why, now)
     return task
+
+
+def log_driver_of(spec: TaskSpec, cluster: Cluster | None) -> Driver | None:
+    """Return the log driver of a new task: that of its spec, or else the swarm's default."""
+    if spec.HasField("log_driver"):
+        driver = spec.log_driver
+    elif cluster is not None and cluster.spec.HasField("default_log_driver"):
+        driver = cluster.spec.default_log_driver
+    else:
+        return None
+    # Logs from a recovery drill must not reach the production swarm's log collector.
+    is_drill = cluster is not None and cluster.recovery.drill
+    return None if is_drill and driver.name in log_drivers.REMOTE else driver
 
 
 def set_state(task: Task, state: "TaskState.ValueType", message: str, now: float) -> None:

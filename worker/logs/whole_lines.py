@@ -20,8 +20,12 @@ _BUFFER_SIZE = 4096
 class WholeLines:
     """Reads one log block by block, and joins the parts of its lines."""
 
-    def __init__(self, parser: Parser, *, is_search: bool = True) -> None:
-        """A search may skip the rest of a long line, so each piece gets a newline. Otherwise no byte is added."""
+    def __init__(self, parser: Parser, *, is_search: bool = True, max_line: int = 0) -> None:
+        """A search may skip the rest of a long line, so each piece gets a newline. Otherwise no byte is added.
+
+        `max_line` replaces the sizes at which an unfinished line is returned.
+        """
+        self._max_line = max_line
         self._parser = parser
         self._is_search = is_search
         # The content of each stream's unfinished line.
@@ -46,9 +50,13 @@ class WholeLines:
         """Return the lines that the entries complete."""
         return list(filter(None, map(self._joined, entries)))
 
+    def buffered(self) -> list[LogEntry]:
+        """Return the lines that have no newline yet, and keep them."""
+        return [LogEntry(self._last_time, stream, bytes(data)) for stream, data in self._split.items()]
+
     def unfinished(self) -> list[LogEntry]:
         """Return the lines that have no newline, unless nothing was read. Call it at the end of the log."""
-        lines = [LogEntry(self._last_time, stream, bytes(data)) for stream, data in self._split.items()]
+        lines = self.buffered()
         self._split.clear()
         return lines if self._last_time else []
 
@@ -75,7 +83,7 @@ class WholeLines:
         data += entry.data
         if not entry.ends:
             is_redrawn = not self._is_search and b"\r" in entry.data
-            if len(data) < (_MAX_REDRAWN_LINE if is_redrawn else MAX_LINE):
+            if len(data) < (self._max_line or (_MAX_REDRAWN_LINE if is_redrawn else MAX_LINE)):
                 return None
             if self._is_search:
                 data += b"\n"

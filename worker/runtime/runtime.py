@@ -123,7 +123,7 @@ class Runtime:
         self._containers = KnownContainers()
         self._warming_up: asyncio.Future[None] | None = None
         self._rotation = Rotation()
-        self._shipper = Shipper(state_directory.absolute() / "shipping", self._directories.states)
+        self.shipper = Shipper(state_directory.absolute() / "shipping", self._directories.states)
         self._moves_are_free = False
         # Describes the container that uses the most memory, for the error of an OOM kill on a full node.
         self.largest_user: Callable[[], str] = str
@@ -197,7 +197,7 @@ class Runtime:
         await self._in_thread(rootfs.make_skeleton, self._directories.skeleton)
         await self._in_thread(unmount_and_delete, self._inspected)
         await self._rotation.start()
-        await self._shipper.start()
+        await self.shipper.start()
         self._compiling = asyncio.create_task(self._compile(filters))
 
     async def _compile(self, filters: Filters) -> None:
@@ -253,7 +253,7 @@ class Runtime:
         self._containers.clear()
         self._compiling.cancel()
         await asyncio.wait([self._compiling])
-        await self._shipper.stop()
+        await self.shipper.stop()
         await self._rotation.stop()
         await self._in_thread(self._cgroups.close)
         self._mounter.stop()
@@ -330,7 +330,7 @@ class Runtime:
             self.warm_up()
             try:
                 if container.order is not None:
-                    await self._shipper.begin(container.id, container.order)
+                    await self.shipper.begin(container.id, container.order)
                 record, has_new_volume = await self._maker.make(container, self._directories.paths(container.id))
             except BaseException as error:
                 try:
@@ -538,6 +538,7 @@ class Runtime:
                 result[container_id] = ContainerState(phase, pid=record.pid)
         for container_id in result:
             self.watchdogs.end_freeze(container_id)
+        self.shipper.ship_remaining()
         self._freezer.adopt(name for name, one in result.items() if one.phase == Phase.RUNNING)
         return result
 
@@ -568,7 +569,7 @@ class Runtime:
         self._containers[container_id] = one
         if rule is not None:
             self._rotation.follow(container_id, paths.log, rule)
-        self._shipper.follow(container_id, paths.log, one.exit)
+        self.shipper.follow(container_id, paths.log, one.exit)
         return one
 
     def _with_cause(self, container_id: str, ended: Exit) -> Exit:
@@ -599,7 +600,7 @@ class Runtime:
         await self.watchdogs.until_gone(container_id)
         await self._rotation.unfollow(container_id)
         if not keep_log and not keep_files:
-            await self._shipper.detach(container_id, self._directories.paths(container_id).log)
+            await self.shipper.detach(container_id, self._directories.paths(container_id).log)
         try:
             # Delete the files last, and the bundle very last: after an interruption, the bundle shows that cleanup is
             # due.

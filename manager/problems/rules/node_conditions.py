@@ -93,6 +93,15 @@ LOGS_NOT_SHIPPED = Code(
     meaning="A node cannot deliver log lines to a log collector. It buffers them on its disk, up to a limit.",
     remedy="Start the collector, or correct its address with `flota service update --log-opt`.",
 )
+LOGS_DROPPED = Code(
+    conditions.Code.LOGS_DROPPED.value,
+    "node",
+    WARNING,
+    meaning="Within the last minute, a node has dropped log lines: their collector refused them, or they no longer "
+    "fitted on the node's disk.",
+    remedy="The text has the reason. Correct the service's labels or the collector's limits. If files were deleted, "
+    "keep more of them with `--log-opt max-file`.",
+)
 DISK_READ_ONLY = Code(
     conditions.Code.DISK_READ_ONLY.value,
     "disk",
@@ -182,6 +191,11 @@ _WORDINGS = {
             LOGS_NOT_SHIPPED,
             "cannot ship logs to {subject}: {cause}",
             "on {node}: journalctl -u flota --grep 'log collector'; start the log collector",
+        ),
+        _Wording(
+            LOGS_DROPPED,
+            "dropped logs of {subject}: {cause}",
+            "on {node}: journalctl -u flota --grep 'dropped lines'; correct the log options or the collector's limits",
         ),
         _Wording(
             DISK_READ_ONLY,

@@ -111,6 +111,11 @@ def uses_container_fields(driver: Driver) -> bool:
     return driver.name != NONE and any(field in _CONTAINER_FIELDS for field in fields)
 
 
+def collector_options(driver: str, options: Mapping[str, str]) -> dict[str, str]:
+    """Return the options that describe the collector, without those that describe a container's lines."""
+    return {key: value for key, value in options.items() if key.startswith(f"{driver}-") and key not in _TEMPLATES}
+
+
 def _tried(option: str, function: Callable[..., object], *arguments: object) -> None:
     try:
         function(*arguments)

@@ -109,6 +109,11 @@ class LogBrokerStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.GetLogCollectors = channel.unary_unary(
+                '/flota.v1.LogBroker/GetLogCollectors',
+                request_serializer=flota_dot_v1_dot_logs__pb2.GetLogCollectorsRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_logs__pb2.GetLogCollectorsResponse.FromString,
+                _registered_method=True)
         self.ListenSubscriptions = channel.unary_stream(
                 '/flota.v1.LogBroker/ListenSubscriptions',
                 request_serializer=flota_dot_v1_dot_logs__pb2.ListenSubscriptionsRequest.SerializeToString,
@@ -123,6 +128,13 @@ class LogBrokerStub:
 
 class LogBrokerServicer:
     """Missing associated documentation comment in .proto file."""
+
+    def GetLogCollectors(self, request, context):
+        """Called by a worker that cannot deliver the lines of ended tasks. Since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def ListenSubscriptions(self, request, context):
         """Streams subscriptions to a worker that may have the selected logs. A selected service covers its current tasks on
@@ -143,6 +155,11 @@ class LogBrokerServicer:
 
 def add_LogBrokerServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'GetLogCollectors': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetLogCollectors,
+                    request_deserializer=flota_dot_v1_dot_logs__pb2.GetLogCollectorsRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_logs__pb2.GetLogCollectorsResponse.SerializeToString,
+            ),
             'ListenSubscriptions': grpc.unary_stream_rpc_method_handler(
                     servicer.ListenSubscriptions,
                     request_deserializer=flota_dot_v1_dot_logs__pb2.ListenSubscriptionsRequest.FromString,
@@ -163,6 +180,33 @@ def add_LogBrokerServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class LogBroker:
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def GetLogCollectors(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.LogBroker/GetLogCollectors',
+            flota_dot_v1_dot_logs__pb2.GetLogCollectorsRequest.SerializeToString,
+            flota_dot_v1_dot_logs__pb2.GetLogCollectorsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def ListenSubscriptions(request,

@@ -67,6 +67,8 @@ class LogBrokerStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> LogBrokerAsyncStub: ...
+    GetLogCollectors: _grpc.UnaryUnaryMultiCallable[_logs_pb2.GetLogCollectorsRequest, _logs_pb2.GetLogCollectorsResponse]
+    """Called by a worker that cannot deliver the lines of ended tasks. Since 0.7.0."""
     ListenSubscriptions: _grpc.UnaryStreamMultiCallable[_logs_pb2.ListenSubscriptionsRequest, _logs_pb2.SubscriptionMessage]
     """Streams subscriptions to a worker that may have the selected logs. A selected service covers its current tasks on
     the worker and, with follow, later ones. A node's second stream closes its first. When a stream ends, so do its
@@ -78,6 +80,8 @@ class LogBrokerStub:
 @_typing.type_check_only
 class LogBrokerAsyncStub(LogBrokerStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
+    GetLogCollectors: _aio.UnaryUnaryMultiCallable[_logs_pb2.GetLogCollectorsRequest, _logs_pb2.GetLogCollectorsResponse]  # type: ignore[assignment]
+    """Called by a worker that cannot deliver the lines of ended tasks. Since 0.7.0."""
     ListenSubscriptions: _aio.UnaryStreamMultiCallable[_logs_pb2.ListenSubscriptionsRequest, _logs_pb2.SubscriptionMessage]  # type: ignore[assignment]
     """Streams subscriptions to a worker that may have the selected logs. A selected service covers its current tasks on
     the worker and, with follow, later ones. A node's second stream closes its first. When a stream ends, so do its
@@ -87,6 +91,14 @@ class LogBrokerAsyncStub(LogBrokerStub):
     """Messages for a subscriber that has disconnected are dropped."""
 
 class LogBrokerServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def GetLogCollectors(
+        self,
+        request: _logs_pb2.GetLogCollectorsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_logs_pb2.GetLogCollectorsResponse, _abc.Awaitable[_logs_pb2.GetLogCollectorsResponse]]:
+        """Called by a worker that cannot deliver the lines of ended tasks. Since 0.7.0."""
+
     @_abc_1.abstractmethod
     def ListenSubscriptions(
         self,

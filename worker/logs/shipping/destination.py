@@ -5,31 +5,36 @@ While the collector is unreachable nothing is read: one batch waits in memory, a
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from itertools import count
 from typing import Protocol
 
 import structlog
 
-from flota.base import conditions, file_versions
+from flota.base import file_versions
 from flota.base.backoff import Backoff
-from flota.base.conditions import Code
 from flota.base.fairness import round_robin
 from flota.v1 import log_drivers
 from flota.worker import metrics
+from flota.worker.logs.shipping.batch import Batch
 from flota.worker.logs.shipping.fluentd import Fluentd
 from flota.worker.logs.shipping.gelf import Gelf
 from flota.worker.logs.shipping.log_config import Order
-from flota.worker.logs.shipping.reading import Line, Spool
+from flota.worker.logs.shipping.problems import Outages, report_dropped, report_gap, report_unreadable
+from flota.worker.logs.shipping.reading import Line
+from flota.worker.logs.shipping.source import Source
 from flota.worker.logs.shipping.syslog import Syslog
+from flota.worker.logs.shipping.transports import Refused
 
 _log = structlog.get_logger("logs")
-# Lifetime of the node condition in seconds. It must exceed one attempt plus the backoff after it.
-_REFUSAL_TTL = 90.0
 # The approximate batch size in bytes.
 _MAX_BYTES = 512 << 10
+# The approximate bytes that a protocol adds to each line.
+_OVERHEAD = 32
 # Seconds to wait for more lines between batches.
 _GATHERED = 0.1
+# The same after a refusal, which costs many requests.
+_GATHERED_AFTER_REFUSAL = 1.0
 # The range of the retry backoff in seconds.
 _FIRST_PAUSE, _MAX_PAUSE = 0.25, 30.0
 
@@ -38,7 +43,10 @@ class Collector(Protocol):
     """The client of a log collector's protocol."""
 
     async def take(self, parts: Sequence[tuple[Order, Sequence[Line]]]) -> None:
-        """Deliver the lines. After an OSError or TimeoutError, the caller retries with the same lines."""
+        """Deliver the lines. After an OSError or TimeoutError, the caller retries with the same lines.
+
+        Raises Refused if a retry would not help.
+        """
         ...
 
     def close(self) -> None:
@@ -61,37 +69,14 @@ _COLLECTORS: dict[str, Callable[[Order], Collector]] = {
 }
 
 
-class Source:
-    """One container's log that is being shipped."""
-
-    def __init__(self, order: Order, spool: Spool, *, ended: bool) -> None:
-        self.order = order
-        self.spool = spool
-        self.ended = ended
-        self.has_unread = True
-        # Whether the log is complete and the collector has received all of it.
-        self.arrived = False
-        self.watched = ExitStack()
-        # Called when `arrived` becomes true.
-        self.done: Callable[[], None] = lambda: None
-
-    def again(self) -> None:
-        """Rewind to the last saved position."""
-        self.spool.close()
-        self.spool = Spool(self.spool.path, self.spool.memory)
-        self.has_unread = True
-
-    def close(self) -> None:
-        """Stop watching and reading the log."""
-        self.watched.close()
-        self.spool.close()
-
-
 class Destination:
     """Ships logs to one collector. Keep `run` running, and set `woken` when a source has new lines."""
 
-    def __init__(self, order: Order) -> None:
+    def __init__(self, order: Order, outages: Outages) -> None:
         self._order = order
+        self._outages = outages
+        # Whether the last attempt failed.
+        self.is_blocked = False
         self.sources: dict[str, Source] = {}
         # Stack → the sequence number of its last read, for round robin between stacks.
         self._last_turn: dict[str, int] = {}
@@ -105,6 +90,14 @@ class Destination:
         """Make `run` return after the current batch is delivered, or fails."""
         self._stopping.set()
         self.woken.set()
+
+    def review_outage(self) -> None:
+        """End the outage's problem if no log needs this collector any longer."""
+        if not self._is_needed():
+            self._outages.clear(self._order)
+
+    def _is_needed(self) -> bool:
+        return any(not source.arrived and not source.is_orphaned for source in self.sources.values())
 
     async def run(self) -> None:
         """Ship lines until `finish` is called or the task is cancelled."""
@@ -122,19 +115,26 @@ class Destination:
             while not self._stopping.is_set():
                 self.woken.clear()
                 read = self._read()
-                parts = [(source.order, lines) for source, lines in read if lines]
-                if parts and not await self._deliver(parts):
+                entries = ((source, line) for source, lines in read for line in lines)
+                batch = Batch(entries, self._order.max_request_bytes)
+                if not await self._deliver(batch):
                     return
                 for source, _ in read:
-                    self._remember(source)
+                    if not source.is_closed:
+                        self._remember(source, batch)
                 if not read:
                     await self.woken.wait()
                 elif not any(source.has_unread for source in self.sources.values()):
                     # Pause, so that the lines of low-volume logs are batched.
-                    await self._pause(_GATHERED)
+                    await self._pause(_GATHERED_AFTER_REFUSAL if batch.dropped else _GATHERED)
         finally:
-            if self._collector is not None:
-                self._collector.close()
+            self._outages.clear(self._order)
+            self._discard_collector()
+
+    def _discard_collector(self) -> None:
+        if self._collector is not None:
+            self._collector.close()
+            self._collector = None
 
     def _read(self) -> list[tuple[Source, list[Line]]]:
         """Read one batch. Stacks take turns, and so do the logs of each stack."""
@@ -150,7 +150,7 @@ class Destination:
             self._last_turn[source.order.owner] = next(self._turns)
             lines = self._lines(source, _MAX_BYTES - size)
             read.append((source, lines))
-            size += sum(len(line.text) for line in lines)
+            size += _size(lines)
         return read
 
     def _lines(self, source: Source, most: int) -> list[Line]:
@@ -161,13 +161,13 @@ class Destination:
             try:
                 more = source.spool.lines(ended=ended)
             except OSError as error:
-                _log.warning("cannot read a log for its collector", log=str(source.spool.path), error=str(error))
+                report_unreadable(source.order, error)
                 more = None
             if more is None:
                 source.has_unread = False
                 break
             lines += more
-            most -= sum(len(line.text) for line in more)
+            most -= _size(more)
         return lines
 
     async def _pause(self, seconds: float) -> None:
@@ -175,51 +175,62 @@ class Destination:
             async with asyncio.timeout(seconds):
                 await self._stopping.wait()
 
-    async def _deliver(self, parts: list[tuple[Order, list[Line]]]) -> bool:
-        """Retry until the collector has the lines. Returns False if `finish` was called before delivery."""
+    async def _deliver(self, batch: Batch) -> bool:
+        """Retry until each line is delivered or refused. Returns False if `finish` was called during an outage."""
         driver = self._order.driver
-        if reason := await self._try_sending(parts):
-            _log.warning("log collector unreachable: buffering on disk", driver=driver, reason=reason)
-            backoff, attempts = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0.5), 1
-            # The gauge also has to fall when this task is cancelled during the outage.
-            with metrics.LOGS_HELD_UP.labels(driver).track_inprogress():
-                while not self._stopping.is_set():
-                    await self._pause(backoff.next_delay())
-                    if not await self._try_sending(parts):
-                        break
-                    attempts += 1
-                else:
+        backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0.5)
+        while batch.parts:
+            if reason := await self._try_sending(batch):
+                if not self.is_blocked:
+                    _log.warning("log collector unreachable: buffering on disk", driver=driver, reason=reason)
+                self.is_blocked = True
+                if self._is_needed():
+                    self._outages.report(self._order, reason)
+                if self._stopping.is_set():
                     return False
-            conditions.clear(Code.LOGS_NOT_SHIPPED, driver)
-            _log.info("log collector reachable again", driver=driver, attempts=attempts)
-        metrics.LOGS_SENT.labels(driver).inc(sum(len(lines) for _, lines in parts))
+                await self._pause(backoff.next_delay())
+            elif self.is_blocked:
+                _log.info("log collector reachable again", driver=driver)
+                backoff.reset()
+                self._unblock()
+            if batch.withdraw_closed():
+                # A collector remembers how much of a failed request it has sent.
+                self._discard_collector()
+        self._unblock()
         return True
 
-    async def _try_sending(self, parts: list[tuple[Order, list[Line]]]) -> str:
-        """Make one attempt. Returns the reason for a failure, or an empty string."""
+    def _unblock(self) -> None:
+        self.is_blocked = False
+        self._outages.clear(self._order)
+
+    async def _try_sending(self, batch: Batch) -> str:
+        """Send the batch's first request. Returns the reason why it needs a retry, or an empty string."""
         driver = self._order.driver
         before, self._authorities = self._authorities, file_versions.of_system_authorities()
-        if self._collector is not None and before != self._authorities:
-            self._collector.close()
-            self._collector = None
+        if before != self._authorities:
+            self._discard_collector()
         try:
             if self._collector is None:
                 self._collector = _COLLECTORS[driver](self._order)
-            await self._collector.take(parts)
+            await self._collector.take(batch.parts)
+            delivered = batch.confirm()
+        except Refused as refusal:
+            metrics.LOGS_REFUSED.labels(driver).inc()
+            delivered = batch.refuse(refusal)
         except (OSError, TimeoutError) as error:
             metrics.LOGS_REFUSED.labels(driver).inc()
-            reason = str(error) or "it does not answer"
-            conditions.report(Code.LOGS_NOT_SHIPPED, driver, reason, ttl=_REFUSAL_TTL)
             if self._collector is not None:
                 self._collector.close()
-            return reason
+            return str(error) or "it does not answer"
+        metrics.LOGS_SENT.labels(driver).inc(delivered)
         return ""
 
-    def _remember(self, source: Source) -> None:
+    def _remember(self, source: Source, batch: Batch) -> None:
+        if dropped := batch.dropped[source]:
+            report_dropped(source.order, dropped, batch.reasons[source])
         if source.spool.lost:
             source.spool.lost = False
-            metrics.LOGS_LOST.labels(self._order.driver).inc()
-            _log.warning("log lines were deleted before a collector had them", container=source.order.container_name)
+            report_gap(source.order)
         try:
             source.spool.save()
         except OSError as error:
@@ -228,3 +239,7 @@ class Destination:
             source.arrived = True
             source.close()
             source.done()
+
+
+def _size(lines: Sequence[Line]) -> int:
+    return sum(len(line.text) + _OVERHEAD for line in lines)

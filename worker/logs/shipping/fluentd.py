@@ -5,6 +5,7 @@ With fluentd-request-ack the collector acknowledges each batch of lines; without
 
 import asyncio
 import base64
+import hashlib
 import os
 import struct
 from collections.abc import Mapping, Sequence
@@ -59,10 +60,25 @@ class Fluentd:
         return [
             [
                 EventTime(line.time) if self._precise else line.time // _SECOND,
-                about | {"source": "stderr" if line.error else "stdout", "log": line.text} | order.extra,
+                about
+                | {"source": "stderr" if line.error else "stdout", "log": line.text}
+                | order.extra
+                | _partial_fields(order, line),
             ]
             for line in lines
         ]
+
+
+def _partial_fields(order: Order, line: Line) -> dict[str, str]:
+    """Return the fields of Docker's driver by which a collector joins the pieces of a long line."""
+    if line.piece is None:
+        return {}
+    return {
+        "partial_message": "true",
+        "partial_id": hashlib.sha256(f"{order.container_id} {line.piece.first_time}".encode()).hexdigest(),
+        "partial_ordinal": str(line.piece.ordinal),
+        "partial_last": "true" if line.piece.is_last else "false",
+    }
 
 
 async def _until(reader: asyncio.StreamReader, chunk: bytes) -> None:

@@ -1,18 +1,22 @@
 """A container's log shipping configuration (`Order`). It is saved at creation, and survives worker restarts."""
 
 import json
+import math
 import os
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
+from flota.specs.errors import BadValue
 from flota.specs.ownership import STACK, queue_owner
 from flota.specs.services.task_templates import template_functions
+from flota.specs.syntax.units import parse_duration
 from flota.templates import Row, Strings, Template, TemplateError
 from flota.v1 import ids, log_drivers
 from flota.v1.container_labels import container_labels
+from flota.v1.logs_pb2 import LogCollector
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import task_name
 
@@ -20,6 +24,9 @@ _FILE = "order.json"
 # A separate file, because after a downgrade, release 0.2.0 ignores a log config that has an unknown field.
 _OWNER_FILE = "owner"
 _SHORT = 12
+_SERVICE_NAME = "com.docker.swarm.service.name"
+# The range of Loki's timeout in seconds. A shorter one would gain nothing, because no container waits for it.
+_MIN_TIMEOUT, _MAX_TIMEOUT = 10.0, 3600.0
 
 
 @dataclass(frozen=True)
@@ -46,8 +53,40 @@ class Order:
     @property
     def destination(self) -> tuple[str, ...]:
         """The key of the collector. Logs with the same key share a connection."""
-        own = sorted(f"{key}={value}" for key, value in self.options.items() if key.startswith(f"{self.driver}-"))
-        return (self.driver, *(one for one in own if not one.startswith("loki-external-labels=")))
+        options = log_drivers.collector_options(self.driver, self.options)
+        return (self.driver, *sorted(f"{key}={value}" for key, value in options.items()))
+
+    @property
+    def service_name(self) -> str:
+        """The name of the task's service; empty for a standalone container."""
+        name, _, task_id = self.container_name.rpartition(".")
+        return name.rpartition(".")[0] if ids.container_id(task_id) == self.container_id else ""
+
+    @property
+    def loki_timeout(self) -> float:
+        """The timeout of a request in seconds. Stored specs may have any value: earlier releases ignored the option."""
+        try:
+            seconds = parse_duration(self.options.get("loki-timeout", "")) / 1e9
+        except BadValue:
+            return _MIN_TIMEOUT
+        return min(max(seconds, _MIN_TIMEOUT), _MAX_TIMEOUT)
+
+    @property
+    def max_request_bytes(self) -> float:
+        """The limit on the text in one request. As with the timeout, an invalid value is ignored."""
+        try:
+            return log_drivers.count("loki-batch-size", self.options.get("loki-batch-size", ""))
+        except ValueError:
+            return math.inf
+
+    def redirected(self, collector: LogCollector) -> "Order":
+        """Return the configuration with another collector. The lines keep their tag and labels."""
+        labels = self.labels
+        if collector.driver == log_drivers.LOKI and not labels:
+            stack = self.owner if self.owner != self.service_name else ""
+            known = {_SERVICE_NAME: self.service_name, STACK: stack}
+            labels = _loki_labels({}, known, self.extra, self.host, lambda _: self.container_name)
+        return replace(self, driver=collector.driver, options=dict(collector.options), labels=labels)
 
     def write(self, directory: Path) -> None:
         """Write the configuration, readable only by root because it may contain environment values. Raises OSError."""
@@ -149,7 +188,7 @@ def _loki_labels(
     found = {name: expanded(value) for name, value in log_drivers.external_labels(options).items()}
     found |= {re.sub(r"[^a-zA-Z0-9_]", "_", name): value for name, value in extra.items()}
     for name, key in (
-        ("swarm_service", "com.docker.swarm.service.name"),
+        ("swarm_service", _SERVICE_NAME),
         ("swarm_stack", STACK),
         ("compose_service", "com.docker.compose.service"),
         ("compose_project", "com.docker.compose.project"),

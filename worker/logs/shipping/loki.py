@@ -7,22 +7,30 @@ which is safe because Loki deduplicates identical lines with the same nanosecond
 import asyncio
 import gzip
 import json
+import re
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-import structlog
 import urllib3
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.v1 import log_drivers
 from flota.worker.logs.shipping.log_config import Order
 from flota.worker.logs.shipping.reading import Line
+from flota.worker.logs.shipping.transports import Refused, TooLarge
 
-_log = structlog.get_logger("logs")
-_LIMIT = 10.0
 _COMPRESSION = 1
-_TOO_MANY = 429
 _SHOWN = 300
+# This endpoint has an older format. It answers 204 to the current one, and stores nothing.
+_LEGACY_PATH = "/api/prom/push"
+# Go's and nginx's status 400 for http:// at a TLS port. It says nothing about the lines.
+_WRONG_SCHEME = re.compile(r"HTTP request (was sent )?to (an )?HTTPS")
+# Loki's status 400 or 500 for a request above its gRPC limit.
+_ABOVE_LIMIT = "message larger than max"
+# Loki quotes a stream's labels, which may hold values from the environment.
+_LABELS = re.compile(r'\{\w+=".*"\}')
 
 
 class Loki:
@@ -40,15 +48,16 @@ class Loki:
             self._headers |= urllib3.make_headers(basic_auth=who)
         if tenant := options.get("loki-tenant-id"):
             self._headers["X-Scope-OrgID"] = tenant
-        self._pool = _pool(options)
+        self._pool = _pool(options, order.loki_timeout)
+        self._encode = _legacy_stream if url.path.rstrip("/").endswith(_LEGACY_PATH) else _stream
 
     async def take(self, parts: Sequence[tuple[Order, Sequence[Line]]]) -> None:
-        """Raises OSError."""
+        """Raises OSError, Refused."""
         streams = [
-            {"stream": order.labels | {"source": source}, "values": values}
+            self._encode(order.labels | {"source": source}, selected)
             for order, lines in parts
             for source, error in (("stdout", False), ("stderr", True))
-            if (values := [_value(line) for line in lines if line.error == error])
+            if (selected := [line for line in lines if line.error == error])
         ]
         body = json.dumps({"streams": streams}, ensure_ascii=False, separators=(",", ":")).encode()
         await asyncio.to_thread(self._push, gzip.compress(body, _COMPRESSION))
@@ -66,20 +75,35 @@ class Loki:
             raise OSError(str(error)) from None
         if answer.status < 300:
             return
-        reason = f"{answer.status}: {answer.data[:_SHOWN].decode(errors='replace').strip()}"
-        if 400 <= answer.status < 500 and answer.status not in (401, 403, 404, _TOO_MANY):
-            # A retry would be rejected too: the lines are too old or too long.
-            _log.warning("Loki rejected some lines", url=self._url, answer=reason)
-            return
-        raise OSError(f"Loki answers {reason}")
+        text = _LABELS.sub("{…}", answer.data.decode(errors="replace")).strip()
+        reason = f"Loki answers {answer.status}: {text[:_SHOWN] or answer.reason}"
+        if answer.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE or _ABOVE_LIMIT in text:
+            raise TooLarge(reason)
+        if answer.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.UNPROCESSABLE_ENTITY) and not _WRONG_SCHEME.search(
+            text
+        ):
+            raise Refused(reason)
+        raise OSError(reason)
 
 
-def _value(line: Line) -> list[str]:
-    return [str(line.time), line.text.decode(errors="replace")]
+def _stream(labels: Mapping[str, str], lines: Sequence[Line]) -> dict[str, object]:
+    return {"stream": labels, "values": [[str(line.time), line.text.decode(errors="replace")] for line in lines]}
 
 
-def _pool(options: Mapping[str, str]) -> urllib3.PoolManager:
-    settings: dict[str, Any] = {"timeout": urllib3.Timeout(total=_LIMIT), "maxsize": 1, "num_pools": 1}
+def _legacy_stream(labels: Mapping[str, str], lines: Sequence[Line]) -> dict[str, object]:
+    pairs = ", ".join(f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in labels.items())
+    entries = [{"ts": _rfc3339(line.time), "line": line.text.decode(errors="replace")} for line in lines]
+    return {"labels": f"{{{pairs}}}", "entries": entries}
+
+
+def _rfc3339(nanoseconds: int) -> str:
+    timestamp = Timestamp()
+    timestamp.FromNanoseconds(nanoseconds)
+    return timestamp.ToJsonString()
+
+
+def _pool(options: Mapping[str, str], timeout: float) -> urllib3.PoolManager:
+    settings: dict[str, Any] = {"timeout": urllib3.Timeout(total=timeout), "maxsize": 1, "num_pools": 1}
     if urlsplit(options["loki-url"]).scheme == "https":
         settings |= {
             "ca_certs": options.get("loki-tls-ca-file"),

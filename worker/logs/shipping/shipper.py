@@ -12,21 +12,25 @@ import os
 import shutil
 import threading
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import structlog
 
 from flota.base.background import cancel
+from flota.v1.logs_pb2 import LogCollector
 from flota.worker.logs.changes import Changes
-from flota.worker.logs.shipping.destination import Destination, Source
+from flota.worker.logs.shipping.destination import Destination
 from flota.worker.logs.shipping.log_config import Order, owner_of
-from flota.worker.logs.shipping.reading import Spool
+from flota.worker.logs.shipping.problems import Outages, report_dropped
+from flota.worker.logs.shipping.reading import Spool, count_unsent
+from flota.worker.logs.shipping.source import Source
 
+T = TypeVar("T")
 _log = structlog.get_logger("logs")
 # The maximum total size in bytes of the unsent logs of removed containers.
 MAX_LEFT = 1 << 30
@@ -47,6 +51,8 @@ class Shipper:
         self._thread: threading.Thread | None = None
         # The ids of the containers whose logs are shipped.
         self._shipped: set[str] = set()
+        # Set with the first log to send.
+        self.started = asyncio.Event()
 
     async def start(self) -> None:
         """Resume sending the logs of removed containers that earlier workers did not finish."""
@@ -92,6 +98,20 @@ class Shipper:
             await self._call(lambda inside: inside.detach(container_id, log))
             self._shipped.discard(container_id)
 
+    def ship_remaining(self) -> None:
+        """Ship the unsent logs of containers that are not followed, such as those from before a reboot."""
+        for container_id in self._shipped:
+            log = self._containers / container_id / _LOG
+            self._post(partial(_ShippingLoop.follow_ended, container_id=container_id, log=log))
+
+    async def blocked_services(self) -> set[str]:
+        """Return the names of the services whose ended tasks have lines for an unreachable collector."""
+        return await self._call(lambda inside: {source.order.service_name for source in inside.blocked().values()})
+
+    async def redirect(self, collectors: Mapping[str, LogCollector]) -> None:
+        """Send those lines to their services' current collectors, which are given by service name."""
+        await self._call(lambda inside: inside.redirect(collectors))
+
     def _remove_leftovers(self) -> None:
         """Delete the configurations left behind by a worker that crashed while removing a container."""
         for directory in self._directory.glob("*"):
@@ -102,13 +122,13 @@ class Shipper:
         loop, inside = self._running()
         loop.call_soon_threadsafe(what, inside)
 
-    async def _call(self, what: "Callable[[_ShippingLoop], None]") -> None:
+    async def _call(self, what: "Callable[[_ShippingLoop], T]") -> T:
         loop, inside = self._running()
 
-        async def run() -> None:
-            what(inside)
+        async def run() -> T:
+            return what(inside)
 
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(run(), loop))
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(run(), loop))
 
     def _running(self) -> "tuple[asyncio.AbstractEventLoop, _ShippingLoop]":
         if self._loop is None or self._inside is None:
@@ -118,6 +138,7 @@ class Shipper:
                 target=_run, args=(self._loop, self._inside.run), name="log shipping", daemon=True
             )
             self._thread.start()
+            self.started.set()
         return self._loop, self._inside
 
 
@@ -161,6 +182,7 @@ class _ShippingLoop:
         self._sources: dict[str, tuple[Source, Destination]] = {}
         self._destinations: dict[tuple[str, ...], tuple[Destination, asyncio.Task[None]]] = {}
         self._changes = Changes()
+        self._outages = Outages()
         self._listens = False
 
     async def run(self) -> None:
@@ -201,6 +223,44 @@ class _ShippingLoop:
         self._watch(source, destination)
         destination.woken.set()
 
+    def follow_ended(self, container_id: str, log: Path) -> None:
+        """Start shipping a log to which nothing is written, unless it is followed already."""
+        if container_id not in self._sources and log.exists():
+            self.follow(container_id, log)
+            self.ended(container_id)
+
+    def blocked(self) -> dict[str, Source]:
+        """Return the logs of ended tasks that wait for an unreachable collector, by container ID."""
+        return {
+            container_id: source
+            for container_id, (source, destination) in self._sources.items()
+            if destination.is_blocked and source.ended and not source.arrived and source.order.service_name
+        }
+
+    def redirect(self, collectors: Mapping[str, LogCollector]) -> None:
+        """Move each blocked log to its service's current collector. Without one, the log is orphaned."""
+        for container_id, source in self.blocked().items():
+            collector = collectors.get(source.order.service_name)
+            if collector is None:
+                continue
+            # Another stack may have taken the service's name.
+            source.is_orphaned = not collector.driver or source.order.owner not in ("", collector.owner)
+            order = source.order.redirected(collector)
+            if not source.is_orphaned and order.destination != source.order.destination:
+                self._move(container_id, source, order)
+        for destination, _ in self._destinations.values():
+            destination.review_outage()
+
+    def _move(self, container_id: str, source: Source, order: Order) -> None:
+        try:
+            order.write(self._directory / container_id)
+        except OSError as error:
+            _log.warning("cannot store a log's new collector", container=order.container_name, error=str(error))
+            return
+        self.follow(container_id, source.spool.path)
+        self._sources[container_id][0].done = source.done
+        self.ended(container_id)
+
     def ended(self, container_id: str) -> None:
         """Record that the container will write nothing more."""
         if known := self._sources.get(container_id):
@@ -211,6 +271,7 @@ class _ShippingLoop:
     def detach(self, container_id: str, log: Path) -> None:
         """Move the unsent part of a log into the shipping directory."""
         here = self._directory / container_id
+        self.follow_ended(container_id, log)
         known = self._sources.get(container_id)
         if known is None or known[0].arrived:
             self._forget(container_id)
@@ -223,16 +284,23 @@ class _ShippingLoop:
         source, _ = known
         source.spool.path = here / _LOG
         source.watched.close()
-        source.done = partial(self._forget, container_id)
-        self.ended(container_id)
+        self._removed(container_id)
         self._trim_buffer()
 
     def resume(self, left: list[str]) -> None:
         """Resume shipping the logs of removed containers that earlier workers left."""
         for container_id in left:
             self.follow(container_id, self._directory / container_id / _LOG)
-            if known := self._sources.get(container_id):
-                known[0].done = partial(self._forget, container_id)
+            self._removed(container_id)
+
+    def _removed(self, container_id: str) -> None:
+        """Record that the container is gone, so that its log is deleted after delivery."""
+        if known := self._sources.get(container_id):
+            source, destination = known
+            source.done = partial(self._forget, container_id)
+            if not source.order.service_name:
+                source.is_orphaned = True
+                destination.review_outage()
             self.ended(container_id)
 
     def _watch(self, source: Source, destination: Destination) -> None:
@@ -246,7 +314,7 @@ class _ShippingLoop:
     def _destination(self, order: Order) -> Destination:
         key = order.destination
         if key not in self._destinations:
-            made = Destination(order)
+            made = Destination(order, self._outages)
             self._destinations[key] = made, asyncio.get_running_loop().create_task(made.run())
         return self._destinations[key][0]
 
@@ -272,7 +340,9 @@ class _ShippingLoop:
         while used.total() > MAX_LEFT:
             largest = max(used, key=used.__getitem__)
             name = next(name for name, (owner, _) in left.items() if owner == largest)
-            _log.warning("buffer for log collectors is full: dropping logs of a removed container", container=name)
+            here = self._directory / name
+            if (order := Order.read(here)) is not None:
+                report_dropped(order, count_unsent(here / _LOG, here), "the buffer for removed containers is full")
             used[largest] -= left.pop(name)[1]
             self._forget(name)
 

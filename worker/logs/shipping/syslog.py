@@ -16,6 +16,8 @@ from flota.worker.logs.shipping.transports import trusted, wire_to
 
 _ERROR, _INFORMATION = 3, 6
 _SECOND = 1_000_000_000
+# RFC 5424, section 6.
+_MAX_MSGID = 32
 
 
 class Syslog:
@@ -31,7 +33,7 @@ class Syslog:
         self._wire = wire_to(self._address, self._context())
 
     async def take(self, parts: Sequence[tuple[Order, Sequence[Line]]]) -> None:
-        """Raises OSError, TimeoutError."""
+        """Raises OSError, TimeoutError, Skipped."""
         await self._wire.put([self._message(order, line) for order, lines in parts for line in lines])
 
     def close(self) -> None:
@@ -47,7 +49,9 @@ class Syslog:
         if self._format.startswith("rfc5424"):
             moment = datetime.fromtimestamp(line.time // _SECOND, UTC)
             fraction = f".{line.time % _SECOND // 1000:06}" if self._format == "rfc5424micro" else ""
-            return f"1 {moment:%Y-%m-%dT%H:%M:%S}{fraction}Z {order.host} {order.tag} {os.getpid()} {order.tag} - "
+            # APP-NAME keeps the whole tag, because collectors filter by it.
+            origin = f"{order.host} {order.tag} {os.getpid()} {order.tag[:_MAX_MSGID]}"
+            return f"1 {moment:%Y-%m-%dT%H:%M:%S}{fraction}Z {origin} - "
         local = time.localtime(line.time // _SECOND)
         stamp = f"{time.strftime('%b', local)} {local.tm_mday:2} {time.strftime('%H:%M:%S', local)}"
         host = f"{order.host} " if self._format == "rfc3164" else ""

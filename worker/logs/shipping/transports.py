@@ -26,6 +26,22 @@ _TCP_STATE_CLOSED = 7
 _SIOCOUTQ = termios.TIOCOUTQ
 
 
+class Refused(Exception):
+    """The collector has refused some or all of the lines, and would refuse them again."""
+
+
+class TooLarge(Refused):
+    """The collector has refused a request for its size."""
+
+
+class Skipped(Refused):
+    """All messages were sent, except for those at `indices`."""
+
+    def __init__(self, indices: Sequence[int]) -> None:
+        super().__init__("a message is too large for a datagram")
+        self.indices = indices
+
+
 class Wire(Protocol):
     """A transport for a protocol's encoded messages."""
 
@@ -98,9 +114,10 @@ class Datagrams:
         self._socket: socket.socket | None = None
         # The number of messages of the current batch that were sent successfully. A retry resumes after them.
         self._sent = 0
+        self._skipped: set[int] = set()
 
     async def put(self, messages: Sequence[bytes]) -> None:
-        """Raises OSError."""
+        """Raises OSError, Skipped."""
         if self._socket is None:
             self._socket = await self._opened()
         for message in messages[self._sent :]:
@@ -109,12 +126,15 @@ class Datagrams:
             except OSError as error:
                 if error.errno != errno.EMSGSIZE:
                     raise
-                # The message is too large for a datagram, so a retry would not help. Drop it.
+                self._skipped.add(self._sent)
             # A host without a listener refuses the datagram. On loopback, the error is set before `send` returns.
             if refused := self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                 raise OSError(refused, os.strerror(refused))
             self._sent += 1
         self._sent = 0
+        if skipped := sorted(self._skipped):
+            self._skipped.clear()
+            raise Skipped(skipped)
 
     async def _send(self, target: socket.socket, message: bytes) -> None:
         async with asyncio.timeout(_ARRIVAL_LIMIT):

@@ -105,6 +105,29 @@ def collector_is_down(scene):
     scene.service("collector", "--network", "host", *on("w2"), script="exec nc -ll -p 5140 -e cat")
 
 
+@row("logs-not-shipped", "conditions", "w1", "cannot ship logs to gelf", shows="127.0.0.1.*5141")
+def address_of_the_collector_is_wrong(scene):
+    scene.service("graylog", "--network", "host", *on("w1"), script="sleep 1d | nc -l -p 5142")
+    collector = ("--log-driver", "gelf", "--log-opt", "gelf-address=tcp://127.0.0.1:5141")
+    scene.service("mistyped", *collector, "--env", "LINE=backlog", *on("w1"), script="echo $LINE; exec sleep 1d")
+    yield
+    corrected = ("--log-driver", "gelf", "--log-opt", "gelf-address=tcp://127.0.0.1:5142")
+    scene.flota("service", "update", "-d", *corrected, "--env-add", "LINE=new", "mistyped")
+    wait_until(
+        lambda: "backlog" in scene.flota("service", "logs", "--format", "json", "graylog"), "the backlog", 120, step=2
+    )
+
+
+@row("logs-dropped", "conditions", "w2", "dropped logs of refused: Loki answers 400", shows="Loki answers 400")
+def collector_refuses_lines(scene):
+    answer = r'read request; printf "HTTP/1.0 400 Bad Request\r\nContent-Length: 0\r\n\r\n"; cat >/dev/null'
+    scene.service("loki", "--network", "host", *on("w2"), script=f"exec nc -ll -p 3100 -e sh -c '{answer}'")
+    collector = ("--log-driver", "loki", "--log-opt", "loki-url=http://127.0.0.1:3100/loki/api/v1/push")
+    scene.service("refused", *collector, *on("w2"), script="while echo hello; do sleep 2; done")
+    yield
+    scene.flota("service", "rm", "refused")
+
+
 @row("node-component-failing", "conditions", "m1", "the dashboard keeps failing", shows="8641.*already in use")
 def port_of_the_dashboard_is_taken(scene):
     scene.service("squatter", "--network", "host", *on("m1"), script="exec httpd -f -p 8641")

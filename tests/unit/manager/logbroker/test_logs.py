@@ -14,6 +14,7 @@ from flota.manager.logbroker.subscription import MAX_MESSAGE
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable, error_from
 from flota.v1.logs_pb2 import (
+    GetLogCollectorsRequest,
     ListenSubscriptionsRequest,
     LogMessage,
     LogSearch,
@@ -511,3 +512,22 @@ async def test_invalid_and_oversized_searches_are_refused(scene: LoggingService)
     ):
         with pytest.raises(InvalidArgument, match=said):
             await scene.subscribe(search=search, tail=100).end()
+
+
+# Any node learns a collector's address, but only a node with a task of the service learns its credentials.
+@pytest.mark.parametrize(("url", "told"), [("http://loki", {"w1", "w2"}), ("http://me:password@loki", {"w1"})])
+async def test_nodes_learn_the_current_collector(scene: LoggingService, url: str, told: set[str]) -> None:
+    service = Service(id="app", spec={"annotations": {"name": "app"}})
+    service.spec.task.log_driver.name = "loki"
+    service.spec.task.log_driver.options.update({"loki-url": url, "tag": "private"})
+    ended = task("t3", "w1", state=FAILED)
+    ended.service_id = "app"
+    await scene.swarm.create(service, ended)
+    for node_id in ("w1", "w2"):
+        worker = await scene.worker(node_id)
+        answer = await worker.stub.GetLogCollectors(GetLogCollectorsRequest(service_names=["app", "web", "removed"]))
+        assert {name: dict(one.options) for name, one in answer.collectors.items()} == {
+            "app": {"loki-url": url} if node_id in told else {},
+            "web": {},
+            "removed": {},
+        }

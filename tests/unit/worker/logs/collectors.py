@@ -11,7 +11,7 @@ import ssl
 import struct
 import threading
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
@@ -148,7 +148,7 @@ class Datagrams(Collector):
 # RFC 3164 4.1 (host and tag). Messages to a local daemon omit the host.
 _OLD = re.compile(rb"<(\d+)>([A-Z][a-z]{2} [ \d]\d \d\d:\d\d:\d\d) (?:(\S+) )?([^\[\s]+)\[\d+\]: (.*)", re.DOTALL)
 # RFC 5424 6: PRI VERSION TIMESTAMP HOSTNAME APP-NAME PROCID MSGID STRUCTURED-DATA MSG
-_NEW = re.compile(rb"<(\d+)>1 (\S+) (\S+) (\S+) \d+ \S+ - (.*)", re.DOTALL)
+_NEW = re.compile(rb"<(\d+)>1 (\S+) (\S+) (\S+) \d+ \S{1,32} - (.*)", re.DOTALL)
 
 
 def syslog_message(data: bytes) -> tuple[int, str, str, str, str]:
@@ -259,27 +259,42 @@ def unpacked(data: memoryview) -> tuple[Any, memoryview]:
     return (dict(zip(values[::2], values[1::2], strict=True)) if kind == 0xDF else values), rest
 
 
+def _loki_lines(path: str, streams: list[Any]) -> Iterator[tuple[Any, Any, str]]:
+    assert path in ("/loki/api/v1/push", "/api/prom/push")
+    for stream in streams:
+        if path == "/api/prom/push":
+            yield from ((stream["labels"], entry["ts"], entry["line"]) for entry in stream.get("entries", ()))
+        else:
+            yield from ((stream["stream"], int(moment), text) for moment, text in stream["values"])
+
+
 class Loki(Collector):
     """Loki's JSON push API. It deduplicates identical lines, as Loki does."""
+
+    def answer(self, texts: list[str]) -> tuple[int, str]:
+        """Return the status and body for a request. Only a request with status 204 is stored."""
+        return 204, ""
 
     def serve(self) -> Callable[[], None]:
         collector = self
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
+            disable_nagle_algorithm = True
 
             def do_POST(self) -> None:
                 body = self.rfile.read(int(self.headers["Content-Length"]))
                 if self.headers["Content-Encoding"] == "gzip":
                     body = gzip.decompress(body)
-                assert self.path == "/loki/api/v1/push"
-                for stream in json.loads(body)["streams"]:
-                    for moment, text in stream["values"]:
-                        line = (stream["stream"], int(moment), text)
-                        if line not in collector.got:
-                            collector.take(line)
-                self.send_response(204)
+                lines = list(_loki_lines(self.path, json.loads(body)["streams"]))
+                status, text = collector.answer([line[2] for line in lines])
+                for line in lines if status == 204 else ():
+                    if line not in collector.got:
+                        collector.take(line)
+                self.send_response(status)
+                self.send_header("Content-Length", str(len(text)))
                 self.end_headers()
+                self.wfile.write(text.encode())
 
             def log_message(self, format: str, *args: object) -> None:
                 pass

@@ -1,28 +1,26 @@
 """Shipping of log lines to real collectors on loopback (collectors.py), including collector outages."""
 
 import asyncio
+import json
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable
-from glob import glob
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 from prometheus_client import REGISTRY
 
-from flota.v1.objects_pb2 import Task
-from flota.v1.types_pb2 import Driver
 from flota.worker.logs import chain
 from flota.worker.logs.shipping import destination, shipper
-from flota.worker.logs.shipping.log_config import Order, order_of
 from flota.worker.logs.shipping.reading import LONGEST, Spool
-from flota.worker.logs.shipping.shipper import Shipper
 from tests.cluster.images.authority import Authority
 from tests.unit.worker.logs import collectors
 from tests.unit.worker.logs.collectors import Collector
 from tests.unit.worker.logs.conmon import BEGIN, Conmon
+from tests.unit.worker.logs.shipping_node import Node, order, until
 
 Text = Callable[[Any], str]
 # For each protocol and transport: the collector, the driver, its options, and how to get a message's text.
@@ -55,68 +53,6 @@ WAYS: dict[str, tuple[Callable[[], Collector], str, dict[str, str], Text]] = {
     ),
     "loki": (collectors.Loki, "loki", {"loki-url": "http://127.0.0.1:PORT/loki/api/v1/push"}, lambda m: m[2]),
 }
-
-
-def order(driver: str, **options: str) -> Order:
-    task = Task(id="t1", service_id="s1", slot=2)
-    task.service_annotations.name = "shop_web"
-    task.spec.container.image = "nginx:1"
-    task.spec.container.env.extend(["COLOUR=red", "SECRET=x"])
-    task.spec.container.labels.update({"team": "a", "com.docker.stack.namespace": "shop"})
-    task.log_driver.CopyFrom(Driver(name=driver, options=options))
-    made = order_of(task, "sha256:" + "ab" * 32, ["PATH=/bin"], {"maker": "m"}, "nginx -g", "node1")
-    assert made is not None
-    return made
-
-
-class Node:
-    """A shipper, and fake containers whose logs are written in conmon's format."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.shipper = Shipper(directory / "shipping", directory / "tasks")
-        self.exits: dict[str, asyncio.Future[None]] = {}
-
-    def log(self, name: str) -> Path:
-        return self.directory / "tasks" / name / "log"
-
-    async def container(self, name: str, order: Order) -> Conmon:
-        await self.shipper.begin(name, order)
-        conmon = Conmon(self.log(name))
-        self.follow(name)
-        return conmon
-
-    def follow(self, name: str) -> None:
-        self.exits[name] = asyncio.get_running_loop().create_future()
-        self.shipper.follow(name, self.log(name), self.exits[name])
-
-    async def again(self) -> None:
-        """Restart the shipper, as a worker restart would. The containers keep running."""
-        await self.shipper.stop()
-        self.shipper = Shipper(self.directory / "shipping", self.directory / "tasks")
-        await self.shipper.start()
-        for name in self.exits:
-            self.follow(name)
-
-    async def until_nothing_waits(self) -> None:
-        async with asyncio.timeout(60):
-            # Another thread removes these files. Unlike Path.glob, glob tolerates a directory that vanishes meanwhile.
-            while glob("*/log*", root_dir=self.directory / "shipping"):  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-
-
-@pytest.fixture
-async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
-    monkeypatch.setattr(destination, "_FIRST_PAUSE", 0.01)
-    monkeypatch.setattr(destination, "_MAX_PAUSE", 0.05)
-    made = Node(tmp_path)
-    await made.shipper.start()
-    yield made
-    await made.shipper.stop()
-
-
-async def until(collector: Collector, count: int) -> list[Any]:
-    return await asyncio.to_thread(collector.until, count)
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -315,15 +251,19 @@ def test_partial_lines_are_joined_across_a_restart(tmp_path: Path) -> None:
     conmon.write("par", mark="P")
     conmon.write("other", stream="stderr")
     spool = Spool(conmon.path, tmp_path)
-    assert spool.lines(ended=False) == [(BEGIN + 1_000_000, True, b"other")]
+    assert spool.lines(ended=False) == [(BEGIN + 1_000_000, True, b"other", None)]
     assert spool.lines(ended=False) is None
     spool.save()
     spool.close()
     conmon.write("tial")
     conmon.write("z" * 9000, "z" * 9000, mark="P")
     later = Spool(conmon.path, tmp_path)
-    assert later.lines(ended=False) == [(BEGIN, False, b"partial"), (BEGIN + 3_000_000, False, b"z" * LONGEST)]
-    assert later.lines(ended=True) == [(BEGIN + 3_000_000, False, b"z" * (18000 - LONGEST))]
+    cut_at = BEGIN + 4_000_000
+    assert later.lines(ended=False) == [
+        (BEGIN + 2_000_000, False, b"partial", None),
+        (cut_at, False, b"z" * LONGEST, (cut_at, 1, False)),
+    ]
+    assert later.lines(ended=True) == [(cut_at + 1, False, b"z" * (18000 - LONGEST), (cut_at, 2, True))]
     assert later.lines(ended=True) is None
     assert later.finished
     later.close()
@@ -342,3 +282,45 @@ async def test_a_collector_no_longer_counts_as_unreachable_when_shipping_to_it_e
             await asyncio.sleep(0.01)
     await node.shipper.stop()
     assert unreachable() == before
+
+
+def test_a_position_of_release_0_6_0_is_continued(tmp_path: Path) -> None:
+    with closing(Conmon(tmp_path / "log")) as conmon:
+        conmon.write("sent")
+        conmon.write("par", mark="P")
+        written = conmon.path.read_text()
+        conmon.write("tial")
+    position = {"head": written[:48], "offset": len(written), "finished": False, "open": [[1, BEGIN, "par"]]}
+    (tmp_path / "position.json").write_text(json.dumps(position))
+    with closing(Spool(conmon.path, tmp_path)) as spool:
+        assert [line.text for line in spool.lines(ended=False)] == [b"partial"]
+
+
+async def test_fluentd_can_join_the_pieces_of_a_long_line_also_across_a_restart(node: Node) -> None:
+    collector = collectors.Fluentd()
+    await asyncio.to_thread(collector.open)
+    conmon = await node.container("one", order("fluentd", **{"fluentd-address": f"127.0.0.1:{collector.port}"}))
+    conmon.write("€" * 6000, mark="P")
+    await until(collector, 1)
+    await node.again()
+    conmon.write("€" * 6000, "x" * LONGEST)
+    *pieces, whole = (record for _, _, record in await until(collector, 4))
+    assert "".join(piece["log"] for piece in pieces) == "€" * 12000
+    assert [(piece["partial_message"], piece["partial_ordinal"], piece["partial_last"]) for piece in pieces] == [
+        ("true", "1", "false"),
+        ("true", "2", "false"),
+        ("true", "3", "true"),
+    ]
+    assert len({piece["partial_id"] for piece in pieces}) == 1
+    assert "partial_message" not in whole
+    await asyncio.to_thread(collector.close)
+
+
+async def test_a_long_syslog_tag_is_cut_only_in_the_message_id(node: Node) -> None:
+    collector = collectors.SyslogStream()
+    await asyncio.to_thread(collector.open)
+    options = {"syslog-address": f"tcp://127.0.0.1:{collector.port}", "syslog-format": "rfc5424", "tag": "t" * 60}
+    conmon = await node.container("one", order("syslog", **options))
+    conmon.write("a")
+    assert (await until(collector, 1))[0][3:] == ("t" * 60, "a")
+    await asyncio.to_thread(collector.close)
