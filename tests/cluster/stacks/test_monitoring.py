@@ -24,6 +24,7 @@ from flota.lab import Lab
 from flota.lab.lab import LabNode
 from tests.cluster.docker_api.prometheus import PROMETHEUS
 from tests.cluster.waiting import wait_until
+from tests.needs import TOOLS
 
 IMAGE = "prom/prometheus:debian"
 OVER = """
@@ -45,9 +46,10 @@ SELDOM |= {"flota_backup_failed", "flota_backup_overdue", "flota_schedule_last_r
 SELDOM |= {"flota_volume_copies_behind"}
 
 
-@pytest.mark.needs("prometheus")
+@pytest.mark.needs("prometheus", "haproxy")
 @pytest.mark.timeout(600)
-def test_no_panel_stays_empty(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_no_panel_stays_empty(make_lab: Callable[..., Lab], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
     m1 = make_lab(managers=1, workers=1).nodes["m1"]
     image = tmp_path / "prometheus.tar"
     pack(image)
