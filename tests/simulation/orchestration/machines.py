@@ -270,6 +270,9 @@ class Machine:
                         self._resume = self._resume if not self.receives else ""
                     except* (FlotaError, TimeoutError):
                         pass
+                    if self.world.has_ended:
+                        # The session's error has taken the place of this task's cancellation.
+                        return
                     wait = 0.1
                 await asyncio.sleep(wait * self.world.rng.uniform(0.5, 1.0))
                 wait = min(_RETRY, wait * 1.5)
