@@ -64,6 +64,8 @@ from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.restore_tests import RestoreTests
 from flota.manager.volumes.commands.node_calls import VolumeCalls
+from flota.manager.volumes.copies import pruning
+from flota.manager.volumes.copies.kept_states import KeptStates
 from flota.manager.volumes.copies.later_states import LaterStates
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.nodes import CalledNodes
@@ -141,6 +143,7 @@ class Manager:
             config.credential_helpers,
             self._unreachable,
             partial(liveness_probes.answers, self._node_calls),
+            partial(pruning.kept_volumes, self.store, CalledNodes(self._node_calls, self.store)),
         )
         self._unreachable_nodes = UnreachableNodes(self._router.leader_channel, self._dispatcher.silent)
         self._floating_addresses = FloatingAddresses(self.store, lambda: self.raft)
@@ -414,6 +417,7 @@ class Manager:
             servicers=[
                 self._leases,
                 self._copies,
+                KeptStates(self.store, self._clock, CalledNodes(self._node_calls, self.store)),
                 LaterStates(self.store, self._clock, CalledNodes(self._node_calls, self.store)),
                 self._sleeping_services,
                 self._load_controller,

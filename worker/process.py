@@ -27,7 +27,7 @@ from flota.overlay.network import NO_ENDPOINT, VXLAN_PORT
 from flota.overlay.probing.diagnostics.node_checks import NetworkChecks
 from flota.reverse_proxy.haproxy import close as close_reverse_proxy
 from flota.rpc.auth.identity import Identity
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.rpc.servers import local_server
 from flota.v1.checks_pb2 import CheckNodeRequest, CheckNodeResponse
 from flota.v1.containers_pb2_grpc import add_ContainersServicer_to_server
@@ -237,6 +237,7 @@ class Worker:
         # Set while the machine is a member of a cluster.
         self._components: ClusterComponents | None = None
         self._runtime.volumes.service_users = self._volume_users
+        self._runtime.volumes.kept_by_managers = self._kept_volumes
         self._copies = Copies(self._runtime.volumes, self._tasks.only_reads)
         self._snapshots = Snapshots(self._runtime, self._tasks.only_reads)
 
@@ -480,6 +481,13 @@ class Worker:
         if self._components is None:
             return ServiceUsers(doubt="the worker is starting")
         return await service_users(names, self._components.session.volume_users, self.tasks)
+
+    async def _kept_volumes(self, names: list[str]) -> dict[str, str]:
+        if not self.config.identity_directory:
+            return {}
+        if self._components is None:
+            raise Unavailable("the worker is starting")
+        return await self._components.session.kept_volumes(names)
 
     async def _attach_network(self, request: AttachNetworkRequest) -> str:
         if self._components is None:

@@ -1,7 +1,7 @@
 """The Dispatcher service on the leader. It passes each RPC to the current term's state (term.py)."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from random import Random
@@ -33,6 +33,8 @@ from flota.v1.dispatcher_pb2 import (
     ConfirmAssignmentsResponse,
     EndSessionRequest,
     EndSessionResponse,
+    GetKeptVolumesRequest,
+    GetKeptVolumesResponse,
     GetRegistryAuthRequest,
     GetRegistryAuthResponse,
     GetVolumeUsersRequest,
@@ -82,14 +84,16 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         credential_helpers: Mapping[str, str] | None = None,
         unreachable: Callable[[], Collection[str]] = tuple,
         probe: Probe | None = None,
+        kept_volumes: Callable[[str, Sequence[str]], Awaitable[Mapping[str, str]]] | None = None,
     ) -> None:
         """`managers` returns the addresses that workers may connect to, and `root_ca` the PEM roots they must trust.
 
         `unreachable` returns the node ids of unreachable managers. For `credential_helpers`, see registry_auth.py.
-        Without `probe`, only heartbeats show that a node is alive.
+        Without `probe`, only heartbeats show that a node is alive. `kept_volumes` answers GetKeptVolumes.
         """
         self._store = store
         self._clock = clock
+        self._kept_volumes = kept_volumes
         self._helpers = Helpers(credential_helpers or {})
         self._needed_images = NeededImages(store)
         self._make_term = partial(Term, store, clock, rng, managers, root_ca, own_node_id, unreachable, probe)
@@ -304,6 +308,13 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         return GetVolumeUsersResponse(
             users={name: GetVolumeUsersResponse.Users(services=users) for name, users in found.items()}
         )
+
+    async def GetKeptVolumes(self, request: GetKeptVolumesRequest, context: Any) -> GetKeptVolumesResponse:
+        """Raises Unavailable, Unsupported."""
+        if self._kept_volumes is None:
+            raise Unsupported("this manager cannot compare the states of volumes")
+        await self._fresh()
+        return GetKeptVolumesResponse(kept=await self._kept_volumes(current_caller().node_id, request.names))
 
     async def GetImageAccess(self, request: GetImageAccessRequest, context: Any) -> GetImageAccessResponse:
         """Raises Unavailable."""

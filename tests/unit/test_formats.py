@@ -173,7 +173,7 @@ async def test_a_volume_with_an_unreadable_record_is_listed_but_never_used_or_pr
             await volumes.create("data", driver, {})
     [found] = volumes.all()
     assert isinstance(found, BrokenVolume)
-    assert await volumes.prune(lambda volume: True) == []
+    assert await volumes.prune(lambda volume: True) == ([], {})
     assert file.read_bytes() == before
 
 

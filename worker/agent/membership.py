@@ -261,6 +261,10 @@ class Membership:
         """Return the services that mount each of these volumes. Raises FlotaError."""
         return await self._now().volume_users(names)
 
+    async def kept_volumes(self, names: list[str]) -> dict[str, str]:
+        """Return those of these volumes that a prune must keep, each with the reason. Raises FlotaError."""
+        return await self._now().kept_volumes(names)
+
     async def image_holders(self, request: GetImageHoldersRequest) -> GetImageHoldersResponse:
         """Return the nodes that have an image. Raises FlotaError."""
         return await self._now().image_holders(request)

@@ -31,6 +31,7 @@ from flota.v1.dispatcher_pb2 import (
     AttachNetworkRequest,
     ConfirmAssignmentsRequest,
     EndSessionRequest,
+    GetKeptVolumesRequest,
     GetRegistryAuthRequest,
     GetVolumeUsersRequest,
     HeartbeatRequest,
@@ -62,6 +63,8 @@ _log = structlog.get_logger("agent")
 
 # Timeouts of calls to the manager, in seconds.
 _RESPONSE_LIMIT = 5.0
+# Seconds in which the leader compares the states of volumes on several nodes.
+_COMPARISON_LIMIT = 25.0
 _CHECK_LIMIT = 120.0
 _GOODBYE_LIMIT = 2.0
 _GAP_PAUSE = 0.1
@@ -195,6 +198,11 @@ class Session:
         """Return the services that mount each of these volumes. Raises FlotaError."""
         answer = await reply(self._stub.GetVolumeUsers(GetVolumeUsersRequest(names=names), timeout=_RESPONSE_LIMIT))
         return {name: list(users.services) for name, users in answer.users.items()}
+
+    async def kept_volumes(self, names: list[str]) -> dict[str, str]:
+        """Return those of these volumes that a prune must keep, each with the reason. Raises FlotaError."""
+        answer = await reply(self._stub.GetKeptVolumes(GetKeptVolumesRequest(names=names), timeout=_COMPARISON_LIMIT))
+        return dict(answer.kept)
 
     async def image_holders(self, request: GetImageHoldersRequest) -> GetImageHoldersResponse:
         """Return the nodes that have an image. Raises FlotaError."""

@@ -91,14 +91,15 @@ class VolumeCalls(EventSource):
             return True
 
         try:
-            names = await self.volumes.prune(wanted)
+            names, kept = await self.volumes.prune(wanted)
         except (OSError, subprocess.SubprocessError) as error:
             raise Internal(f"a volume could not be removed: {error}") from None
         for name in names:
             self.record_event("volume", "destroy", name, driver="local")
         reclaimed = sum(max(0, sizes[name]) for name in names)
-        self.record_event("volume", "prune", "", reclaimed=str(reclaimed))
-        return PruneVolumesResponse(names=names, reclaimed_bytes=reclaimed)
+        details = {"kept": ",".join(sorted(kept))} if kept else {}
+        self.record_event("volume", "prune", "", reclaimed=str(reclaimed), **details)
+        return PruneVolumesResponse(names=names, reclaimed_bytes=reclaimed, kept=kept)
 
     def _wanted(self, request: ListVolumesRequest) -> list[types.Volume]:
         result = []

@@ -389,6 +389,18 @@ class Copies:
             is_former = volume is not None and volume.epoch <= epoch and not volume.copy_of
             return await self._set_aside(volume) if volume is not None and is_former else ""
 
+    async def set_copy_aside(self, name: str, epoch: int, serial: int) -> None:
+        """Rename the volume's copy to NAME.diverged-EPOCH, if it has this state and no transfer is using it."""
+        check_name(name)
+        if self.volumes.lock(copy_name(name)).locked():
+            return
+        async with self._copy_locked(name):
+            if (copy := await self._open_copy(name)) is None:
+                return
+            state = await asyncio.to_thread(self.state, copy)
+            if (state.epoch, state.serial) == (epoch, serial):
+                await self._keep_as_diverged(copy, name)
+
     async def _set_aside(self, volume: Volume) -> str:
         if users := await self._holders(volume.name):
             raise VolumeInUse(f"this node has another volume {volume.name}, used by {', '.join(sorted(users))}")

@@ -38,7 +38,7 @@ from flota.worker import private_directories
 from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import BadContainer, ContainerError, WrongStorage
 from flota.worker.runtime.user_namespace import UserNamespace
-from flota.worker.volumes import driver_mounts, histories, storage_markers
+from flota.worker.volumes import driver_mounts, histories, pruning, storage_markers
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.filling import copy_up, note_seed
 from flota.worker.volumes.identities import Identities, is_marked, refusal
@@ -67,6 +67,7 @@ class Volumes:
     def __init__(self, directory: Path) -> None:
         self.changed: Callable[[], None] = lambda: None
         self.service_users: Callable[[list[str]], Awaitable[ServiceUsers]] = no_services
+        self.kept_by_managers: pruning.AskManagers = pruning.no_managers
         # Copies that a transfer writes to.
         self.receiving: set[str] = set()
         self.directory = directory
@@ -330,8 +331,11 @@ class Volumes:
             )
         await self._delete(name)
 
-    async def prune(self, wanted: Callable[[Volume], bool]) -> list[str]:
-        """Remove unused volumes for which `wanted` is true; returns their names. Raises Unavailable, OSError."""
+    async def prune(self, wanted: Callable[[Volume], bool]) -> tuple[list[str], dict[str, str]]:
+        """Remove unused volumes for which `wanted` is true. Raises Unavailable, OSError.
+
+        Returns their names, and the reasons for those that were kept instead (pruning.py).
+        """
 
         def candidates() -> list[Volume]:
             readable = (one for one in self.all() if not isinstance(one, BrokenVolume))
@@ -341,13 +345,16 @@ class Volumes:
         named = await self.service_users([volume.name for volume in volumes])
         if named.doubt and any(ANONYMOUS not in volume.labels for volume in volumes):
             raise Unavailable(f"nothing was pruned, as only managers know which volumes services use: {named.doubt}")
+        unused = [volume for volume in volumes if volume.name not in named.services]
+        kept = await pruning.to_keep(unused, self.kept_by_managers)
         gone = []
-        for volume in volumes:
-            if volume.name not in named.services:
+        for volume in unused:
+            # A transfer may have changed the volume while the managers were asked.
+            if volume.name not in kept and await asyncio.to_thread(self.get, volume.name) == volume:
                 with suppress(VolumeInUse, VolumeNotFound):
                     await self._delete(volume.name)
                     gone.append(volume.name)
-        return gone
+        return gone, kept
 
     def _check_unused(self, name: str) -> None:
         if not _NAME.fullmatch(name) or self.get(name) is None:

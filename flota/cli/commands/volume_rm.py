@@ -55,7 +55,8 @@ async def prune(
 ) -> None:
     """Remove unused volumes and their data, on this node or those given by --node and --all-nodes.
 
-    Without --all, removes only anonymous volumes, whose names were generated.
+    Without --all, removes only anonymous volumes, whose names were generated. A later or diverged state of a volume is
+    kept, and named on stderr.
     """
     import grpc
 
@@ -84,6 +85,9 @@ async def prune(
             continue
         for name in answer.names:
             echo(name)
+        place = f" --node {node or target}" if target else ""
+        for name, why in sorted(answer.kept.items()):
+            echo(f"flota: kept {name}: {why}; to delete it: flota volume rm{place} {name}", err=True)
         reclaimed += answer.reclaimed_bytes
     echo(f"Total reclaimed space: {listed_size(reclaimed)}")
     fail_with(failures)

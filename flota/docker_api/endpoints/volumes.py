@@ -76,7 +76,8 @@ async def prune(call: Call) -> web.StreamResponse:
     # As in Docker, volumes with driver options are kept: their storage may be shared.
     only = Chosen(names=[volume.name for volume in chosen if not volume.options])
     done = await call.backend.agent.PruneVolumes(PruneVolumesRequest(all=True, only=only))
-    return answer({"VolumesDeleted": list(done.names) or None, "SpaceReclaimed": done.reclaimed_bytes})
+    kept = {"VolumesKept": dict(done.kept)} if done.kept else {}
+    return answer({"VolumesDeleted": list(done.names) or None, "SpaceReclaimed": done.reclaimed_bytes, **kept})
 
 
 ROUTES: list[Route] = [

@@ -5,14 +5,17 @@ of earlier releases, on storage without extended attributes, and for the manager
 volume went back in time. It never shows that any node still has the recorded state.
 """
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from flota.specs.volumes.history import are_related, contains, head
 from flota.v1.types_pb2 import VolumeHistory
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
+
+T = TypeVar("T")
 
 
 class Order(Enum):
@@ -82,6 +85,15 @@ def _by_counters(state: State, other: State) -> Order:
             return Order.SAME
         return Order.OLDER if (state.epoch, count) < (other.epoch, other_count) else Order.NEWER
     return Order.UNKNOWN
+
+
+def newest_first(items: Iterable[T], state_of: Callable[[T], State]) -> list[T]:
+    """Return the items with each before all older ones. Others keep their order."""
+    result: list[T] = []
+    for item in items:
+        orders = [compare(state_of(item), state_of(other)) for other in result]
+        result.insert(orders.index(Order.NEWER) if Order.NEWER in orders else len(result), item)
+    return result
 
 
 def of_directory(use: MeasureVolumesResponse.Use) -> State:

@@ -183,6 +183,8 @@ def changed_storage(view: View, node: Node) -> Findings:
         return
     faults = {volume.name: volume.storage_fault or volume.last_refusal for volume in node.description.volumes}
     for home in view.store.volume_homes.by("node", node.id):
+        if (volume := lineages.reported(node, home.name)) is not None:
+            faults[home.name] = lineages.storage_fault(home, volume) or volume.last_refusal
         # The node's report may still show a volume that a move or a promotion has renamed.
         if home.lineage_node_id == node.id and not lineages.why_given_up(home, node):
             faults[home.name] = faults.get(home.name) or lineages.fault(home, node)
@@ -190,7 +192,7 @@ def changed_storage(view: View, node: Node) -> Findings:
         if fault:
             text = f"the storage of volume {name} on {node_name(node)} {fault}"
             accept = f"flota volume create --accept --node {node_name(node)} {name}"
-            fix = f"mount the right storage; or use it as it is: {accept}"
+            fix = f"mount the right storage; or use it as it is, without any later writes: {accept}"
             yield STORAGE_CHANGED.problem(node, text, fix, part=name)
 
 

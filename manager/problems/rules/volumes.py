@@ -1,5 +1,7 @@
 """Problems of volumes: copies, moves and backups."""
 
+from dataclasses import replace
+
 from flota.manager.problems.model import (
     ADVICE,
     CRITICAL,
@@ -19,6 +21,7 @@ from flota.manager.problems.rules.stalls import STALL_TIMEOUT
 from flota.manager.volumes.backups.verification import open_failure
 from flota.manager.volumes.copies.plan import is_wanted_copied
 from flota.manager.volumes.placement.homes import awaited_copies
+from flota.manager.volumes.placement.lost_volumes import of_copies
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import is_live
 from flota.specs.volumes import backup_status
@@ -39,15 +42,6 @@ COPIES_BEHIND = Code(
     remedy="`flota volume inspect VOLUME` shows the copies and the cause. Copies go only to nodes on which the "
     "service may run, so check its constraints.",
     short_id=True,
-)
-HOME_BEHIND = Code(
-    "volume-home-behind",
-    "copies",
-    CRITICAL,
-    meaning="Another node has a state of a volume that its home lacks, as after the "
-    "[restore of a snapshot](restore-a-snapshot.md). The service may be running on old data.",
-    remedy="Go on from the later state with `flota volume promote --node NODE VOLUME`, or from the home's with "
-    "`flota volume create --accept --node HOME VOLUME`. The other state is kept.",
 )
 ONLY_COPY_LEFT = Code(
     "volume-only-copy-left",
@@ -164,29 +158,21 @@ _BEFORE_BACKUP = {
 @whole_swarm("volume_home", every=300)
 async def copies_and_moves(view: View) -> AsyncFindings:
     async for home in each(view.store.volume_homes):
-        if home.later_states:
-            later = home.later_states[0].hostname
-            text = f"volume {home.name} on its home {home.hostname} is behind: {later} has a later state"
-            fix = (
-                f"go on from that state: flota volume promote --node {later} {home.name}; "
-                f"or from the home's: flota volume create --accept --node {home.hostname} {home.name}"
-            )
-            yield HOME_BEHIND.problem(_volume(view, home), text, fix)
         if home.copy_trouble:
             text = f"the copies of volume {home.name} are behind: {home.copy_trouble}"
-            yield COPIES_BEHIND.problem(_volume(view, home), text, f"flota volume inspect {home.name}")
+            yield COPIES_BEHIND.problem(volume_subject(view, home), text, f"flota volume inspect {home.name}")
         if home.copy_test.error and home.copies and is_wanted_copied(home, view.store):
             text = f"the restore test of the copy of volume {home.name} failed: {home.copy_test.error}"
-            yield COPY_TEST_FAILED.problem(_volume(view, home), text, f"flota volume verify {home.name}")
+            yield COPY_TEST_FAILED.problem(volume_subject(view, home), text, f"flota volume verify {home.name}")
         move = home.move
         if move.cause and move.phase == VolumeMove.PHASE_FAILED:
             text = f"volume {home.name} cannot leave {home.hostname}: {move.error}"
             show = f"service explain {home.writers[-1]}" if home.writers else f"volume inspect {home.name}"
             yield MOVE_FAILED.problem(
-                _volume(view, home), text, f"flota {show}; make a node available that can take it"
+                volume_subject(view, home), text, f"flota {show}; make a node available that can take it"
             )
         elif move.failures and is_unfinished(move):
-            yield MOVE_FAILED.undecided(_volume(view, home))
+            yield MOVE_FAILED.undecided(volume_subject(view, home))
 
 
 @whole_swarm(every=0)
@@ -197,7 +183,7 @@ async def stalled_moves(view: View) -> AsyncFindings:
         if (last := stalled.get(home.move.id)) is not None:
             text = f"the move of volume {home.name} from {home.hostname} has made no progress since {utc(last)}"
             fix = f"on {home.hostname}: flota doctor"
-            yield MOVE_FAILED.problem(_volume(view, home), text, fix, part="stalled")
+            yield MOVE_FAILED.problem(volume_subject(view, home), text, fix, part="stalled")
 
 
 @each_service
@@ -211,10 +197,13 @@ def forgotten_copies(view: View, service: Service) -> Findings:
         text = (
             f"service {service.spec.annotations.name} waits for volume {name}, of which only a copy on {where} is left"
         )
-        yield ONLY_COPY_LEFT.problem(service, text, f"flota volume promote {name}", part=name)
+        wait = of_copies(name, nodes)
+        promotions = replace(wait, remedies=wait.remedies[:-1])
+        yield ONLY_COPY_LEFT.problem(service, text, promotions.fix, part=name)
 
 
-def _volume(view: View, home: VolumeHome) -> Subject:
+def volume_subject(view: View, home: VolumeHome) -> Subject:
+    """Return the subject of a volume's problems."""
     writer = view.store.services.by_name(home.writers[-1]) if home.writers else None
     return Subject("volume", home.name, home.id, Subject.of(writer).stack if writer is not None else "")
 

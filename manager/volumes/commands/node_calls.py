@@ -86,6 +86,7 @@ class VolumeCalls(volumes_pb2_grpc.NodeVolumesServicer):
             asked.labels[STACK] = stack
             part = await self._nodes.ask(node, method, asked, PruneVolumesResponse)
             pruned.names.extend(part.names)
+            pruned.kept.update(part.kept)
             pruned.reclaimed_bytes += part.reclaimed_bytes
         return pruned
 

@@ -4,21 +4,19 @@ Only what the nodes read beside their data is compared, because the store may ha
 `VolumeHome.later_states`. It stops no task: a user chooses with `volume promote` or `volume create --accept`.
 """
 
-import asyncio
 from collections.abc import Iterable, Sequence
 from functools import partial
 
 from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
-from flota.manager.store import Event, ReadTables, Store, Transaction
-from flota.manager.volumes.copies import plan
+from flota.manager.store import Event, Store, Transaction
+from flota.manager.volumes.copies import kept_states, plan, restored_nodes, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.rediscovery import common_serial
 from flota.manager.volumes.states import lineages
-from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.rpc.errors import FailedPrecondition
 from flota.specs.node_names import node_name
-from flota.specs.volumes.history import head
-from flota.specs.volumes.states import needs_choice
+from flota.specs.volumes.states import needs_choice, newest_first, of_directory
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.volume_moves import is_unfinished
@@ -44,7 +42,7 @@ class LaterStates(KeyedController[str]):
 
     def _keys_of(self, event: Event) -> Iterable[str]:
         match event.object, event.old:
-            case VolumeHome() as home, VolumeHome() as old if (home.epoch, home.move) == (old.epoch, old.move):
+            case VolumeHome() as home, VolumeHome() as old if _compared(home) == _compared(old):
                 return ()
             case VolumeHome() as home, _:
                 return [home.id]
@@ -59,64 +57,56 @@ class LaterStates(KeyedController[str]):
         home = self._store.volume_homes.get(key)
         if home is None or not lineages.compares_histories(self._store):
             return None
-        others = _other_holders(home, self._store)
+        others = surveys.other_holders(home, self._store)
         if not is_unfinished(home.move) and not home.restore.active:
-            found = await asyncio.gather(*(self._compare(home, node) for node in others))
-            later = sorted(filter(None, found), key=lambda state: (-state.epoch, -state.serial))
-            if later != list(home.later_states):
-                await self._store.update(partial(_record, home=home, later=later))
-        return _INTERVAL if others else None
+            later = await self._later_states(home, others)
+            is_newest = False
+            if not later and restored_nodes.went_back([home], self._store):
+                is_newest = (await restored_nodes.survey([home], self._store, self._nodes)).is_home_newest
+            if later != list(home.later_states) or is_newest != home.has_newest_state:
+                await self._store.update(partial(_record, home=home, later=later, is_newest=is_newest))
+            elif not later:
+                await kept_states.set_aside_strays(home, self._store, self._nodes)
+        return _INTERVAL if others or self._store.nodes.by("volume", f"{home.name}.copy") else None
 
-    async def _compare(self, home: VolumeHome, node: Node) -> VolumeCopy | None:
-        """Return the node's later state. Without an answer from both nodes, the last result stands."""
-        known = next((state for state in home.later_states if state.node_id == node.id), None)
-        if not (_can_answer(node) and _can_answer(self._store.nodes.get(home.node_id))):
+    async def _later_states(self, home: VolumeHome, others: list[Node]) -> list[VolumeCopy]:
+        """Return the later states, newest first. Without an answer from both nodes, the last result stands."""
+        ids = {node.id for node in others}
+        known = [state for state in home.later_states if state.node_id in ids]
+        node = self._store.nodes.get(home.node_id)
+        if not _can_answer(node):
             return known
-        try:
-            # The home is asked last, so that a sync cycle in between cannot make it look older.
-            other = await self._nodes.states(node.id, [home.name])
-            own = (await self._nodes.states(home.node_id, [home.name])).volumes.get(home.name)
-        except FlotaError:
+        answers = await surveys.ask(self._nodes, filter(_can_answer, others), [home.name])
+        at_home = await surveys.ask(self._nodes, [node] if answers else [], [home.name])
+        if not at_home or (own := at_home[home.node_id].volumes.get(home.name)) is None:
             return known
-        if own is None:
-            return known
-        later = (use for use in _directories(other, home.name) if needs_choice(own, use, lineages.chosen_epoch(home)))
-        return next((_state(node, use, use.serial) for use in later), None)
+        found = []
+        for other in others:
+            uses = surveys.directories(answers.get(other.id, MeasureVolumesResponse()), home.name)
+            found += [(other, use) for use in uses if needs_choice(own, use, lineages.chosen_epoch(home))][:1]
+        # Of two forks, the one with the higher epoch was in use last. A volume may have more writes than its copy.
+        found.sort(key=lambda pair: (-pair[1].epoch, pair[1].HasField("synced_at")))
+        found = newest_first(found, lambda pair: of_directory(pair[1]))
+        unanswered = [state for state in known if state.node_id not in answers]
+        return [*(surveys.as_record(other, use, use.serial) for other, use in found), *unanswered]
+
+
+def _compared(home: VolumeHome) -> tuple[object, ...]:
+    """Return the fields whose change calls for a new comparison."""
+    return home.epoch, home.move, home.lineage.created_at, bool(home.later_states)
 
 
 def _can_answer(node: Node | None) -> bool:
     return plan.is_ready(node) and features.supports(node, features.VOLUME_HISTORIES)
 
 
-def _other_holders(home: VolumeHome, tables: ReadTables) -> list[Node]:
-    """Return the nodes that report this volume or its copy, and are no home of it."""
-    homes = {other.node_id for other in tables.volume_homes.by("name", home.name)}
-    holders = {
-        node.id: node
-        for name in (home.name, f"{home.name}.copy")
-        for node in tables.nodes.by("volume", name)
-        if node.id not in homes and (volume := lineages.reported(node, name)) is not None
-        if not volume.HasField("created_at") or volume.created_at == home.lineage.created_at
-    }
-    return [holders[node_id] for node_id in sorted(holders)]
-
-
-def _directories(answer: MeasureVolumesResponse, name: str) -> list[MeasureVolumesResponse.Use]:
-    """Return a node's complete states of the volume, the latest first."""
-    found = [uses[name] for uses in (answer.volumes, answer.copies) if name in uses and uses[name].serial]
-    return sorted(found, key=lambda use: (-use.epoch, -head(use.history).count))
-
-
-def _state(node: Node, use: MeasureVolumesResponse.Use, serial: int) -> VolumeCopy:
-    taken_at = use.synced_at if use.HasField("synced_at") else None
-    return VolumeCopy(node_id=node.id, hostname=node_name(node), epoch=use.epoch, serial=serial, taken_at=taken_at)
-
-
-def _record(tx: Transaction, home: VolumeHome, later: list[VolumeCopy]) -> None:
-    if (stored := tx.volume_homes.get(home.id)) is not None and stored.epoch == home.epoch:
+def _record(tx: Transaction, home: VolumeHome, later: list[VolumeCopy], is_newest: bool) -> None:
+    stored = tx.volume_homes.get(home.id)
+    if stored is not None and stored.epoch == home.epoch and stored.lineage.created_at == home.lineage.created_at:
         changed = plan.changed(stored)
         del changed.later_states[:]
         changed.later_states.extend(later)
+        changed.has_newest_state = is_newest
         tx.update(changed)
 
 
@@ -127,7 +117,7 @@ async def abandoned(homes: Sequence[VolumeHome], node: Node, nodes: CopyNodes) -
     """
     names = [home.name for home in homes]
     answer = await nodes.states(node.id, names)
-    uses = [use for name in names for use in _directories(answer, name)[:1]]
+    uses = [use for name in names for use in surveys.directories(answer, name)[:1]]
     if len(uses) < len(names) or not (serial := common_serial(uses)):
         raise FailedPrecondition(f"{node_name(node)} has no whole state of volume {' and '.join(names)}")
     changed = list(map(plan.changed, homes))
@@ -135,6 +125,6 @@ async def abandoned(homes: Sequence[VolumeHome], node: Node, nodes: CopyNodes) -
         # The new epoch also discards the result of a sync cycle in progress.
         home.abandoned_epoch = home.epoch = max(home.epoch, use.epoch) + 1
         del home.copies[:]
-        home.copies.append(_state(node, uses[0], serial))
+        home.copies.append(surveys.as_record(node, uses[0], serial))
         home.copies[0].epoch = use.epoch
     return changed

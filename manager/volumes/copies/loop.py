@@ -3,7 +3,7 @@
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Hashable
+from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from contextlib import asynccontextmanager
 from enum import Enum
 from functools import partial
@@ -15,7 +15,7 @@ from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import ANY_COPIED
-from flota.manager.volumes.copies import last_writes, later_states, plan, promotion, rediscovery
+from flota.manager.volumes.copies import last_writes, later_states, plan, promotion, rediscovery, restored_nodes
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.sync_cycles import Rounds
 from flota.manager.volumes.handover.groups import group_of
@@ -143,7 +143,7 @@ class Copies(KeyedController[_Key]):
             rounds = self._rounds[group.key] = Rounds(self._store, self._clock, self._nodes, group)
         holders = self._holders_of(group, now, rounds.failing)
         await rounds.follow(group, holders if self._promoted.isdisjoint(home.id for home in group.homes) else [])
-        if self._is_failover_due(group):
+        if self._is_failover_due(group) or restored_nodes.may_resume(group, self._store):
             self.enqueue((_Job.FAIL_OVER, group.key))
         text = plan.problem(group, self._store, holders, rounds.fault, rounds.since, now)
         if text and now < (deadline := promotion.reboot_deadline(group, self._store)) < math.inf:
@@ -190,10 +190,12 @@ class Copies(KeyedController[_Key]):
     async def _fail_over(self, group: plan.Group) -> None:
         # Check again, because a retry runs later than the poll that enqueued this job.
         stored = self._store.volume_homes.get(group.homes[0].id)
-        if stored is None or stored.node_id != group.node_id or not self._is_failover_due(group):
+        if stored is None or stored.node_id != group.node_id:
             return
         current_at = rounds.current_at if (rounds := self._rounds.get(group.key)) is not None else 0.0
         try:
+            if await self._resume(group) or not self._is_failover_due(group):
+                return
             await self.promote(
                 lambda: promotion.choose_unattended(group, self._store, self._clock.now(), current_at), True
             )
@@ -201,6 +203,18 @@ class Copies(KeyedController[_Key]):
             if group.key in self._lost_since:
                 self._refusals[group.key] = str(error)
             raise
+
+    async def _resume(self, group: plan.Group) -> bool:
+        """Go on from a home that went back in time, if no copy is later. Raises FlotaError, StoreError."""
+        if not restored_nodes.may_resume(group, self._store):
+            return False
+        async with self._without_sync_cycles({home.id for home in group.homes}):
+            homes = [promotion.current(home, self._store) for home in group.homes]
+            return await restored_nodes.resume(homes, self._store, self._nodes, self._clock.now())
+
+    async def with_actual_copies(self, homes: Sequence[VolumeHome]) -> list[VolumeHome]:
+        """See `restored_nodes.with_actual_copies`."""
+        return await restored_nodes.with_actual_copies(homes, self._store, self._nodes)
 
     async def lost_homes(self, name: str, node_id: str) -> list[VolumeHome]:
         """See `rediscovery.lost_homes`."""

@@ -71,7 +71,7 @@ class CopyNodes(Protocol):
         ...
 
     async def set_aside(self, home: VolumeHome, former: VolumeCopy) -> None:
-        """Make a former home rename its outdated directory."""
+        """Make a former home rename its outdated directory. With a serial, `former` names a copy."""
         ...
 
 
@@ -157,7 +157,7 @@ class CalledNodes:
 
     async def set_aside(self, home: VolumeHome, former: VolumeCopy) -> None:
         """See CopyNodes."""
-        request = SetAsideRequest(name=home.name, epoch=former.epoch)
+        request = SetAsideRequest(name=home.name, epoch=former.epoch, copy_serial=former.serial)
         await self._calls.ask(former.node_id, f"{_ROUNDS}SetAside", request, SetAsideResponse)
 
 

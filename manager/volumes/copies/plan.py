@@ -13,6 +13,7 @@ from flota.manager.volumes.states import lineages
 from flota.specs.constraints import placement_selects
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.copies import every, is_copied
+from flota.specs.volumes.states import newest_first, of_sync_cycle
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
 
@@ -185,6 +186,13 @@ def changed(home: VolumeHome) -> VolumeHome:
     return copy
 
 
+def set_copies(home: VolumeHome, copies: Iterable[VolumeCopy]) -> None:
+    """Replace the home's copies in place."""
+    ordered = VolumeHome(copies=newest_first(copies, of_sync_cycle))
+    del home.copies[:]
+    home.copies.extend(ordered.copies)
+
+
 def record(
     tx: Transaction, group: Group, nodes: Collection[Node], kept: Collection[str], serial: int, at: float
 ) -> bool:
@@ -208,8 +216,7 @@ def record(
         is_complete = ids.issuperset(kept) and len(ids) >= group.mount.volume_copies - 1
         older = [] if is_complete else [copy for copy in home.copies if copy.node_id not in ids]
         written = changed(home)
-        del written.copies[:]
-        written.copies.extend(sorted([*fresh, *older], key=lambda copy: (-copy.epoch, -copy.serial)))
+        set_copies(written, [*fresh, *older])
         tx.update(written)
     return True
 
@@ -232,6 +239,9 @@ def is_wanted_copied(home: VolumeHome, tables: ReadTables) -> bool:
 
 def is_copied_no_longer(home: VolumeHome, tables: ReadTables) -> bool:
     """Whether the home has copies that its writers no longer request. Copies stay recorded while there is no writer."""
+    if lineages.is_abandoned(home):
+        # Its only copy is the later state that a user has chosen.
+        return False
     has_writer = any(tables.services.by_name(writer) is not None for writer in home.writers)
     return has_writer and bool(home.copies) and not is_wanted_copied(home, tables)
 

@@ -23,6 +23,7 @@ from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import every, lease_of
+from flota.specs.volumes.states import compare, of_sync_cycle
 from flota.v1.objects_pb2 import Node, Task, VolumeCopy, VolumeHome
 from flota.v1.task_states import is_terminal, task_name
 from flota.v1.types_pb2 import NodeState, OnLoss, TaskState
@@ -139,12 +140,16 @@ def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str) -> Volu
     if node_id and not named:
         raise FailedPrecondition(f"that node has no whole copy of volume {name}; there is one on {where}")
     # An older copy is used only if the user names its node.
-    newest = named or [copy for copy in copies if (copy.epoch, copy.serial) == (copies[0].epoch, copies[0].serial)]
+    newest = named or [copy for copy in copies if _contains(copy, copies[0])]
     usable = [copy for copy in newest if plan.is_ready(tables.nodes.get(copy.node_id))]
     if not usable:
         others = f"; --node chooses among {where}" if len(copies) > len(newest) else ""
         raise FailedPrecondition(f"{newest[0].hostname}, which has the copy of volume {name}, does not answer{others}")
     return max(usable, key=lambda copy: not why_no_start(homes[0], copy, tables))
+
+
+def _contains(copy: VolumeCopy, other: VolumeCopy) -> bool:
+    return compare(of_sync_cycle(other), of_sync_cycle(copy)).is_contained
 
 
 def why_no_start(home: VolumeHome, copy: VolumeCopy, tables: ReadTables) -> str:
@@ -249,7 +254,7 @@ def _promoted(home: VolumeHome, copy: VolumeCopy) -> VolumeHome:
     written.former_homes.add(node_id=home.node_id, hostname=home.hostname, epoch=home.epoch)
     del written.copies[:]
     # Drop newer copies, because they contain writes that the promoted volume will never have.
-    older = (one for one in home.copies if (one.epoch, one.serial) <= (copy.epoch, copy.serial))
+    older = (one for one in home.copies if _contains(copy, one))
     written.copies.extend(older)
     return written
 

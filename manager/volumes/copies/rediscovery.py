@@ -54,12 +54,12 @@ def _awaited(name: str, tables: ReadTables) -> tuple[str, list[str], list[Node]]
 
 def common_serial(copies: Sequence[MeasureVolumesResponse.Use]) -> int:
     """Return the serial of the newest sync cycle that all these copies have received, or 0."""
-
-    def has(copy: MeasureVolumesResponse.Use, serial: int) -> bool:
-        # A journal is applied only when all volumes of its sync cycle have arrived.
-        return serial in (copy.serial, copy.held_serial, copy.fallback_serial) or (
-            copy.has_journal and copy.serial < serial
-        )
-
     serials = {serial for copy in copies for serial in (copy.serial, copy.held_serial)}
-    return max((serial for serial in serials if all(has(copy, serial) for copy in copies)), default=0)
+    return max((serial for serial in serials if all(has_serial(copy, serial) for copy in copies)), default=0)
+
+
+def has_serial(copy: MeasureVolumesResponse.Use, serial: int) -> bool:
+    """Whether the copy can be adopted as of that sync cycle."""
+    # A journal is applied only when all volumes of its sync cycle have arrived.
+    is_in_journal = copy.has_journal and copy.serial < serial
+    return is_in_journal or serial in (copy.serial, copy.held_serial, copy.fallback_serial)

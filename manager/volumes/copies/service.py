@@ -4,7 +4,7 @@ from typing import Any
 
 from flota.manager.clock import Clock, timestamp
 from flota.manager.store import Store, Transaction
-from flota.manager.volumes.copies import plan, promotion
+from flota.manager.volumes.copies import plan, promotion, restored_nodes
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, NotFound
@@ -42,8 +42,9 @@ class VolumeCopies(VolumeCopiesServicer):
             if is_forgotten
             else await self._behind(request)
         )
+        planned = lost or await self._correct_copies(request)
         if request.dry_run:
-            chosen = promotion.choose(lost, self._store, request.node_id) if lost else choose()
+            chosen = promotion.choose(planned, self._store, request.node_id)
         else:
             if lost:
                 await self._store.update(lambda tx: (_create_homes if is_forgotten else _abandon_homes)(tx, lost))
@@ -55,6 +56,16 @@ class VolumeCopies(VolumeCopiesServicer):
             now=timestamp(self._clock.now()),
             writer_may_run=bool(chosen.writers),
         )
+
+    async def _correct_copies(self, request: PromoteVolumeRequest) -> list[VolumeHome]:
+        """Return the homes with the copies that exist. Store them too, unless the request is a dry run."""
+        homes = list(self._together(request.name))
+        if not promotion.is_lost(homes, self._store):
+            return homes
+        actual = await self._copies.with_actual_copies(homes)
+        if actual != homes and not request.dry_run:
+            await self._store.update(lambda tx: restored_nodes.replace_records(tx, homes, actual))
+        return actual
 
     async def _behind(self, request: PromoteVolumeRequest) -> list[VolumeHome]:
         """Return the homes to abandon, if the request chooses a later state. A lost home's default is its own copy."""

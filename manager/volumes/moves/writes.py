@@ -7,7 +7,7 @@ from flota.manager.clock import timestamp
 from flota.manager.confirmations import asked, is_asked
 from flota.manager.orchestrator.decision_log import MOVE, note
 from flota.manager.store import Transaction
-from flota.manager.volumes.copies.plan import is_wanted_copied
+from flota.manager.volumes.copies.plan import is_wanted_copied, set_copies
 from flota.manager.volumes.handover.commit import hand_over
 from flota.manager.volumes.handover.groups import Group, group_of
 from flota.manager.volumes.handover.readers import replace_readers
@@ -99,7 +99,7 @@ def record_source(tx: Transaction, move: VolumeMove) -> None:
         changed.copies.add(
             node_id=move.source_id, hostname=hostname, epoch=epoch, serial=MOVE_SERIALS, taken_at=home.move.since
         )
-        changed.copies.sort(key=lambda copy: (-copy.epoch, -copy.serial))
+        set_copies(changed, changed.copies)
         tx.update(changed)
 
 

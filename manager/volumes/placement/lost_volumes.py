@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from enum import Enum, auto
+from typing import NamedTuple
 
 from flota.manager.store import ReadTables
 from flota.manager.volumes.states import lineages
@@ -23,29 +24,48 @@ class Cause(Enum):
     SEARCH_FAILED = auto()
 
 
+class Remedy(NamedTuple):
+    """A way to end a wait. `loss` is what the volume lacks afterwards, if its purpose does not say so."""
+
+    purpose: str
+    command: str = ""
+    loss: str = ""
+
+    @property
+    def in_status(self) -> str:
+        """The text for a task's status."""
+        return f"{self.purpose} with `{self.command}`{self._caveat}" if self.command else self.purpose
+
+    @property
+    def in_fix(self) -> str:
+        """The text for `Problem.fix`."""
+        return f"{self.purpose}{self._caveat}: {self.command}" if self.command else self.purpose
+
+    @property
+    def _caveat(self) -> str:
+        return f" (without {self.loss})" if self.loss else ""
+
+
 @dataclass(frozen=True)
 class Wait:
-    """Why a task waits for its volume. `places` are hostnames or backup targets.
-
-    `remedies` are pairs of a purpose and an optional command.
-    """
+    """Why a task waits for its volume. `places` are hostnames or backup targets."""
 
     cause: Cause
     volume: str
     places: tuple[str, ...]
     finding: str
-    remedies: tuple[tuple[str, str], ...] = ()
+    remedies: tuple[Remedy, ...] = ()
 
     @property
     def obstacle(self) -> str:
         """The finding and its remedies, as the text for a task's status."""
-        steps = [f"{purpose} with `{command}`" if command else purpose for purpose, command in self.remedies]
+        steps = [remedy.in_status for remedy in self.remedies]
         return f"{self.finding}; {', or '.join(steps)}" if steps else self.finding
 
     @property
     def fix(self) -> str:
         """The remedies, formatted for `Problem.fix`."""
-        return "; or ".join(f"{purpose}: {command}" if command else purpose for purpose, command in self.remedies)
+        return "; or ".join(remedy.in_fix for remedy in self.remedies)
 
 
 def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> Wait:
@@ -56,21 +76,25 @@ def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> W
     name, node = home.name, tables.nodes.get(home.node_id)
     fault = lineages.fault(home, node) if node is not None else ""
     if node is not None and fault and lineages.why_given_up(home, node):
-        promote = "go on from a copy", f"flota volume promote {name}"
+        promote = _promote(name)
+        if lineages.is_readable(home, node):
+            promote = promote._replace(loss="")
         return Wait(Cause.LOST, name, (home.hostname,), f"its storage {fault}", (promote,))
-    remedies = [("mount its disk", "")] if node is not None else []
+    remedies = [Remedy("mount its disk")] if node is not None else []
     others = [other for other in lineages.data_holders(name, tables) if other.id != home.node_id]
     for other in sorted(map(node_name, others)):
-        remedies.append((f"use the volume on {other}, which may be older or newer,", _accept(other, name)))
-    if home.copies:
-        remedies.append(("go on from a copy", f"flota volume promote {name}"))
+        remedies.append(Remedy(f"use the volume on {other}, which may be older or newer,", _accept(other, name)))
+    if node is not None and home.has_newest_state and lineages.went_back(home, node):
+        fault += ", and no node has a later one"
+    elif any(_may_have_copy(tables.nodes.get(copy.node_id), name) for copy in home.copies):
+        remedies.append(_promote(name))
     elif not fault:
         remedies += [_restore(name, target, " --set" * is_set) for target, is_set in targets.items()]
     if node is None:
-        remedies.append(("start empty", _accept("NODE", name)))
+        remedies.append(Remedy("start empty", _accept("NODE", name)))
         return Wait(Cause.LOST, name, (home.hostname,), "that node was removed", tuple(remedies))
     if fault:
-        remedies.append(("use it as it is", _accept(home.hostname, name)))
+        remedies.append(Remedy("use it as it is", _accept(home.hostname, name), "any later writes"))
         return Wait(Cause.SWAPPED, name, (home.hostname,), f"its storage {fault}", tuple(remedies))
     remedies.append(_start_empty(name, home.hostname))
     return Wait(Cause.LOST, name, (home.hostname,), "that node has lost it", tuple(remedies))
@@ -78,8 +102,11 @@ def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> W
 
 def of_copies(name: str, nodes: list[Node]) -> Wait:
     """Return the `Wait` for a volume that exists only as copies on `nodes`."""
-    remedies = ("go on from it", f"flota volume promote {name}"), _start_empty(name)
-    return Wait(Cause.ONLY_COPY, name, tuple(sorted(map(node_name, nodes))), "only a copy is left", remedies)
+    hostnames = tuple(sorted(map(node_name, nodes)))
+    choices = [_promote(name, source="it")]
+    if len(nodes) > 1:
+        choices = [_promote(name, f" --node {hostname}") for hostname in hostnames]
+    return Wait(Cause.ONLY_COPY, name, hostnames, "only a copy is left", (*choices, _start_empty(name)))
 
 
 def of_search(name: str, target: str, search: BackupSearch | None, tables: ReadTables) -> Wait:
@@ -89,7 +116,9 @@ def of_search(name: str, target: str, search: BackupSearch | None, tables: ReadT
         return Wait(Cause.SEARCHING, name, place, "checking whether it has a backup")
     if search.error:
         finding = f"cannot check whether it has a backup: {search.error}"
-        return Wait(Cause.SEARCH_FAILED, name, place, finding, (("make the target reachable", ""), _start_empty(name)))
+        return Wait(
+            Cause.SEARCH_FAILED, name, place, finding, (Remedy("make the target reachable"), _start_empty(name))
+        )
     finding = f"only a backup of {search.time.ToDatetime():%Y-%m-%d %H:%M} UTC is left"
     options, hostname = " --set" * search.is_of_set, search.hostname
     # A reader may have created an empty volume, which only a restore in place replaces.
@@ -99,12 +128,21 @@ def of_search(name: str, target: str, search: BackupSearch | None, tables: ReadT
     return Wait(Cause.ONLY_BACKUP, name, place, finding, (_restore(name, target, options), _start_empty(name)))
 
 
-def _restore(name: str, target: str, options: str = "") -> tuple[str, str]:
-    return "restore a backup", f"flota volume backup restore --from {target}{options} {name}"
+def _may_have_copy(node: Node | None, name: str) -> bool:
+    """Whether a recorded copy may still exist. An interrupted promotion has given it the volume's name."""
+    return node is not None and any(lineages.reported(node, one) is not None for one in (f"{name}.copy", name))
 
 
-def _start_empty(name: str, hostname: str = "NODE") -> tuple[str, str]:
-    return "start empty", f"flota volume create --node {hostname} {name}"
+def _promote(name: str, options: str = "", source: str = "a copy") -> Remedy:
+    return Remedy(f"go on from {source}", f"flota volume promote{options} {name}", "the writes since its last sync")
+
+
+def _restore(name: str, target: str, options: str = "") -> Remedy:
+    return Remedy("restore a backup", f"flota volume backup restore --from {target}{options} {name}", "later writes")
+
+
+def _start_empty(name: str, hostname: str = "NODE") -> Remedy:
+    return Remedy("start empty", f"flota volume create --node {hostname} {name}")
 
 
 def _accept(hostname: str, name: str) -> str:

@@ -2,7 +2,7 @@
 
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.volumes.lineage import difference, is_removed, lineage_of
+from flota.specs.volumes.lineage import EARLIER_STATE, OLDER_THAN_COPY, difference, is_removed, lineage_of
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import Volume, VolumeLineage
@@ -80,9 +80,24 @@ def why_no_snapshot(home: VolumeHome, node: Node) -> str:
 def _wrong_data(home: VolumeHome, node: Node) -> str:
     if (volume := reported(node, home.name)) is None:
         return ""
-    if volume.storage_fault or not _can_compare(home, node, volume) or _is_replacement(home, node, volume):
-        return volume.storage_fault
+    why = storage_fault(home, volume)
+    if why or not _can_compare(home, node, volume) or _is_replacement(home, node, volume):
+        return why
     return difference(lineage_of(volume), home.lineage)
+
+
+def storage_fault(home: VolumeHome, volume: Volume) -> str:
+    """Return the fault that the node reports. The node knows only the record of the copy, which may be gone."""
+    if volume.storage_fault != OLDER_THAN_COPY:
+        return volume.storage_fault
+    return "" if volume.epoch < home.resumed_epoch else EARLIER_STATE
+
+
+def went_back(home: VolumeHome, node: Node) -> bool:
+    """Whether the node has the volume in an earlier state than the managers have known, on the right storage."""
+    volume = reported(node, home.name)
+    is_intact = volume is not None and volume.storage_fault in ("", OLDER_THAN_COPY) and not volume.is_read_only
+    return is_intact and fault(home, node) == EARLIER_STATE
 
 
 def has_volume(home: VolumeHome, node: Node) -> bool:
@@ -155,6 +170,8 @@ def start_anew(home: VolumeHome) -> None:
     """Clear the home's lineage and copies, in place. The next sync cycle renames the copies of the former data."""
     home.ClearField("lineage")
     home.lineage_node_id = ""
+    for state in home.later_states:
+        home.former_homes.add(node_id=state.node_id, hostname=state.hostname, epoch=state.epoch)
     del home.later_states[:]
     if home.copies:
         del home.copies[:]

@@ -258,6 +258,11 @@ class DispatcherStub:
                 request_serializer=flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersResponse.FromString,
                 _registered_method=True)
+        self.GetKeptVolumes = channel.unary_unary(
+                '/flota.v1.Dispatcher/GetKeptVolumes',
+                request_serializer=flota_dot_v1_dot_dispatcher__pb2.GetKeptVolumesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_dispatcher__pb2.GetKeptVolumesResponse.FromString,
+                _registered_method=True)
         self.GetNeededImages = channel.unary_unary(
                 '/flota.v1.Dispatcher/GetNeededImages',
                 request_serializer=flota_dot_v1_dot_images__pb2.GetNeededImagesRequest.SerializeToString,
@@ -392,6 +397,13 @@ class DispatcherServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetKeptVolumes(self, request, context):
+        """The volumes that a prune must keep, because their states differ from those on other nodes. From 0.7.0 on.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetNeededImages(self, request, context):
         """Returns which of the caller's images are still needed and must not be removed.
         """
@@ -492,6 +504,11 @@ def add_DispatcherServicer_to_server(servicer, server):
                     servicer.GetVolumeUsers,
                     request_deserializer=flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersRequest.FromString,
                     response_serializer=flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersResponse.SerializeToString,
+            ),
+            'GetKeptVolumes': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetKeptVolumes,
+                    request_deserializer=flota_dot_v1_dot_dispatcher__pb2.GetKeptVolumesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_dispatcher__pb2.GetKeptVolumesResponse.SerializeToString,
             ),
             'GetNeededImages': grpc.unary_unary_rpc_method_handler(
                     servicer.GetNeededImages,
@@ -892,6 +909,33 @@ class Dispatcher:
             '/flota.v1.Dispatcher/GetVolumeUsers',
             flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersRequest.SerializeToString,
             flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetKeptVolumes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Dispatcher/GetKeptVolumes',
+            flota_dot_v1_dot_dispatcher__pb2.GetKeptVolumesRequest.SerializeToString,
+            flota_dot_v1_dot_dispatcher__pb2.GetKeptVolumesResponse.FromString,
             options,
             channel_credentials,
             insecure,

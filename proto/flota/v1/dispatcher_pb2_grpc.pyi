@@ -161,6 +161,8 @@ class DispatcherStub:
     """
     GetVolumeUsers: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.GetVolumeUsersRequest, _dispatcher_pb2.GetVolumeUsersResponse]
     """Returns the services that use the caller's volumes. The node must not remove those volumes."""
+    GetKeptVolumes: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.GetKeptVolumesRequest, _dispatcher_pb2.GetKeptVolumesResponse]
+    """The volumes that a prune must keep, because their states differ from those on other nodes. From 0.7.0 on."""
     GetNeededImages: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetNeededImagesRequest, _images_pb2.GetNeededImagesResponse]
     """Returns which of the caller's images are still needed and must not be removed."""
     RaiseImageCheckpoint: _grpc.UnaryUnaryMultiCallable[_images_pb2.RaiseImageCheckpointRequest, _images_pb2.RaiseImageCheckpointResponse]
@@ -223,6 +225,8 @@ class DispatcherAsyncStub(DispatcherStub):
     """
     GetVolumeUsers: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.GetVolumeUsersRequest, _dispatcher_pb2.GetVolumeUsersResponse]  # type: ignore[assignment]
     """Returns the services that use the caller's volumes. The node must not remove those volumes."""
+    GetKeptVolumes: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.GetKeptVolumesRequest, _dispatcher_pb2.GetKeptVolumesResponse]  # type: ignore[assignment]
+    """The volumes that a prune must keep, because their states differ from those on other nodes. From 0.7.0 on."""
     GetNeededImages: _aio.UnaryUnaryMultiCallable[_images_pb2.GetNeededImagesRequest, _images_pb2.GetNeededImagesResponse]  # type: ignore[assignment]
     """Returns which of the caller's images are still needed and must not be removed."""
     RaiseImageCheckpoint: _aio.UnaryUnaryMultiCallable[_images_pb2.RaiseImageCheckpointRequest, _images_pb2.RaiseImageCheckpointResponse]  # type: ignore[assignment]
@@ -366,6 +370,14 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.GetVolumeUsersResponse, _abc.Awaitable[_dispatcher_pb2.GetVolumeUsersResponse]]:
         """Returns the services that use the caller's volumes. The node must not remove those volumes."""
+
+    @_abc_1.abstractmethod
+    def GetKeptVolumes(
+        self,
+        request: _dispatcher_pb2.GetKeptVolumesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatcher_pb2.GetKeptVolumesResponse, _abc.Awaitable[_dispatcher_pb2.GetKeptVolumesResponse]]:
+        """The volumes that a prune must keep, because their states differ from those on other nodes. From 0.7.0 on."""
 
     @_abc_1.abstractmethod
     def GetNeededImages(

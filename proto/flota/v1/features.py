@@ -123,6 +123,8 @@ BIND_PLACEMENT = Feature(7, "placing a task on a node that has its bind sources"
 ENV_FILE_CHOICE = Feature(7, "choosing the variables of `env_file: .env`")
 ADDRESS_SPACE_LIMIT = Feature(8, "the ulimit as")
 CONTAINER_TAGS = Feature(8, "a log tag with .Hostname, .Command or a .Container field")
+RESUMED_HOMES = Feature(9, "starting a restored home that has the newest state")
+RENAMED_COPIES = Feature(9, "renaming a copy whose state was given up")
 PLACEMENT_CAUSES = Feature(8, "the codes of a pending task's error")
 
 

@@ -848,6 +848,26 @@ class Node(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class KeptVolumeBytesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -864,6 +884,7 @@ class Node(_message.Message):
     DISPLACED_MACHINE_FIELD_NUMBER: _builtins.int
     FORMER_CONFIRMATIONS_FIELD_NUMBER: _builtins.int
     OBSOLETE_COPIES_FIELD_NUMBER: _builtins.int
+    KEPT_VOLUME_BYTES_FIELD_NUMBER: _builtins.int
     REBOOT_FIELD_NUMBER: _builtins.int
     IMAGE_CHECKPOINT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -918,6 +939,10 @@ class Node(_message.Message):
         """
 
     @_builtins.property
+    def kept_volume_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The sizes of its NAME.diverged-* and NAME.replaced-* volumes, as of when they appeared."""
+
+    @_builtins.property
     def reboot(self) -> _reboots_pb2.NodeReboot:
         """The node's entry in the reboot queue, or the result of its last reboot. Feature level 5."""
 
@@ -940,12 +965,13 @@ class Node(_message.Message):
         displaced_machine: Global___FormerMachine | None = ...,
         former_confirmations: _abc.Iterable[_builtins.int] | None = ...,
         obsolete_copies: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
+        kept_volume_bytes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         reboot: _reboots_pb2.NodeReboot | None = ...,
         image_checkpoint: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "displaced_machine", b"displaced_machine", "manager_status", b"manager_status", "meta", b"meta", "reboot", b"reboot", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "displaced_machine", b"displaced_machine", "former_confirmations", b"former_confirmations", "former_machines", b"former_machines", "id", b"id", "image_checkpoint", b"image_checkpoint", "manager_status", b"manager_status", "meta", b"meta", "obsolete_copies", b"obsolete_copies", "reboot", b"reboot", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "displaced_machine", b"displaced_machine", "former_confirmations", b"former_confirmations", "former_machines", b"former_machines", "id", b"id", "image_checkpoint", b"image_checkpoint", "kept_volume_bytes", b"kept_volume_bytes", "manager_status", b"manager_status", "meta", b"meta", "obsolete_copies", b"obsolete_copies", "reboot", b"reboot", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2924,6 +2950,9 @@ class VolumeHome(_message.Message):
     LATER_STATES_FIELD_NUMBER: _builtins.int
     CHOSEN_EPOCH_FIELD_NUMBER: _builtins.int
     ABANDONED_EPOCH_FIELD_NUMBER: _builtins.int
+    HAS_NEWEST_STATE_FIELD_NUMBER: _builtins.int
+    RESUMED_EPOCH_FIELD_NUMBER: _builtins.int
+    RESUMED_AT_FIELD_NUMBER: _builtins.int
     LINEAGE_FIELD_NUMBER: _builtins.int
     LINEAGE_NODE_ID_FIELD_NUMBER: _builtins.int
     COPY_TEST_FIELD_NUMBER: _builtins.int
@@ -2944,6 +2973,10 @@ class VolumeHome(_message.Message):
     """The epoch that the last promotion or restore in place began. It gave up the writes that only earlier epochs have."""
     abandoned_epoch: _builtins.int
     """While this equals `epoch`, the home counts as lost, because a user has chosen a later state."""
+    has_newest_state: _builtins.bool
+    """The home went back in time, but no node has writes that it lacks."""
+    resumed_epoch: _builtins.int
+    """The epoch that began when on-loss=copy last went on from such a home, and that time. Feature level 9."""
     lineage_node_id: _builtins.str
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
@@ -2976,6 +3009,8 @@ class VolumeHome(_message.Message):
         """
 
     @_builtins.property
+    def resumed_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
     def lineage(self) -> _types_pb2.VolumeLineage:
         """The newest state of the data that a node has reported, and that node. Unset until a task has used it. Feature level 5."""
 
@@ -3006,14 +3041,17 @@ class VolumeHome(_message.Message):
         later_states: _abc.Iterable[Global___VolumeCopy] | None = ...,
         chosen_epoch: _builtins.int = ...,
         abandoned_epoch: _builtins.int = ...,
+        has_newest_state: _builtins.bool = ...,
+        resumed_epoch: _builtins.int = ...,
+        resumed_at: _timestamp_pb2.Timestamp | None = ...,
         lineage: _types_pb2.VolumeLineage | None = ...,
         lineage_node_id: _builtins.str = ...,
         copy_test: Global___RestoreTest | None = ...,
         restore: Global___VolumeRestore | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_test", b"copy_test", "lineage", b"lineage", "meta", b"meta", "move", b"move", "promoted", b"promoted", "restore", b"restore"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_test", b"copy_test", "lineage", b"lineage", "meta", b"meta", "move", b"move", "promoted", b"promoted", "restore", b"restore", "resumed_at", b"resumed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_epoch", b"abandoned_epoch", "chosen_epoch", b"chosen_epoch", "copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "hostname", b"hostname", "id", b"id", "later_states", b"later_states", "lineage", b"lineage", "lineage_node_id", b"lineage_node_id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "restore", b"restore", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_epoch", b"abandoned_epoch", "chosen_epoch", b"chosen_epoch", "copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "has_newest_state", b"has_newest_state", "hostname", b"hostname", "id", b"id", "later_states", b"later_states", "lineage", b"lineage", "lineage_node_id", b"lineage_node_id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "restore", b"restore", "resumed_at", b"resumed_at", "resumed_epoch", b"resumed_epoch", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

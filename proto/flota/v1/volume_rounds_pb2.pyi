@@ -157,18 +157,22 @@ class SetAsideRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    COPY_SERIAL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     epoch: _builtins.int
     """The epoch in which the node was the home. A directory of a later epoch is left alone."""
+    copy_serial: _builtins.int
+    """Non-zero: rename the volume's copy instead, if it still has this epoch and serial. From 0.7.0 on."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         epoch: _builtins.int = ...,
+        copy_serial: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_serial", b"copy_serial", "epoch", b"epoch", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,7 +30,7 @@ from flota.v1.backups_pb2 import BackupTarget, RestoreVolumeRequest
 from flota.v1.objects_pb2 import Secret
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
-from flota.v1.volumes_pb2 import CreateNodeVolumeRequest
+from flota.v1.volumes_pb2 import CreateNodeVolumeRequest, RemoveNodeVolumeRequest
 from flota.worker.runtime import processes
 from flota.worker.volumes import calls as volume_calls
 from flota.worker.volumes import identities, store
@@ -214,10 +214,11 @@ class BackupWorld(world.World):
         node_id = node.id if hostname == "NODE" else next((n.id for n in self.store.nodes.by("hostname", hostname)), "")
         self.promises.permit(name)
         if "promote" in words:
-            copies = self.store.nodes.by("volume", f"{name}.copy")
-            several = len(copies) > 1 and not self.store.volume_homes.by("name", name)
-            request = PromoteVolumeRequest(name=name, node_id=copies[0].id if several else node_id)
+            request = PromoteVolumeRequest(name=name, node_id=node_id)
             work = self.service.PromoteVolume(request, None)
+        elif "rm" in words:
+            request = RemoveNodeVolumeRequest(node_id=node_id, request={"name": name})
+            work = self.volume_calls.RemoveVolume(request, None)
         elif "restore" in words:
             newest = self.restic.kept.get(name, [])[-1:]
             request = RestoreVolumeRequest(location={"volume": name, "node_id": node_id}, name=name)

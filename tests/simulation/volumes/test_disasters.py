@@ -92,7 +92,7 @@ class Disasters:
             if all(map(world.runs_now, SERVICES)):
                 return
             for wait in [wait for name in SERVICES for wait in world.waits(name)[:1]]:
-                if commands := [command for _, command in wait.remedies if command]:
+                if commands := [command for _, command, _ in wait.remedies if command]:
                     node = world.machine(self.rng.choice(list(world.store.nodes)).id)
                     await self._remedy(wait.volume, self.rng.choice(commands), node)
         raise AssertionError(

@@ -174,6 +174,17 @@ async def test_a_disk_that_is_missing_while_no_service_names_its_volume_is_no_re
 
 
 @with_database()
+async def test_a_waiting_task_names_the_newest_backup(world, machine):
+    await asyncio.sleep(45)
+    await lose_everything(world, machine)
+    await world.deploy_database("db")
+    await state(world)
+    [search] = (search for task in world.tasks(world.service_id("db")) for search in task.backup_searches)
+    oldest, *_, newest = (int(backup.time.timestamp()) for backup in world.restic.kept["db"])
+    assert oldest < search.time.seconds == newest
+
+
+@with_database()
 async def test_a_first_task_waits_for_the_target_and_then_for_a_restore(world, machine):
     await lose_everything(world, machine)
     world.restic.is_reachable = False
@@ -348,7 +359,7 @@ async def test_a_restored_volume_that_is_removed_before_its_first_use_leaves_no_
 async def test_each_printed_command_ends_the_wait_for_a_removed_node(world, machine, remedy):
     await world.remove_node(machine)
     assert "that node was removed" in await state(world)
-    [command] = (command for _, command in world.waits("db")[0].remedies if remedy in command)
+    [command] = (command for _, command, _ in world.waits("db")[0].remedies if remedy in command)
     await world.run_command(command, other_than(world, machine))
     assert await state(world) == "runs"
 

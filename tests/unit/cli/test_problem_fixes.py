@@ -24,6 +24,7 @@ from flota.manager.problems.metrics import ProblemMetrics
 from flota.manager.raft.rejoin import report_conflicting_logs
 from flota.manager.raft.set_aside import mark_conflicting
 from flota.rpc.auth.callers import current_caller
+from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER
 from tests.cluster.problems.frame import IN_PROCESS, ProblemLab, all_rows
 
@@ -70,6 +71,17 @@ class SceneInProcess(ProblemLab):
                 await store.update(describe)
 
         self._daemon.begin_soon(report())
+
+    def set_resumed_home(self, name, days_ago):
+        cluster = self._daemon.cluster
+
+        def write(tx):
+            stored = tx.volume_homes.get(name)
+            home = copy.deepcopy(stored) or VolumeHome(id=name, name=name, epoch=2, resumed_epoch=2)
+            home.resumed_at.seconds = int(cluster.clock.now()) - days_ago * 86400
+            (tx.update if stored else tx.create)(home)
+
+        self._daemon.run(cluster.store.update(write))
 
     def execute(self, node_name, line, input):
         program, *words = shlex.split(line)

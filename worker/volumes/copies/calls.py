@@ -106,7 +106,10 @@ class RoundCalls:
     async def SetAside(self, request: SetAsideRequest, context: Any) -> SetAsideResponse:
         """Rename a volume that now has another home node. Idempotent."""
         with as_api_errors():
-            await self._copies.set_aside(request.name, request.epoch)
+            if request.copy_serial:
+                await self._copies.set_copy_aside(request.name, request.epoch, request.copy_serial)
+            else:
+                await self._copies.set_aside(request.name, request.epoch)
         return SetAsideResponse()
 
 

@@ -4,7 +4,8 @@ import json
 import shutil
 
 from tests.cluster.backups.servers import target
-from tests.cluster.problems.frame import row
+from tests.cluster.problems.frame import IN_PROCESS, row
+from tests.cluster.waiting import wait_until
 
 ON_M1 = ("--constraint", "node.hostname==m1")
 
@@ -40,6 +41,23 @@ def later_copy_on_another_node(scene):
     (disk / "dated/volume.json").write_text(json.dumps(record | {"copy_of": "home", "epoch": 1, "serial": 5}))
     (disk / "dated").rename(disk / "flota/volumes/dated.copy")
     scene.run_fix((yield), choose="--accept")
+    wait_until((disk / "flota/volumes/dated.diverged-1").exists, "the later copy's new name")
+    scene.flota("volume", "rm", "--node", "w1", "dated.diverged-1")
+
+
+@row("volume-state-kept", "services", "m1", "may have writes that volume parted lacks")
+def diverged_volume(scene):
+    scene.flota("volume", "create", "--label", "parted=yes", "parted.diverged-1")
+    problem = yield
+    assert "parted" not in scene.flota("volume", "prune", "--all", "--force", "--filter", "label=parted")
+    scene.run_fix(problem)
+
+
+@row("volume-went-back", IN_PROCESS, "rewound", "volume rewound went back in time")
+def resumed_home(scene):
+    scene.set_resumed_home("rewound", days_ago=0)
+    yield
+    scene.set_resumed_home("rewound", days_ago=8)
 
 
 @row("volume-only-backup-left", "services", "heir", "waits for volume heir on backup target attic: only a backup")

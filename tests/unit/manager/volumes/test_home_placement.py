@@ -246,7 +246,8 @@ EMPTY_ON_B = node("b", volume(is_empty=True))
     present=([],),
     present_without_home=([], NO_HOME),
     lost=(["LOST", "", RESTORE(""), EMPTY_ON_A], node("a")),
-    lost_with_copy=(["LOST", "", "promote data", EMPTY_ON_A], node("a"), INSURED),
+    lost_with_copy=(["LOST", "", "promote data", EMPTY_ON_A], node("a"), node("b", "data.copy"), INSURED),
+    lost_with_its_copy=(["LOST", "", RESTORE(""), EMPTY_ON_A], node("a"), INSURED),
     removed=(["LOST", ACCEPT("b"), RESTORE(""), ACCEPT("NODE")], NO_NODE_A, node("b", "data")),
     swapped=(["SWAPPED", "", ACCEPT("a")], node("a", volume(created_at=5))),
     read_only=(["LOST", "promote data"], node("a", volume(is_read_only=True)), INSURED),
@@ -279,8 +280,8 @@ EMPTY_ON_B = node("b", volume(is_empty=True))
 def test_a_waiting_task_names_the_commands_that_end_the_wait(expected, given):
     store, found = store_with(*BACKED_UP, task(""), *given), []
     for wait in homes.waits(store.tasks.get("db@") or task(""), store):
-        found += [wait.cause.name, *(command.removeprefix("flota volume ") for _, command in wait.remedies)]
-        assert all(command in wait.obstacle and command in wait.fix for _, command in wait.remedies)
+        found += [wait.cause.name, *(command.removeprefix("flota volume ") for _, command, _ in wait.remedies)]
+        assert all(command in wait.obstacle and command in wait.fix for _, command, _ in wait.remedies)
         assert "``" not in wait.obstacle
     assert found == expected
 

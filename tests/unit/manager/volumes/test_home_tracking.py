@@ -182,7 +182,11 @@ def test_storage_that_is_not_the_homes_data_is_refused(expected, given):
     truncated_report=(None, home(), volume(created_at=None, is_requested=True)),
     never_written=(None, unused_home(), volume(generation=0)),
     unused_after_move=(None, unused_home(epoch=2), volume()),
-    replaced=(home(epoch=2, lineage__created_at=200), WITH_COPY, REQUESTED),
+    replaced=(
+        home(epoch=2, lineage__created_at=200, former_homes=[{"node_id": "c", "hostname": "c", "epoch": 1}]),
+        WITH_COPY,
+        REQUESTED,
+    ),
     restored_managers=(home(epoch=5, lineage__epoch=5), home(), volume(epoch=5)),
 )
 def test_a_lineage_only_advances(expected, given):

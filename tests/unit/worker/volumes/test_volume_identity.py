@@ -359,7 +359,7 @@ async def test_an_invalid_received_or_unreadable_volume_is_neither_used_nor_prun
     ):
         with pytest.raises(BadContainer, match=error):
             await call()
-    assert await volumes.prune(lambda volume: True) == []
+    assert await volumes.prune(lambda volume: True) == ([], {})
     assert all_described(volumes)[0].trouble == Copies(volumes).obstacle(volumes.get("data")) != ""
 
 

@@ -501,7 +501,7 @@ async def test_anonymous_volumes_are_pruned_without_the_managers_unless_they_get
 
     used, unused = [(await create(calls, "")).name for _ in range(2)]
     calls.volumes.service_users = use_meanwhile
-    assert await calls.volumes.prune(lambda volume: True) == [unused]
+    assert await calls.volumes.prune(lambda volume: True) == ([unused], {})
 
 
 async def test_a_user_is_released_even_if_the_disk_is_read_only(calls, tmp_path, monkeypatch):

@@ -407,7 +407,8 @@ async def test_no_cycle_reaches_a_copy_during_its_promotion():
     async with running(leader.copies):
         leader.delay = 3
         promotion = asyncio.create_task(refusal_of(leader.promote()))
-        await asyncio.sleep(0.1)
+        # The promotion begins once the node has said which copy it has.
+        await asyncio.sleep(3.1)
         leader.delay = 0
         await put(leader.store, node("a", "data"))
         assert ("is not lost" in await promotion, leader.cycles) == (True, [])

@@ -1,0 +1,113 @@
+"""Problems of volumes that have more than one state, or that went back in time."""
+
+from flota.manager.clock import seconds
+from flota.manager.problems.model import (
+    ADVICE,
+    CRITICAL,
+    WARNING,
+    AsyncFindings,
+    Code,
+    Findings,
+    View,
+    each,
+    each_node,
+    utc,
+    whole_swarm,
+)
+from flota.manager.problems.rules.volumes import volume_subject
+from flota.manager.volumes.states import lineages
+from flota.specs.node_names import node_name
+from flota.specs.syntax.units import format_size
+from flota.specs.volumes.kept_names import is_diverged, original_of
+from flota.v1.objects_pb2 import Node, VolumeHome
+from flota.v1.types_pb2 import Volume
+
+HOME_BEHIND = Code(
+    "volume-home-behind",
+    "copies",
+    CRITICAL,
+    meaning="Another node has a state of a volume that its home lacks, as after the "
+    "[restore of a snapshot](restore-a-snapshot.md). The service may be running on old data.",
+    remedy="Go on from the later state with `flota volume promote --node NODE VOLUME`, or from the home's with "
+    "`flota volume create --accept --node HOME VOLUME`. The other state is kept.",
+)
+WENT_BACK = Code(
+    "volume-went-back",
+    "copies",
+    WARNING,
+    meaning="The home of a volume with `on-loss=copy` was [restored from a snapshot](restore-a-snapshot.md). No node "
+    "had a later state, so the service has started without the writes since then. This is listed for a week.",
+    remedy="If a backup is later than the snapshot, restore it. Otherwise, acknowledge the problem.",
+)
+STATE_KEPT = Code(
+    "volume-state-kept",
+    "copies",
+    ADVICE,
+    meaning="A failover, a restore or your choice has taken a state of a volume out of use. It may have writes that "
+    "the volume lacks. The problem names its node, and the size that it had then. No prune removes it.",
+    remedy="Mount it in a container, and save what you need. Then remove it with `flota volume rm --node NODE NAME`.",
+)
+_WENT_BACK_SECONDS = 7 * 86400
+
+
+@whole_swarm("volume_home", every=300)
+async def other_states(view: View) -> AsyncFindings:
+    async for home in each(view.store.volume_homes):
+        if home.later_states:
+            later = home.later_states[0].hostname
+            text = f"volume {home.name} on its home {home.hostname} is behind: {later} has a later state"
+            fix = (
+                f"go on from that state, setting aside what only {home.hostname} has: "
+                f"flota volume promote --node {later} {home.name}; "
+                f"or from the home's, setting aside what only {later} has: "
+                f"flota volume create --accept --node {home.hostname} {home.name}"
+            )
+            yield HOME_BEHIND.problem(volume_subject(view, home), text, fix)
+        resumed_at = seconds(home.resumed_at)
+        if home.resumed_epoch > home.chosen_epoch and view.now < resumed_at + _WENT_BACK_SECONDS:
+            text = (
+                f"volume {home.name} went back in time: it has run on a restored state since {utc(resumed_at)}, "
+                "as no node had a later one"
+            )
+            fix = "restore a backup if one is later than the snapshot; otherwise acknowledge this problem"
+            yield WENT_BACK.problem(volume_subject(view, home), text, fix, episode=str(home.resumed_epoch))
+        for former in home.former_homes:
+            if former.epoch + 1 == lineages.chosen_epoch(home) and _has_left_writes(home):
+                text = f"the failover of volume {home.name} has left {_left_writes(home)} on {former.hostname}"
+                fix = f"bring that node and its disk back: it then keeps them as a volume {home.name}.diverged-*"
+                yield STATE_KEPT.problem(volume_subject(view, home), text, fix)
+
+
+@each_node
+def kept_states(view: View, node: Node) -> Findings:
+    for volume in node.description.volumes:
+        if original_of(volume.name):
+            size = node.kept_volume_bytes.get(volume.name)
+            space = "" if size is None else f" takes {format_size(size)}, and"
+            text = f"volume {volume.name} on {node_name(node)}{space} {_content(view, volume)}"
+            fix = f"save what you need from it; then delete it: flota volume rm --node {node_name(node)} {volume.name}"
+            yield STATE_KEPT.problem(node, text, fix, part=volume.name)
+
+
+def _content(view: View, kept: Volume) -> str:
+    name = original_of(kept.name)
+    if not is_diverged(kept.name):
+        return f"has the data of volume {name} from before a restore"
+    for home in view.store.volume_homes.by("name", name):
+        is_of_last_failover = home.promoted.epoch == kept.epoch and home.lineage.created_at == kept.created_at
+        if is_of_last_failover and _has_left_writes(home):
+            return f"has what the failover of volume {name} has left behind: {_left_writes(home)}"
+        if is_of_last_failover and home.promoted.is_last_sync:
+            return f"is from before the failover of volume {name}, which took all writes along"
+    return f"may have writes that volume {name} lacks"
+
+
+def _has_left_writes(home: VolumeHome) -> bool:
+    """Whether the last promotion was of a copy that lagged behind the home, and not of a later state."""
+    was_chosen = home.abandoned_epoch + 1 == home.chosen_epoch
+    return home.HasField("promoted") and not home.promoted.is_last_sync and not was_chosen
+
+
+def _left_writes(home: VolumeHome) -> str:
+    taken_at = seconds(home.promoted.taken_at)
+    return f"any writes after {utc(taken_at) if taken_at else 'the last sync'}"

@@ -1,0 +1,121 @@
+"""Gives the states that flota has taken out of use their own names, and records how much space they take."""
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+
+from flota.manager.clock import Clock
+from flota.manager.keyed_controller import KeyedController
+from flota.manager.store import Event, Store, Transaction
+from flota.manager.volumes.copies import plan, surveys
+from flota.manager.volumes.copies.nodes import CopyNodes
+from flota.manager.volumes.states import lineages
+from flota.rpc.errors import FlotaError
+from flota.specs.volumes.kept_names import original_of
+from flota.specs.volumes.lineage import created_at_of
+from flota.specs.volumes.states import lacks, needs_choice
+from flota.v1 import features
+from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
+from flota.v1.volume_moves import recorded_serial
+from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
+
+# Seconds for walking the trees, and until the next attempt.
+_TIMEOUT = 600.0
+_RETRY_DELAY = 30.0
+
+
+class KeptStates(KeyedController[str]):
+    """Maintains `Node.kept_volume_bytes`. The keys are the ids of nodes. Each volume is measured once."""
+
+    name = "kept-states"
+    kinds = ("node",)
+    batch_delay = 0.5
+
+    def __init__(self, store: Store, clock: Clock, nodes: CopyNodes) -> None:
+        super().__init__(store, clock)
+        self._nodes = nodes
+
+    def _all_keys(self) -> list[str]:
+        return [node.id for node in self._store.nodes]
+
+    def _keys_of(self, event: Event) -> Iterable[str]:
+        return [event.object.id]
+
+    async def _reconcile(self, key: str) -> float | None:
+        node = self._store.nodes.get(key) or Node()
+        names = {volume.name for volume in node.description.volumes if original_of(volume.name)}
+        if names == set(node.kept_volume_bytes) or not plan.is_ready(node):
+            return None
+        sizes = {name: size for name, size in node.kept_volume_bytes.items() if name in names}
+        if unmeasured := sorted(names - set(sizes)):
+            try:
+                async with asyncio.timeout(_TIMEOUT):
+                    measured = await self._nodes.measure(node.id, unmeasured)
+            except (FlotaError, TimeoutError):
+                return _RETRY_DELAY
+            sizes |= {name: use.bytes for name, use in measured.volumes.items() if not use.obstacle}
+        await self._store.update(partial(_record, node_id=node.id, sizes=sizes))
+        return None
+
+
+def _record(tx: Transaction, node_id: str, sizes: dict[str, int]) -> None:
+    if (node := tx.nodes.get(node_id)) is not None and dict(node.kept_volume_bytes) != sizes:
+        changed = Node()
+        changed.CopyFrom(node)
+        changed.ClearField("kept_volume_bytes")
+        changed.kept_volume_bytes.update(sizes)
+        tx.update(changed)
+
+
+async def set_aside_strays(home: VolumeHome, store: Store, nodes: CopyNodes) -> None:
+    """Rename the given-up states that no sync cycle reaches, so that users can see and mount them."""
+    home_node = store.nodes.get(home.node_id) or Node()
+    if (
+        home.later_states
+        or not lineages.has_volume(home, home_node)
+        or len(store.volume_homes.by("name", home.name)) > 1
+    ):
+        return
+    holders = {
+        node.id: node
+        for name in (home.name, f"{home.name}.copy")
+        for node in store.nodes.by("volume", name)
+        if node.id != home.node_id and (volume := lineages.reported(node, name)) is not None
+        if volume.epoch or volume.is_copy
+        if not (volume.is_copy and recorded_serial(home, node.id))
+        if features.supports(node, features.RENAMED_COPIES) and lineages.has_writable_volumes(node)
+    }
+    answers = await surveys.ask(nodes, holders.values(), [home.name])
+    at_home = await surveys.ask(nodes, [home_node] if answers else [], [home.name])
+    if not at_home or (own := at_home[home.node_id].volumes.get(home.name)) is None:
+        return
+    for node_id, answer in answers.items():
+        for stray in _strays(home, own, holders[node_id], answer, store):
+            stored = store.volume_homes.get(home.id)
+            if stored is not None and (stored.epoch, stored.move) == (home.epoch, home.move):
+                # The next comparison tries again.
+                with suppress(FlotaError, TimeoutError):
+                    await asyncio.wait_for(nodes.set_aside(home, stray), _RETRY_DELAY)
+
+
+def _strays(
+    home: VolumeHome, own: MeasureVolumesResponse.Use, node: Node, answer: MeasureVolumesResponse, store: Store
+) -> Iterable[VolumeCopy]:
+    chosen_epoch = lineages.chosen_epoch(home)
+    if created_at_of(own.created) != home.lineage.created_at or own.epoch < home.lineage.epoch:
+        return
+    volume = answer.volumes.get(home.name)
+    if volume is not None and volume.serial and not volume.users:
+        # Without copies, another volume of this name may be a cache that its service returns to.
+        is_given_up = (
+            volume.epoch < chosen_epoch if volume.created == own.created else plan.is_wanted_copied(home, store)
+        )
+        if is_given_up:
+            yield VolumeCopy(node_id=node.id, epoch=volume.epoch)
+    copy = answer.copies.get(home.name)
+    if copy is None or not copy.serial or recorded_serial(home, node.id) or needs_choice(own, copy, chosen_epoch):
+        return
+    is_obsolete = node.obsolete_copies.get(f"{home.name}.copy") == created_at_of(copy.created)
+    if not is_obsolete and (copy.created != own.created or lacks(own, copy)):
+        yield VolumeCopy(node_id=node.id, epoch=copy.epoch, serial=copy.serial)

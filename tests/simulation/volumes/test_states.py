@@ -1,0 +1,181 @@
+"""Restored homes, remedies, prunes and kept states, each beside its opposite case. restores.py has the guarantees."""
+
+import asyncio
+
+import pytest
+
+from flota.v1.backups_pb2 import RestoreVolumeRequest
+from tests.simulation.volumes.snapshots import drop_attributes, staggered
+from tests.simulation.volumes.stories import begin_move
+from tests.simulation.volumes.test_restores import rows, with_database
+from tests.unit.manager.problems.support import found
+
+MANUAL = "copies=2,every=4s,lease=8s"
+AUTOMATIC = f"{MANUAL},on-loss=copy"
+
+
+async def texts(world, *codes):
+    return [problem.text for problem in await found(world.store, world.clock.now(), *codes)]
+
+
+async def must(world, command):
+    answer = await world.run_command(command)
+    assert not isinstance(answer, Exception), answer
+
+
+async def restore_all(world, *order):
+    """Restore snapshots that were taken in this order, and return all rows that they have."""
+    await world.restore(await staggered(world, order, 9), world.machines, managers=True)
+    return world.promises.on_disks("db")
+
+
+@pytest.mark.parametrize("is_home_newest", [True, False])
+@with_database(AUTOMATIC)
+async def test_a_service_starts_by_itself_on_the_newest_restored_state(world, home, other, is_home_newest):
+    older, newer = (other, home) if is_home_newest else (home, other)
+    surviving = await restore_all(world, older, newer, None)
+    await asyncio.sleep(40)
+    assert world.runs_now("db")
+    assert surviving < rows(older, "db.copy") <= rows(newer)
+    assert bool(await texts(world, "volume-went-back")) == is_home_newest
+    assert not await texts(world, "volume-home-behind", "volume-storage-changed")
+
+
+@with_database(AUTOMATIC)
+async def test_a_restored_home_waits_for_an_absent_copy(world, home, other):
+    await restore_all(world, other, home, None)
+    await other.lose_power()
+    await asyncio.sleep(90)
+    assert not world.runs_now("db")
+    other.boot()
+    await asyncio.sleep(20)
+    assert world.runs_now("db")
+
+
+@with_database(AUTOMATIC)
+async def test_a_restored_copy_waits_for_its_absent_home_until_a_user_promotes_it(world, home, other):
+    await restore_all(world, other, home, None)
+    await home.lose_power()
+    await asyncio.sleep(60)
+    assert not world.runs_now("db")
+    await must(world, "flota volume promote db")
+    await asyncio.sleep(10)
+    assert world.runs_now("db")
+
+
+@with_database(MANUAL)
+async def test_no_older_copy_is_offered_for_a_restored_home_that_waits(world, home, other):
+    surviving = await restore_all(world, other, home, None)
+    await asyncio.sleep(30)
+    assert not world.runs_now("db")
+    [command] = await world.choices("db")
+    await must(world, command)
+    await asyncio.sleep(15)
+    assert surviving < rows(home)
+
+
+@with_database("", "schedule=@every 10s,keep-last=2")
+async def test_lost_attributes_raise_no_alarm_and_the_old_copy_is_pruned(world, home, other):
+    await begin_move(world, "db", other.id)
+    await asyncio.sleep(20)
+    await drop_attributes(other)
+    await asyncio.sleep(45)
+    assert not await texts(world, "volume-home-behind", "volume-state-kept", "backup-warning")
+    assert (await home.prune()).names == ["db.copy"]
+
+
+async def leave_later_state(world, home, other, name):
+    """Restore the home and the managers to the time before a move. `name` is the later state on the other machine."""
+    snapshots = world.take_snapshots()
+    for target in [other] if name == "db" else [other, home]:
+        await begin_move(world, "db", target.id)
+        await asyncio.sleep(20)
+    await world.restore(snapshots, [home], managers=True)
+    return rows(other, name)
+
+
+@pytest.mark.parametrize("name", ["db", "db.copy"])
+@pytest.mark.parametrize("choice", ["promote", "--accept"])
+@with_database("lease=8s")
+async def test_remedies_work_while_a_service_without_copies_runs(world, home, other, choice, name):
+    later = await leave_later_state(world, home, other, name)
+    await asyncio.sleep(20)
+    assert world.runs_now("db")
+    [command] = (command for command in await world.choices("db") if choice in command)
+    await must(world, command)
+    await asyncio.sleep(15)
+    assert (later <= rows(world.home_of("db"))) == (choice == "promote")
+    [kept] = (await world.kept_states()).values()
+    world.promises.check_nothing_is_hidden("db", kept)
+
+
+@pytest.mark.parametrize("name", ["db", "db.copy"])
+@with_database("lease=8s")
+async def test_no_prune_removes_a_later_state_of_a_removed_service(world, home, other, name):
+    await leave_later_state(world, home, other, name)
+    await world.remove_service("db")
+    assert [list((await machine.prune()).kept) for machine in (home, other)] == [["db"], [name]]
+
+
+@pytest.mark.parametrize("is_home_first", [True, False])
+@with_database(MANUAL)
+async def test_a_prune_removes_an_unused_volume_and_its_copy(world, home, other, is_home_first):
+    await world.remove_service("db")
+    world.promises.note_removal(rows(home))
+    for machine in (home, other) if is_home_first else (other, home):
+        await machine.prune()
+        assert not machine.volumes.all()
+
+
+@with_database(MANUAL)
+async def test_a_prune_keeps_a_copy_while_its_home_is_absent(world, home, other):
+    await world.remove_service("db")
+    await home.lose_power()
+    assert list((await other.prune()).kept) == ["db.copy"]
+
+
+@with_database("copies=2,on-loss=copy")
+async def test_status_says_where_a_failover_has_left_writes_until_they_are_removed(world, home, other):
+    await home.lose_power()
+    await asyncio.sleep(40)
+    [text] = await texts(world, "volume-state-kept")
+    assert "has left any writes after" in text
+    assert text.endswith(f"on {home.hostname}")
+    home.boot()
+    await asyncio.sleep(15)
+    [text] = await texts(world, "volume-state-kept")
+    assert "KiB, and has what the failover of volume db has left behind" in text
+    assert list((await home.prune()).kept) == ["db.diverged-1"]
+    [(command, kept)] = (await world.kept_states()).items()
+    assert kept - rows(other)
+    world.promises.note_removal(kept)
+    await must(world, command)
+    await asyncio.sleep(3)
+    assert not await texts(world, "volume-state-kept")
+
+
+@with_database(AUTOMATIC)
+async def test_a_failover_with_a_last_sync_reports_no_lost_writes(world, home, other):
+    home.set_read_only(True)
+    await asyncio.sleep(30)
+    assert world.home_of("db") is other
+    assert not await texts(world, "volume-state-kept")
+
+
+@with_database("", "schedule=@every 10s,keep-last=2")
+async def test_a_restore_asks_for_a_choice_only_while_two_backups_are_forked(world, home, other):
+    async def restore(backup_id=""):
+        request = RestoreVolumeRequest(location={"volume": "db"}, name="db", in_place=True, snapshot_id=backup_id)
+        return await world.on_the_leader(world.backups.RestoreVolume(request, None))
+
+    snapshots = world.take_snapshots()
+    await asyncio.sleep(25)
+    await world.restore(snapshots, [home], managers=True)
+    later = world.restic.kept["db"][-1]
+    await asyncio.sleep(25)
+    assert f"--backup {later.id[:8]}" in str(await restore())
+    await restore(later.id)
+    assert set(later.rows) <= rows(home)
+    assert (await home.prune()).kept
+    await asyncio.sleep(25)
+    assert not isinstance(await restore(), Exception)

@@ -1,0 +1,36 @@
+"""Finds the unused volumes that no prune may remove, because they may have writes that no other volume has."""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+from flota.rpc.errors import FlotaError, Unsupported
+from flota.specs.volumes.kept_names import original_of
+from flota.v1.volume_labels import ANONYMOUS
+from flota.worker.volumes.record import Volume
+
+AskManagers = Callable[[list[str]], Awaitable[Mapping[str, str]]]
+
+
+async def no_managers(names: list[str]) -> dict[str, str]:
+    """Keep nothing, on a machine that is not in a swarm."""
+    return {}
+
+
+async def to_keep(unused: Sequence[Volume], ask: AskManagers) -> dict[str, str]:
+    """Return the names of the volumes to keep, each with the reason."""
+    kept = {}
+    compared = []
+    for volume in unused:
+        if original := original_of(volume.name):
+            kept[volume.name] = f"it may have writes that volume {original} lacks"
+        elif ANONYMOUS not in volume.labels and not volume.options:
+            compared.append(volume)
+    try:
+        if compared:
+            kept |= await ask([volume.name for volume in compared])
+    except FlotaError as error:
+        # A leader before 0.7.0 never answers, and must not keep every volume that was once moved.
+        only_copies = isinstance(error, Unsupported)
+        for volume in compared:
+            if volume.serial and (volume.copy_of or not only_copies):
+                kept[volume.name] = "the managers could not compare it with the other nodes' states"
+    return kept
