@@ -112,7 +112,8 @@ async def resume(homes: Sequence[VolumeHome], store: Store, nodes: CopyNodes, no
     changed = _corrected(homes, found.answers, store, drops_all=found.is_home_newest)
     if found.is_home_newest:
         await store.update(lambda tx: _resume(tx, homes, changed, now))
-    elif changed != list(homes):
+    elif changed != list(homes) and any(home.later_states for home in homes):
+        # A copy that is not known to be later keeps its wrong record, so that only a user can promote it.
         await store.update(lambda tx: replace_records(tx, homes, changed))
     return found.is_home_newest
 
