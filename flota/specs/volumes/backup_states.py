@@ -32,7 +32,11 @@ def outlasts_retention(backup: BackupSnapshot, newest: BackupSnapshot) -> bool:
     return order.is_later or not (order.is_contained or is_forgotten(newest.history, head(state.history)))
 
 
-def rival(chosen: BackupSnapshot, backups: Sequence[BackupSnapshot]) -> BackupSnapshot | None:
-    """Return the last of `backups` that is known to have writes which `chosen` lacks."""
+def rival(chosen: BackupSnapshot, backups: Sequence[BackupSnapshot], chosen_epoch: int = 0) -> BackupSnapshot | None:
+    """Return the last of `backups` that is known to have writes which `chosen` lacks.
+
+    Writes do not count if the promotion that began `chosen_epoch` (VolumeHome) has given them up.
+    """
     state = of_backup(chosen)
-    return next((other for other in reversed(backups) if compare(of_backup(other), state).is_later), None)
+    eligible = (other for other in reversed(backups) if other.epoch >= min(chosen_epoch, chosen.epoch))
+    return next((other for other in eligible if compare(of_backup(other), state).is_later), None)

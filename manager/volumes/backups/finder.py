@@ -10,6 +10,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.placement import homes
 from flota.manager.volumes.placement.users import services_naming
+from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.volumes.backup_states import rival
 from flota.specs.volumes.lineage import created_at_of
@@ -54,7 +55,7 @@ class Finder:
                 with not_found(volume, target):
                     first = choose([one for one in listed if origin in ("", one.origin)], id)
                 if not (id or origin):
-                    _check_is_latest(volume, first, listed)
+                    _check_is_latest(volume, first, listed, self._jobs.store)
                 others = first.other_volumes if whole_set else ()
                 if locked.issuperset(others):
                     yield {volume: first} | {name: await self._member(node, target, name, first) for name in others}
@@ -69,9 +70,10 @@ class Finder:
         raise NotFound(f"{volume} at {target.name}: no backup was taken together with {first.id[:8]}")
 
 
-def _check_is_latest(volume: str, chosen: BackupSnapshot, listed: Sequence[BackupSnapshot]) -> None:
+def _check_is_latest(volume: str, chosen: BackupSnapshot, listed: Sequence[BackupSnapshot], tables: ReadTables) -> None:
     """Raise FailedPrecondition if another backup has writes that `chosen` lacks."""
-    if (other := rival(chosen, listed)) is not None:
+    chosen_epoch = max(map(lineages.chosen_epoch, tables.volume_homes.by("name", volume)), default=chosen.epoch)
+    if (other := rival(chosen, listed, chosen_epoch)) is not None:
         earlier, later = (
             f"--backup {backup.id[:8]} ({backup.time.ToDatetime():%Y-%m-%d %H:%M} UTC)"
             for backup in sorted((chosen, other), key=lambda backup: backup.time.ToNanoseconds())

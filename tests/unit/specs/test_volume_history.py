@@ -95,3 +95,10 @@ def backup(branches, release="0.7.0"):
 def test_an_earlier_backup_is_compared_with_the_newest(earlier, newest, is_kept, is_rival):
     assert outlasts_retention(earlier, backup(newest)) == is_kept
     assert (rival(backup(newest), [earlier, backup(newest)]) is earlier) == is_rival
+
+
+@pytest.mark.parametrize(("chosen_epoch", "is_rival"), [(2, False), (0, True)], ids=["failover", "resumed home"])
+def test_a_backup_of_writes_that_a_failover_left_behind_stops_no_restore(chosen_epoch, is_rival):
+    earlier, newest = backup("aa"), backup("ab")
+    earlier.epoch, newest.epoch = 1, 2
+    assert (rival(newest, [earlier, newest], chosen_epoch) is earlier) == is_rival
