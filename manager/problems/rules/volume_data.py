@@ -193,6 +193,8 @@ def changed_storage(view: View, node: Node) -> Findings:
             text = f"the storage of volume {name} on {node_name(node)} {fault}"
             accept = f"flota volume create --accept --node {node_name(node)} {name}"
             fix = f"mount the right storage; or use it as it is, without any later writes: {accept}"
+            if not lineages.has_writable_volumes(node):
+                fix = "repair the disk, and mount it again"
             yield STORAGE_CHANGED.problem(node, text, fix, part=name)
 
 

@@ -94,7 +94,8 @@ def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> W
         remedies.append(Remedy("start empty", _accept("NODE", name)))
         return Wait(Cause.LOST, name, (home.hostname,), "that node was removed", tuple(remedies))
     if fault:
-        remedies.append(Remedy("use it as it is", _accept(home.hostname, name), "any later writes"))
+        if lineages.has_writable_volumes(node):
+            remedies.append(Remedy("use it as it is", _accept(home.hostname, name), "any later writes"))
         return Wait(Cause.SWAPPED, name, (home.hostname,), f"its storage {fault}", tuple(remedies))
     remedies.append(_start_empty(name, home.hostname))
     return Wait(Cause.LOST, name, (home.hostname,), "that node has lost it", tuple(remedies))

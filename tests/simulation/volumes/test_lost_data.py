@@ -100,7 +100,7 @@ async def test_accepted_storage_replaces_neither_the_copy_nor_the_backups(world,
     assert world.restic.kept["db"][: len(backups)] == backups
     assert len(world.restic.kept["db"]) > len(backups)
     assert rows(world.machine(holder.id), "db.diverged-1") == copied
-    assert not await codes(world)
+    assert await codes(world) == {"volume-state-kept"}
 
 
 @with_database()
@@ -373,4 +373,4 @@ async def test_a_restore_in_place_is_not_mistaken_for_swapped_storage(world, mac
     assert not isinstance(await world.run_command("flota volume backup restore --in-place db"), Exception)
     assert await state(world) == "runs"
     await asyncio.sleep(20)
-    assert not await codes(world)
+    assert await codes(world) == {"volume-state-kept"}

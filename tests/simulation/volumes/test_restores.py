@@ -7,11 +7,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.volumes import history, states
+from flota.specs.volumes import history
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import RetireVolumeRequest
+from flota.worker.volumes import histories
 from flota.worker.volumes.copy_store import Copies
-from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.scenes import in_scene, on_virtual_time
 from tests.simulation.virtual_time import run
@@ -205,13 +205,17 @@ def test_no_row_is_destroyed_or_hidden(seed):
     run(storm(seed))
 
 
-@pytest.mark.slow
-def test_a_storm_finds_that_counts_alone_do_not_order_states(monkeypatch):
-    monkeypatch.setattr(states, "contains", lambda known, state: history.head(known).count >= state.count)
-    found = ""
-    try:
-        for seed in range(6, 86):
-            run(storm(seed))
-    except* BrokenRule as errors:
-        found = str(errors.exceptions[0])
-    assert "on no disk" in found
+@with_database("copies=2,every=5s", "schedule=@every 10s,keep-last=1")
+async def test_a_later_copy_is_offered_although_the_restored_home_has_counted_past_it(world, home, other):
+    def count(machine, name):
+        return history.head(histories.read(machine.volumes.mountpoint(name))).count
+
+    snapshots = world.take_snapshots()
+    await asyncio.sleep(12)
+    await other.lose_power()
+    await world.restore(snapshots, [home], managers=True)
+    await asyncio.sleep(70)
+    assert count(home, "db") > count(other, "db.copy")
+    other.boot()
+    await asyncio.sleep(20)
+    assert await world.choices("db")

@@ -179,3 +179,21 @@ async def test_a_restore_asks_for_a_choice_only_while_two_backups_are_forked(wor
     assert (await home.prune()).kept
     await asyncio.sleep(25)
     assert not isinstance(await restore(), Exception)
+
+
+@with_database("")
+async def test_no_command_is_offered_that_a_failed_disk_would_refuse(world, home, other):
+    home.fail_disk("EIO")
+    await asyncio.sleep(10)
+    [problem] = await found(world.store, world.clock.now(), "volume-storage-changed")
+    assert "--accept" not in problem.fix
+
+
+@with_database(AUTOMATIC)
+async def test_a_former_home_whose_disk_returns_late_renames_its_directory(world, home, other):
+    disk = await home.swap("volumes")
+    await asyncio.sleep(40)
+    await home.swap("volumes", disk)
+    await asyncio.sleep(40)
+    assert home.volumes.get("db") is None
+    assert await world.kept_states()

@@ -370,7 +370,7 @@ async def test_a_move_keeps_a_copy_whose_later_state_is_still_in_its_journal(cop
 
 
 @pytest.mark.parametrize("place", ["fallback/_data", "unmounted"])
-async def test_a_former_home_keeps_a_volume_that_only_looks_empty(copies, place):
+async def test_a_former_home_keeps_a_volume_whose_files_are_elsewhere(copies, place):
     put(copies, "data", epoch=1)
     data = copies.volumes.mountpoint("data")
     if place == "unmounted":
