@@ -92,8 +92,18 @@ def _enable_controllers(group: Path) -> None:
             (group / "cgroup.subtree_control").write_text(f"+{controller}")
 
 
+def thaw(path: str) -> None:
+    """Thaw the group `path` and its descendants. With cgroup v1, a frozen process does not die even of SIGKILL."""
+    for tree in hierarchies():
+        for group in _descendants(tree.path / path) if "freezer" in tree.options.split(",") else ():
+            with suppress(OSError):  # The group may have been removed meanwhile.
+                (group / "freezer.state").write_text("THAWED")
+
+
 def remove(path: str, limit: float = 30.0) -> None:
     """Remove the group `path` and its descendants from every hierarchy. Its processes must be dead."""
+    # Killed processes remain in a frozen group, as after a machine has shut itself down.
+    thaw(path)
     deadline = time.monotonic() + limit
     for tree in hierarchies():
         for group in _descendants(tree.path / path):

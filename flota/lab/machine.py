@@ -25,6 +25,8 @@ _MODULE = "flota.lab.init"
 _NAMES = (_MODULE.encode(), b"flota.node.lab.init")
 _TOOLS = ("ip", "nft", "nsenter")
 _LIMIT_SECONDS = 60.0
+# Frozen tasks are thawed only after this time, when they have got SIGKILL and can write nothing more.
+_THAW_SECONDS = 0.5
 _REBOOT_COMMAND = shlex.join([sys.executable, "-P", "-m", "flota.lab.power_off"])
 
 
@@ -224,8 +226,10 @@ def kill(lab: str, names: Collection[str] | None = None) -> None:
         deadline = time.monotonic() + _LIMIT_SECONDS
         for name, handle in handles:
             # PID 1 exits only after all other processes in its namespace.
-            if not select.select([handle], [], [], max(0.0, deadline - time.monotonic()))[0]:
-                raise LabError(f"something on {name} cannot be killed (ps shows it in state D)")
+            while not select.select([handle], [], [], _THAW_SECONDS)[0]:
+                if time.monotonic() > deadline:
+                    raise LabError(f"something on {name} cannot be killed (ps shows it in state D)")
+                cgroups.thaw(layout.cgroup(lab, name))
     finally:
         for _, handle in handles:
             os.close(handle)
