@@ -15,6 +15,13 @@ done
 
 tools/setup/uv.sh
 
+# The environment holds absolute paths. After a move it does not start, and in a copy it runs the original's code.
+if [ -x .venv/bin/flota ] && [ ! -L .venv ]; then
+  # An environment without the file `location` names its place in the first line of its programs.
+  location=$(cat .venv/location 2>/dev/null || sed -n '1s|^#!\(.*\)/\.venv/bin/python[0-9.]*$|\1|p' .venv/bin/flota)
+  [ "$location" -ef . ] || rm -rf .venv
+fi
+
 stamp=.cache/environment.$({ cat uv.lock pyproject.toml; "$python" -VV; echo "$python"; } | sha256sum | cut -c1-16)
 [ -x .venv/bin/flota ] || rm -f .cache/environment.*
 [ ! -e "$stamp" ] || exit 0
@@ -25,6 +32,7 @@ if [ "${1-}" = --runtime ]; then
 fi
 printf '\033[2m· installing Python packages as uv.lock pins them\033[0m\n'
 .cache/uv/bin/uv sync --quiet --frozen --compile-bytecode --no-python-downloads --python "$python" "${only[@]}"
+pwd -P >.venv/location
 .venv/bin/python -m compileall -q flota proto manager worker overlay stacks >/dev/null
 rm -f .cache/environment.*
 touch "$stamp"
