@@ -20,7 +20,7 @@ from typing import BinaryIO
 import zstandard
 
 from flota.base import blocking_programs
-from flota.v1.upgrades_pb2 import Package
+from flota.v1.upgrades_pb2 import Package, PackageSources
 
 # Size limit in bytes. A typical package is about 60 MB.
 MAX_SIZE = 512 << 20
@@ -30,6 +30,8 @@ VERSION = re.compile(r"[0-9][A-Za-z0-9.+:~-]{0,99}")
 ARCHITECTURE = re.compile(r"[a-z0-9]{1,20}")
 # The package has a directory for each version (cli/packaging/debian/postinst).
 _PACKAGED = Path("/usr/lib/flota")
+# The file in that directory that holds a PackageSources message.
+SOURCES_FILE = "sources"
 _MAX_CONTROL = 4 << 20
 _AR_MAGIC, _AR_HEADER = b"!<arch>\n", 60
 _PACK_TIMEOUT = 300.0
@@ -43,6 +45,12 @@ class BadPackage(Exception):
 def running_version(prefix: Path = Path(sys.prefix)) -> str:
     """The version of the package that this program is part of; empty if it was installed in another way."""
     return prefix.name if prefix.parent == _PACKAGED else ""
+
+
+def running_sources(prefix: Path = Path(sys.prefix)) -> PackageSources | None:
+    """The sources of the package that this program is part of; None if it was installed in another way."""
+    file = prefix / SOURCES_FILE
+    return PackageSources.FromString(file.read_bytes()) if running_version(prefix) and file.exists() else None
 
 
 def file_name(package: Package) -> str:

@@ -25,7 +25,7 @@ import structlog
 
 from flota.base import programs
 from flota.base.background import in_thread
-from flota.base.package_files import VERSION, running_version
+from flota.base.package_files import VERSION, running_sources, running_version
 from flota.base.wall_time import age_of
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1 import upgrades_pb2_grpc
@@ -57,6 +57,7 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
         """`directory` holds the upgrade's state files. `prefix` is the installation directory of the running flota."""
         self._directory = directory
         self._running = running_version(prefix)
+        self._sources = running_sources(prefix)
         self._packages = KeptPackages(directory / "packages", self._running)
         self._packages.remove_drafts()
         self._architecture = ""
@@ -67,7 +68,9 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
         if not self._running:
             yield NodeRelease(error=_BY_HAND)
             return
-        release = NodeRelease(running=self._running, upgrade=await asyncio.to_thread(self._newest))
+        release = NodeRelease(
+            running=self._running, sources=self._sources, upgrade=await asyncio.to_thread(self._newest)
+        )
         release.architecture, release.unfinished = await self._own_architecture(), await self._unfinished()
         release.packages.extend(await self._packages.all())
         if request.offers:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,7 +19,10 @@ from flota.cli.session import Session, with_session
 from flota.client.lines import multiline
 
 if TYPE_CHECKING:
+    from flota.cli.upgrade.packages import PackageFile
     from flota.cli.upgrade.plan import Snapshot
+    from flota.cli.upgrade.run import Swarm
+    from flota.cli.upgrade.target import Target
     from flota.v1.upgrades_pb2 import NodeRelease, Package
 
 _BACKUPS = Path("/var/backups/flota")
@@ -92,7 +96,7 @@ async def upgrade(
 ) -> None:
     """Upgrade flota on all nodes, one after the other: workers, then managers, the leader last.
 
-    Each node installs the release with apt: from a package that this command builds of its own release, from the given
+    Each node installs the release with apt: from a package that this command builds of its own code, from the given
     file, or from the node's package sources. Containers keep running. The upgrade moves on once the node is Ready, its
     manager has caught up and all services have their tasks. It stops at the first node that fails, and explains how to
     roll back.
@@ -101,15 +105,38 @@ async def upgrade(
     """
     import asyncio
 
-    from flota.cli.commands.backup import save
-    from flota.cli.packaging.libraries import PROCESSORS
-    from flota.cli.packaging.versions import own_version
-    from flota.cli.upgrade.packages import distribute, own_package, package_folder, read_files
-    from flota.cli.upgrade.plan import UpgradePlan, hindrance, in_order, is_done, name_of
+    from flota.cli.upgrade.packages import read_files
     from flota.cli.upgrade.protections import print_missing_protections
-    from flota.cli.upgrade.run import RealSwarm, Stopped, carry_out
-    from flota.v1.upgrades_pb2 import NodeRelease, Package
+    from flota.cli.upgrade.run import RealSwarm
+    from flota.cli.upgrade.target import choose
 
+    _check_options(session, check, version, files, form)
+    given = read_files(files)
+    packages = [file.package for file in given.values()]
+    swarm = RealSwarm(session)
+    snapshot = await swarm.survey(offers=not packages)
+    target = await asyncio.to_thread(choose, snapshot, version, packages)
+    _refuse_other_builds(snapshot, packages)
+    if check:
+        _print_check(snapshot, target, form)
+        return
+    if target.refusal:
+        raise CommandFailed(target.refusal)
+    left_out = _warn_of_left_out(snapshot, target)
+    if target.due:
+        backup = backup or _new_backup(target.version)
+        has_sent = await _prepare(session, snapshot, target, given, backup)
+        with _explaining_stops(snapshot, target.version, backup, has_sent=has_sent, is_named=bool(version)):
+            await _install(swarm, target, timeout_seconds)
+    if left_out:
+        raise CommandFailed(
+            f"{left_out} of {len(snapshot.nodes)} nodes could not be upgraded to flota {target.version}"
+        )
+    echo(f"All {len(snapshot.nodes)} nodes run flota {target.version}.")
+    await print_missing_protections(session)
+
+
+def _check_options(session: Session, check: bool, version: str, files: Sequence[Path], form: str | None) -> None:
     if form and not check:
         raise BadFlag("--format is for --check only")
     if files and version:
@@ -119,78 +146,64 @@ async def upgrade(
             "an upgrade begins with a backup, which has the root key and is not for users with a certificate: run it "
             "on a manager, or over SSH (flota -H ssh://MANAGER upgrade)"
         )
-    given = read_files(files)
-    packages = [file.package for file in given.values()]
-    swarm = RealSwarm(session)
-    snapshot = await swarm.survey(offers=not packages)
-    target = packages[0].version if packages else version or _newest(snapshot, own_version())
-    nodes = in_order(snapshot.nodes)
-    # The nodes that get a package built by this command. Without --to, this includes nodes that already store a package
-    # file of the target version.
-    supplied = {
-        node_id
-        for node_id, release in snapshot.releases.items()
-        if not given and target == own_version() and target not in (release.available if version else [release.offered])
-    }
-    makeable = [Package(version=target, architecture=architecture) for architecture in PROCESSORS]
-    hindrances = {
-        node.id: hindrance(node, snapshot.releases.get(node.id), target, makeable if node.id in supplied else packages)
-        for node in nodes
-    }
-    due = [node for node in nodes if not hindrances[node.id] and not is_done(snapshot.releases[node.id], target)]
-    _refuse_other_builds(snapshot, packages)
-    if check:
-        _print_check(snapshot, [node.id for node in due], hindrances, target, form)
-        return
-    if not target:
-        raise CommandFailed(
-            f"no node's package sources offer flota, and this command, {own_version()}, is older than a node's release "
-            "(details: flota upgrade --check)"
-        )
-    left = [node for node in nodes if hindrances[node.id]]
-    for node in left:
-        echo(f"flota: warning: {name_of(node)} is left out: {hindrances[node.id]}", err=True)
-    if due:
-        file = backup or _new_backup(target)
-        receivers = [node for node in due if given or node.id in supplied]
-        with package_folder() as folder:
-            architectures = sorted({snapshot.releases[node.id].architecture for node in receivers} & set(PROCESSORS))
-            sent = given or {one: await own_package(one, Path(folder)) for one in architectures}
-            await save(session, file)
-            await distribute(session, sent, receivers, snapshot.releases)
-        former = {node.id: snapshot.releases[node.id].running for node in due}
-        try:
-            await carry_out(UpgradePlan(target, former, timeout_seconds), swarm)
-        except Stopped as stop:
-            release = snapshot.releases.get(stop.node.id, NodeRelease())
-            from_file = bool(sent) or any(kept.version == target for kept in release.packages)
-            again = f"flota upgrade --to {target}" if sent or version else "flota upgrade"
-            echo(_rollback_instructions(name_of(stop.node), release, from_file, again, file), err=True)
-            raise
-        except asyncio.CancelledError:
-            echo("A node that has started upgrading continues by itself; run the same command to resume.", err=True)
-            raise
-    if left:
-        raise CommandFailed(f"{len(left)} of {len(nodes)} nodes could not be upgraded to flota {target}")
-    echo(f"All {len(nodes)} nodes run flota {target}.")
-    await print_missing_protections(session)
 
 
-def _newest(snapshot: Snapshot, own: str) -> str:
-    """Return the newer of this command's release and the one in the nodes' package sources. Raises CommandFailed.
+def _warn_of_left_out(snapshot: Snapshot, target: Target) -> int:
+    """Name the nodes that cannot be upgraded, and return their number."""
+    from flota.cli.upgrade.plan import in_order, name_of
 
-    Return "" if the sources offer no release and this command's would downgrade a node.
-    """
-    from flota.cli.packaging.versions import is_newer
-    from flota.cli.upgrade.plan import offered
+    left_out = [node for node in in_order(snapshot.nodes) if target.hindrances[node.id]]
+    for node in left_out:
+        echo(f"flota: warning: {name_of(node)} is left out: {target.hindrances[node.id]}", err=True)
+    return len(left_out)
 
-    versions = offered(snapshot.releases.values())
-    others = [*versions, *(release.running for release in snapshot.releases.values())]
-    if not any(is_newer(other, own) for other in others):
-        return own
-    if len(versions) > 1:
-        raise CommandFailed(f"nodes are offered several releases, {' and '.join(versions)}: choose one with --to")
-    return versions[0] if versions else ""
+
+async def _prepare(
+    session: Session, snapshot: Snapshot, target: Target, given: Mapping[str, PackageFile], backup: Path
+) -> bool:
+    """Build the packages that nodes lack, back up the swarm, and send the packages. Return whether there are any."""
+    from flota.cli.commands.backup import save
+    from flota.cli.packaging.libraries import PROCESSORS
+    from flota.cli.upgrade.packages import distribute, own_package, package_folder
+
+    receivers = [node for node in target.due if given or node.id in target.supplied]
+    architectures = sorted({snapshot.releases[node.id].architecture for node in receivers} & set(PROCESSORS))
+    with package_folder() as folder:
+        files = given or {one: await own_package(one, Path(folder), target.version) for one in architectures}
+        await save(session, backup)
+        await distribute(session, files, receivers, snapshot.releases)
+    return bool(files)
+
+
+async def _install(swarm: Swarm, target: Target, limit: float) -> None:
+    from flota.cli.upgrade.plan import UpgradePlan
+    from flota.cli.upgrade.run import carry_out
+
+    await carry_out(UpgradePlan(target.version, [node.id for node in target.due], limit), swarm)
+
+
+@contextmanager
+def _explaining_stops(
+    snapshot: Snapshot, version: str, backup: Path, *, has_sent: bool, is_named: bool
+) -> Iterator[None]:
+    """Print how to go on or back if the upgrade in the block fails or is interrupted."""
+    import asyncio
+
+    from flota.cli.upgrade.plan import name_of
+    from flota.cli.upgrade.run import Stopped
+    from flota.v1.upgrades_pb2 import NodeRelease
+
+    try:
+        yield
+    except Stopped as stop:
+        release = snapshot.releases.get(stop.node.id, NodeRelease())
+        from_file = has_sent or any(kept.version == version for kept in release.packages)
+        again = f"flota upgrade --to {version}" if has_sent or is_named else "flota upgrade"
+        echo(_rollback_instructions(name_of(stop.node), release, from_file, again, backup), err=True)
+        raise
+    except asyncio.CancelledError:
+        echo("A node that has started upgrading continues by itself; run the same command to resume.", err=True)
+        raise
 
 
 def _refuse_other_builds(snapshot: Snapshot, packages: Sequence[Package]) -> None:
@@ -214,17 +227,16 @@ def _refuse_other_builds(snapshot: Snapshot, packages: Sequence[Package]) -> Non
                 raise CommandFailed(f"{name_of(node)} runs flota {given.version} already, from another file: {advice}")
 
 
-def _print_check(
-    snapshot: Snapshot, due: Sequence[str], hindrances: Mapping[str, str], target: str, form: str | None
-) -> None:
+def _print_check(snapshot: Snapshot, target: Target, form: str | None) -> None:
     from flota.cli.output.tables import Column, print_rows
     from flota.cli.upgrade.plan import in_order, is_manager, name_of
     from flota.v1.upgrades_pb2 import NodeRelease
 
+    due = [node.id for node in target.due]
     rows = []
     for node in in_order(snapshot.nodes):
         release = snapshot.releases.get(node.id, NodeRelease())
-        what = hindrances[node.id] or (f"gets {target}" if node.id in due else "nothing to do")
+        what = target.hindrances[node.id] or (f"gets {target.version}" if node.id in due else "nothing to do")
         if release.unfinished:
             what += f" ({release.unfinished})"
         if release.warning:

@@ -12,13 +12,14 @@ from collections.abc import Iterator, Mapping
 from importlib.metadata import version as version_of
 from pathlib import Path
 
-from flota.base.package_files import VERSION, BadPackage, file_name
+from flota.base.package_files import SOURCES_FILE, VERSION, BadPackage, file_name
 from flota.cli import manual
 from flota.cli.commands.completion import script_for
 from flota.cli.machine import installation
 from flota.cli.main import root
 from flota.cli.packaging.archive import File, Link, write_deb
 from flota.cli.packaging.libraries import PROCESSORS, PYTHONS, fetch_libraries, files_below
+from flota.cli.packaging.sources import own_sources
 from flota.v1.upgrades_pb2 import Package
 
 _DEBIAN = Path(__file__).with_name("debian")
@@ -74,6 +75,7 @@ def _environment(version: str, modules: Mapping[str, Path]) -> _Entries:
     metadata = f"Metadata-Version: 2.1\nName: flota\nVersion: {release}\n"
     yield f"{site}/flota-{release}.dist-info/METADATA", File(metadata.encode())
     yield from ((f"{_HOME}/lib/python{python}/site-packages", Link("../site-packages")) for python in PYTHONS)
+    yield f"{_HOME}/{SOURCES_FILE}", File(own_sources().SerializeToString())
     yield f"{_HOME}/pyvenv.cfg", File(b"home = /usr/bin\ninclude-system-site-packages = false\n")
     yield f"{_HOME}/bin/python", Link("/usr/bin/python3")
     yield f"{_HOME}/bin/flota", File(_PROGRAM.format(version=version).encode(), is_executable=True)

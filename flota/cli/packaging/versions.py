@@ -1,15 +1,34 @@
 """Versions of Debian packages, as deb-version(7) defines them."""
 
 import re
+import time
 from importlib.metadata import version as version_of
 from itertools import zip_longest
 
 from flota.base.package_files import running_version
+from flota.v1.upgrades_pb2 import PackageSources
+
+_BUILD = re.compile(r"\+build\.\d{14}\.[0-9a-f]+$")
 
 
 def own_version() -> str:
     """Return the version of the Debian package that this command belongs to, or would build."""
     return running_version() or debian_version(version_of("flota"))
+
+
+def build_version(release: str, sources: PackageSources) -> str:
+    """Return the version that tells a build apart from other builds of its release."""
+    return f"{release}+build.{time.strftime('%Y%m%d%H%M%S', time.gmtime(sources.changed_at))}.{sources.digest}"
+
+
+def release_of(version: str) -> str:
+    """Return a version without the part that `build_version` adds."""
+    return _BUILD.sub("", version)
+
+
+def is_build_of(version: str, sources: PackageSources) -> bool:
+    """Whether `build_version` made the version for the same files."""
+    return version != release_of(version) and version.endswith(f".{sources.digest}")
 
 
 def debian_version(version: str) -> str:

@@ -8,7 +8,8 @@ from pathlib import Path
 
 from flota.base.package_files import running_version
 from flota.cli.failures import CommandFailed
-from flota.cli.packaging.versions import is_newer, own_version
+from flota.cli.packaging import sources
+from flota.cli.packaging.versions import is_build_of, is_newer, own_version
 from flota.cli.provisioning import checks
 from flota.cli.provisioning.facts import Facts
 from flota.cli.upgrade.packages import NoSwarmPackage, PackageFile, own_package, swarm_package
@@ -24,8 +25,14 @@ class Packages:
     """Provides the package for each machine. Each architecture's package is fetched or built once, into `folder`."""
 
     def __init__(
-        self, files: Mapping[str, PackageFile], session: Session | None, nodes: Sequence[Node], folder: Path
+        self,
+        files: Mapping[str, PackageFile],
+        session: Session | None,
+        nodes: Sequence[Node],
+        folder: Path,
+        build: Callable[[str, Path, str], Awaitable[PackageFile]] = own_package,
     ) -> None:
+        self._build = build
         self._files, self._session, self._nodes, self._folder = files, session, nodes, folder
         self._of_swarm: _Found = {}
         self._own: _Found = {}
@@ -57,6 +64,8 @@ class Packages:
             try:
                 return await _once(self._of_swarm, architecture, partial(self._fetch, self._session))
             except NoSwarmPackage as error:
+                if is_build_of(error.version, sources.own_sources()):
+                    own = error.version
                 if error.version != own:
                     raise CommandFailed(
                         f"{error}, and this command makes packages of flota {own}: use a command of the swarm's "
@@ -65,7 +74,7 @@ class Packages:
         # Keep a flota that pip or uv installed, or a newer package: the machine's owner chose it.
         if facts.state and not running_version() and not (facts.installed and is_newer(own, facts.installed)):
             return None
-        return await _once(self._own, architecture, partial(own_package, folder=self._folder))
+        return await _once(self._own, architecture, lambda wanted: self._build(wanted, self._folder, own))
 
     async def _fetch(self, session: Session, architecture: str) -> PackageFile:
         with session.typed_errors():

@@ -58,26 +58,27 @@ def package_folder() -> tempfile.TemporaryDirectory[str]:
     return tempfile.TemporaryDirectory(dir="/var/tmp" if is_on_disk else None)
 
 
-async def own_package(architecture: str, folder: Path) -> PackageFile:
-    """Build the package of this command's release in `folder`. Raises CommandFailed."""
-    echo(f"making the package of flota {own_version()} for {architecture}")
+async def own_package(architecture: str, folder: Path, version: str = "") -> PackageFile:
+    """Build the package of this command in `folder`, by default with its release's version. Raises CommandFailed."""
+    version = version or own_version()
+    echo(f"making the package of flota {version} for {architecture}")
     try:
-        return await asyncio.to_thread(_own_package, architecture, folder)
+        return await asyncio.to_thread(_own_package, architecture, folder, version)
     except BadPackage as error:
         raise CommandFailed(
             f"cannot make flota's package for {architecture}: {error} (or give --package FILE)"
         ) from None
 
 
-def _own_package(architecture: str, folder: Path) -> PackageFile:
+def _own_package(architecture: str, folder: Path, version: str) -> PackageFile:
     from flota.cli.packaging.contents import make_package
     from flota.cli.packaging.libraries import own_architecture
 
     # Repack the installed files, which needs no package index.
-    if running_version() and architecture == own_architecture():
+    if running_version() == version and architecture == own_architecture():
         pack_installed(running_version(), path := folder / "own.deb")
     else:
-        path = make_package(own_version(), architecture, folder)
+        path = make_package(version, architecture, folder)
     return PackageFile(path, describe(path))
 
 

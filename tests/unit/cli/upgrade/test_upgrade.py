@@ -1,12 +1,14 @@
 """The output and exit status of `flota upgrade`. test_upgrade_plan.py tests its decisions."""
 
 import copy
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from flota.cli.commands import upgrade
+from flota.cli.packaging import sources
 from flota.cli.upgrade import plan as upgrade_plan
 from flota.cli.upgrade import run as upgrade_run
 from flota.rpc.errors import FailedPrecondition, Unavailable
@@ -22,6 +24,63 @@ def _quick(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(upgrade_run, "_PAUSE", 0.01)
     monkeypatch.setattr(upgrade, "_BACKUPS", tmp_path / "backups")
     monkeypatch.setattr(upgrade, "_USER_BACKUPS", tmp_path / "backups")
+    (tmp_path / "clone/flota").mkdir(parents=True)
+    (tmp_path / "clone/flota/code.py").touch()
+    monkeypatch.setattr(sources, "FLOTA", tmp_path / "clone/flota")
+
+
+def in_clone(script: str) -> None:
+    commit = 'commit() { echo $1 >flota/code.py; git add .; git -c user.name=a -c user.email=a@b commit -qm "$@"; }'
+    subprocess.run(["sh", "-ec", f"{commit}; {script}"], cwd=sources.FLOTA.parent, check=True, capture_output=True)
+
+
+def report_own_sources(swarm: Daemon) -> None:
+    swarm.upgrades.leftovers[swarm.cluster.own_id] = {"sources": sources.own_sources()}
+
+
+@pytest.mark.parametrize(
+    ("change", "outcome"),
+    [
+        # The same files are the same build, whatever their commit.
+        ("touch README; commit second", "same"),
+        ("rm -rf .git", "same"),
+        # A clone that has the node's commit is newer, whatever its clock said.
+        ("export GIT_COMMITTER_DATE=2001-01-01T00:00:00; commit third", "newer"),
+        ("echo edit >flota/code.py", "newer"),
+        # A clone without that commit is older, also with changes of its own.
+        ("git checkout HEAD~", "older"),
+        ("rm -rf .git; git init; commit other", "older"),
+        # After a rewrite of the history, and without git, the later sources are newer.
+        ("commit amended --amend", "newer"),
+        ("rm -rf .git; echo edit >flota/code.py; touch -d tomorrow flota/code.py", "newer"),
+        ("rm -rf .git; echo edit >flota/code.py; touch -d 2001-01-01 flota/code.py", "older"),
+    ],
+)
+def test_another_build_of_the_same_release_is_installed_unless_it_is_older(
+    swarm: Daemon, flota: Flota, made_packages: list[str], change: str, outcome: str
+) -> None:
+    in_clone("git init; commit first; commit second")
+    swarm.upgrades.running["m1"] = "3.0"
+    report_own_sources(swarm)
+    in_clone(change)
+    done = flota("upgrade")
+    if outcome == "older":
+        assert (done.status, swarm.upgrades.running["m1"]) == (1, "3.0")
+        done = flota("upgrade", *done.err.split()[-2:])
+    assert done.status == 0, done.err
+    running = swarm.upgrades.running["m1"]
+    assert running.startswith("3.0+build.") == (outcome != "same")
+    report_own_sources(swarm)
+    assert flota("upgrade").lines == [f"All 1 nodes run flota {running}."]
+    assert made_packages == ["amd64"] * (outcome != "same")
+
+
+def test_a_clone_installs_its_own_code_although_a_repository_has_its_release(
+    swarm: Daemon, flota: Flota, made_packages: list[str]
+) -> None:
+    in_clone("git init; commit first")
+    swarm.upgrades.offered = "3.0"
+    assert (flota("upgrade").status, made_packages) == (0, ["amd64"])
 
 
 def test_check_lists_the_pending_upgrade_of_each_node(swarm: Daemon, flota: Flota) -> None:
