@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Node
     from flota.v1.specs_pb2 import NodeSpec
 
+# Seconds. After `backup restore`, the former nodes are Unknown for half a minute before they are Down.
+_UNKNOWN_TIMEOUT = 90.0
+
 
 @click.command(cls=Command, examples=["flota node replace w3", "flota node replace w3 w7"])
 @click.argument("old", shell_complete=completion.nodes)
@@ -28,6 +31,7 @@ async def replace(session: Session, old: str, new: str | None) -> None:
     Without NEW, OLD must be a hostname that both nodes share. Volumes are not copied: a task whose volume was on OLD
     waits, unless NEW has the same hostname and the volume.
     """
+    from flota.cli.provisioning.removing import known_node
     from flota.client.nodes import change, remove
     from flota.v1.types_pb2 import NodeRole, NodeState
 
@@ -37,6 +41,7 @@ async def replace(session: Session, old: str, new: str | None) -> None:
         former, node = await lookup.node(session, old), await lookup.node(session, new)
     if former.id == node.id:
         raise CommandFailed(f"{old} and {new} are the same node")
+    former = await known_node(session, former.id, _UNKNOWN_TIMEOUT)
     if former.status.state != NodeState.NODE_STATE_DOWN:
         raise CommandFailed(f"node {old} is not down: stop its machine first")
     if NodeRole.NODE_ROLE_MANAGER in (former.role, former.spec.desired_role):

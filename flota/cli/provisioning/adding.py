@@ -120,10 +120,7 @@ async def add(session: Session | None, wanted: Wanted) -> None:
                 fail_with([*failures, *failed])
         blocked = _blocked(ready, nodes)
         joining = _Joining(session, wanted, context or ssh_destinations.name_in_use(session))
-        failures += [
-            f"{one.machine.destination}: it cannot connect to the manager at {', '.join(_managers(nodes))}"
-            for one in blocked
-        ]
+        failures += [f"{one.machine.destination}: {checks.cannot_connect(_managers(nodes))}" for one in blocked]
         failures += await _each([one for one in ready if one not in blocked], joining.join)
         try:
             faults, closed = await network_test.check_network(session, joining.node_ids)

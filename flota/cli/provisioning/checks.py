@@ -81,15 +81,21 @@ def joining_obstacles(facts: Facts, is_manager: bool, managers: Sequence[str]) -
     if is_manager and ("tcp", MANAGER_PORT) in facts.listening:
         yield f"TCP port {MANAGER_PORT}, which a manager needs, is taken: is it in a Docker swarm? (ss -ltnp)"
     if missed := blocked_managers(facts, is_manager, managers):
-        yield (
-            f"it cannot connect to the manager at {', '.join(missed)}: open that TCP port in the firewall; if the "
-            "address is private to another network, see docs/reference/clouds.md"
-        )
+        yield cannot_connect(missed)
     elif foreign := [
         one for one in _unreachable_required_managers(facts, is_manager, managers) if _lacks_version(facts, one)
     ]:
         version = 6 if foreign[0].startswith("[") else 4
         yield f"it has no IPv{version} address, and the swarm uses IPv{version} (manager {foreign[0]}): give it one"
+
+
+def cannot_connect(managers: Sequence[str]) -> str:
+    """Return the obstacle of a machine that does not reach these managers."""
+    return (
+        f"it cannot connect to the manager at {', '.join(managers)}: open that TCP port in the firewall; if the "
+        "address is outdated or private to another network (docs/reference/clouds.md), change it on the manager: "
+        "flota swarm join --advertise-addr ADDRESS ADDRESS"
+    )
 
 
 def blocked_managers(facts: Facts, is_manager: bool, managers: Sequence[str]) -> list[str]:

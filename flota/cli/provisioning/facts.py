@@ -60,6 +60,9 @@ class Facts:
     has_membership: bool = False
     # The number of standalone containers, running or not.
     containers: int = 0
+    has_volumes: bool = False
+    # The path of the latest backup that `setup --uninstall` wrote.
+    uninstall_backup: str = ""
 
 
 def host_and_port(address: str) -> tuple[str, str]:
@@ -124,4 +127,6 @@ def parse(text: str, offset: float = 0.0) -> Facts:
         swarm_size=swarm.get("Nodes", 0),
         has_membership=bool(one("member")),
         containers=len(values["container"]),
+        has_volumes=bool(values["volume"]),
+        uninstall_backup=one("uninstall_backup"),
     )

@@ -1,6 +1,8 @@
 # facts.sh [HOST PORT]…: prints the facts that `flota node add` checks, one name and value per line. Changes nothing.
 # The arguments are the managers to probe. Needs only the programs of a minimal Debian.
 say() { sed "s/^/$1 /"; }
+# Wait for an interrupted `setup --uninstall`, which continues by itself.
+(flock 9) 2>/dev/null 9</run/flota-uninstall.lock
 uname -n | say hostname
 [ ! -e /var/lib/flota/node.json ] || echo member yes
 (. /etc/os-release && echo "$ID $VERSION_ID" | say system && echo "$PRETTY_NAME" | say system_name) 2>/dev/null
@@ -24,6 +26,8 @@ for table in tcp tcp6 udp udp6; do
 done
 ls /sys/class/net 2>/dev/null | say interface
 ls /var/lib/flota/containers 2>/dev/null | grep -v '\.' | say container
+ls /var/lib/flota/volumes 2>/dev/null | head -n 1 | say volume
+ls /var/backups/flota/*-before-uninstall 2>/dev/null | tail -n 1 | say uninstall_backup
 ip -oneline address 2>/dev/null | while read -r _ _ _ address _; do echo "range $address"; done
 ip -oneline address show up scope global 2>/dev/null | grep -vE ' (temporary|deprecated|tentative|dadfailed) ' \
   | while read -r _ device _ address _; do echo "address $device ${address%/*}"; done

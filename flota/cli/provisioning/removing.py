@@ -36,7 +36,7 @@ _UNCHANGED = "nothing was changed"
 async def uninstall(host: Session, wanted: str, destination: str, force: bool) -> None:
     """Uninstall a node. An empty `destination` means the one it was added with. Raises ClientError, AioRpcError."""
     await require_admin(host, "node rm")
-    node = await _known_node(host, wanted)
+    node = await known_node(host, wanted)
     name, address = name_of(node), node.status.address
     default = node.spec.annotations.labels.get(ssh_destinations.DESTINATION_LABEL)
     destination = destination_of(destination or default or f"root@{f'[{address}]' if ':' in address else address}")
@@ -75,9 +75,9 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
         host.warn(f"{name} keeps the data of volume {', '.join(volumes)} in /var/lib/flota/volumes")
 
 
-async def _known_node(session: Session, wanted: str) -> Node:
+async def known_node(session: Session, wanted: str, limit: float = _UNKNOWN_TIMEOUT) -> Node:
     """Look up the node, and wait while its state is Unknown. Healthy nodes are briefly Unknown after an election."""
-    deadline = asyncio.get_running_loop().time() + _UNKNOWN_TIMEOUT
+    deadline = asyncio.get_running_loop().time() + limit
     while True:
         node = await lookup.node(session, wanted)
         if node.status.state != NodeState.NODE_STATE_UNKNOWN or asyncio.get_running_loop().time() > deadline:

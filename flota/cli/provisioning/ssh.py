@@ -133,7 +133,7 @@ class Machine:
 
     async def script(self, name: str, *arguments: str, limit: float = _TIMEOUT) -> str:
         """Run one of this package's shell scripts as root, and return its output."""
-        text = (files(__package__) / name).read_bytes()
+        text = script_text(name).encode()
         # The braces make the shell read the whole script first, so a broken connection cannot run part of it.
         return await self.run("sh", "-s", "--", *arguments, given=b"{\n%s\n} </dev/null\n" % text, limit=limit)
 
@@ -206,6 +206,11 @@ class Machine:
         with suppress(OSError):
             ssh, *rest = ssh_command(self.destination, self._options)
             await asyncio.to_thread(blocking_programs.run, [ssh, "-O", "exit", *rest], timeout=_TIMEOUT)
+
+
+def script_text(name: str) -> str:
+    """Return one of this package's shell scripts."""
+    return (files(__package__) / name).read_text(encoding="utf-8")
 
 
 class LocalMachine(Machine):

@@ -11,9 +11,11 @@ import importlib
 import os
 import pwd
 import re
+import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from datetime import datetime
 from pathlib import Path
 
 import click
@@ -23,27 +25,25 @@ from flota.cli.failures import CommandFailed
 from flota.cli.machine import installation
 from flota.cli.output.screen import echo
 from flota.cli.provisioning import adding, checks, removing
+from flota.cli.provisioning.addresses import check_advertised
 from flota.cli.provisioning.facts import Facts, gather_facts
 from flota.cli.provisioning.packages import Packages
-from flota.cli.provisioning.ssh import LocalMachine, Machine, MachineFailed
+from flota.cli.provisioning.ssh import LocalMachine, Machine, MachineFailed, script_text
 from flota.cli.session import warn
 from flota.cli.upgrade.packages import PackageFile, package_folder
 from flota.client.daemon_advice import own_program
 from flota.client.target_selection import DEFAULT_HOST, choose
+from flota.v1.upgrades_pb2 import Package
 
 _UNCHANGED = "nothing was changed"
 _VOLUMES = "/var/lib/flota/volumes"
+_BACKUPS = "/var/backups/flota"
 # A running daemon shares its socket with a new group only after a restart.
 _ADD_TO_GROUP = """
 getent group "$0" >/dev/null || { groupadd --system "$0"; ! systemctl -q is-active flota || systemctl restart flota; }
 gpasswd --add "$1" "$0"
 """
-# groupdel refuses a group that is missing, or that is a user's primary group.
-_REMOVE_REST = """
-[ $# = 0 ] || DEBIAN_FRONTEND=noninteractive apt-get remove -qy -o DPkg::Lock::Timeout=300 "$@"
-groupdel "$0" || true
-rm -f /var/log/flota-install.log
-"""
+_BACK_UP = 'mkdir -p "${0%/*/*}"; umask 077; mkdir -p "${0%/*}"; flota backup create "$0"'
 # Output and error reports import these on demand, which fails once the package of this command is purged.
 _LATE_IMPORTS = ("flota.cli.output.wrapping", "flota.cli.help.next_steps")
 
@@ -54,17 +54,25 @@ def init(files: Mapping[str, PackageFile], advertise_address: str, force: bool) 
         if facts.state == "active":
             echo(f"This machine is in a swarm already; {_UNCHANGED}.")
             return
+        if advertise_address and (warning := check_advertised(advertise_address, facts)):
+            warn(warning)
         wanted = adding.Wanted([machine.destination], files=files, advertise_address=advertise_address)
         candidate, user = adding.Candidate(machine, is_manager=True, facts=facts), _invoking_user()
-        asyncio.run(adding.check([candidate], Packages(files, None, [], Path(folder)), None, [], wanted))
+        asyncio.run(adding.check([candidate], Packages(files, None, [], Path(folder), _unbuilt), None, [], wanted))
         _warn_of_other_swarm()
         _confirm(list(_init_changes(candidate.file, user)), force)
+        candidate.file = asyncio.run(Packages(files, None, [], Path(folder)).for_machine(facts))
         if user:
             asyncio.run(machine.run("sh", "-ec", _ADD_TO_GROUP, GROUP, user))
         asyncio.run(adding.install(candidate))
         asyncio.run(adding.init_swarm([candidate], wanted))
     echo(f"Deploy an application: {'sudo ' if user else ''}flota stack deploy -c compose.yml NAME")
     echo(f"Add a machine{', after your next login' if user else ''}: flota node add USER@HOST")
+
+
+async def _unbuilt(architecture: str, folder: Path, version: str) -> PackageFile:
+    """Describe the package without building it, which takes long and needs the user's consent."""
+    return PackageFile(folder, Package(version=version, architecture=architecture))
 
 
 def _invoking_user() -> str:
@@ -92,21 +100,53 @@ def uninstall(force: bool) -> None:
     """Delete the swarm of this machine, and remove what `init` installed. Keeps named volumes. Raises ClientError."""
     for module in _LATE_IMPORTS:
         importlib.import_module(module)
+    scripts = [script_text(name) for name in ("uninstall_here.sh", "uninstall.sh")]
     with _opened() as (machine, facts):
         if obstacle := _uninstall_obstacle(facts):
             raise MachineFailed(f"{obstacle}; {_UNCHANGED}")
         dependencies = asyncio.run(_own_dependencies(machine)) if facts.installed else []
         _warn_of_other_swarm()
         _confirm(list(_uninstall_changes(facts, dependencies)), force)
+        backup = _back_up(machine) if facts.node_id and facts.has_volumes else facts.uninstall_backup
         if facts.node_id:
             echo(f"{machine.destination}: leaving the swarm")
-            asyncio.run(machine.run("flota", "swarm", "leave", "--force", limit=removing.LEAVE_TIMEOUT))
         echo(f"{machine.destination}: removing flota")
-        volumes = asyncio.run(machine.script("uninstall.sh", limit=removing.PURGE_TIMEOUT)).split()
-        asyncio.run(machine.run("sh", "-ec", _REMOVE_REST, GROUP, *dependencies, limit=removing.PURGE_TIMEOUT))
+        # In a session of its own, the script outlives Ctrl-C. Otherwise it could stop without a command to run again.
+        removal = ("setsid", "--fork", "--wait", "sh", "-c", scripts[0], "sh", scripts[1], GROUP, *dependencies)
+        try:
+            volumes = asyncio.run(machine.run(*removal, limit=removing.LEAVE_TIMEOUT + removing.PURGE_TIMEOUT)).split()
+        except KeyboardInterrupt:
+            echo("The removal continues by itself; run the same command to wait for it.", err=True)
+            if backup:
+                echo(*_way_back(backup, facts.hostname), err=True)
+            raise
     echo("flota is removed.")
     if volumes:
         echo(f"The data of volume {', '.join(volumes)} is kept. To delete it: sudo rm -r {_VOLUMES}")
+        if backup:
+            echo(*_way_back(backup, facts.hostname))
+
+
+def _back_up(machine: Machine) -> str:
+    """Write a backup that only root can read, and return its path. Raises MachineFailed."""
+    path = f"{_BACKUPS}/{datetime.now().astimezone():%Y-%m-%d-%H%M%S}-before-uninstall"
+    try:
+        echo(asyncio.run(machine.run("sh", "-ec", _BACK_UP, path, limit=removing.PURGE_TIMEOUT)).strip())
+    except MachineFailed as error:
+        without = "to go on without a backup, first run sudo flota swarm leave --force"
+        raise MachineFailed(f"cannot back up the swarm: {error} ({without}); {_UNCHANGED}") from None
+    return path
+
+
+def _way_back(backup: str, hostname: str) -> list[str]:
+    return [
+        "To get the swarm back, with its secrets and the data of its volumes, run in a clone of flota:",
+        "    tools/flota setup --init",
+        "    sudo flota swarm leave --force",
+        f"    sudo flota backup restore {backup}",
+        f"    sudo flota node replace {shlex.quote(hostname)}",
+        "Build or load images that are in no registry again. With autolock, the backup needs the swarm's unlock key.",
+    ]
 
 
 def _uninstall_obstacle(facts: Facts) -> str:
@@ -139,6 +179,8 @@ async def _own_dependencies(machine: Machine) -> list[str]:
 
 
 def _uninstall_changes(facts: Facts, dependencies: Sequence[str]) -> Iterator[str]:
+    if facts.node_id and facts.has_volumes:
+        yield f"write a backup of the swarm to {_BACKUPS}, with the secrets that the data in its volumes may need"
     if facts.node_id:
         yield "delete the swarm, with its services, secrets and configs"
     yield f"delete flota's containers, images and state, except the named volumes in {_VOLUMES}"

@@ -4,6 +4,9 @@ fail() { echo "$*" >&2; exit 1; }
 state=/var/lib/flota
 log=/var/log/flota-install.log
 [ ! -e "$state/node.json" ] || fail "it is in a swarm: run flota swarm leave there"
+# apt refuses to work after an interruption of dpkg.
+[ -z "$(ls /var/lib/dpkg/updates)" ] \
+  || DEBIAN_FRONTEND=noninteractive dpkg --force-confdef --force-confold --configure -a >"$log" 2>&1
 if dpkg-query --show flota >/dev/null 2>&1; then
   DEBIAN_FRONTEND=noninteractive apt-get purge -qy -o DPkg::Lock::Timeout=300 flota >"$log" 2>&1 \
     || fail "apt failed: $(grep -m 1 '^E: ' "$log") (all of it: $log)"

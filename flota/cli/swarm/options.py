@@ -76,7 +76,7 @@ def checked_address(flag: str, text: str | None, add_port: bool = False) -> str:
     """Validate HOST[:PORT] or an interface name; return "" if none is given. Raises BadFlag for an invalid port."""
     if not text:
         return ""
-    host, port = _split(text)
+    host, port = split_address(text)
     if port is None:
         return f"{f'[{host}]' if ':' in host else host}:{DEFAULT_PORT}" if add_port else text
     if not host or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
@@ -84,7 +84,7 @@ def checked_address(flag: str, text: str | None, add_port: bool = False) -> str:
     return text
 
 
-def _split(text: str) -> tuple[str, str | None]:
+def split_address(text: str) -> tuple[str, str | None]:
     """Host and port of HOST, HOST:PORT, [IPV6], [IPV6]:PORT or IPV6."""
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")

@@ -69,6 +69,38 @@ def test_this_machine_is_not_mistaken_for_another(run_setup, flota: Flota, monke
         assert "changes only this machine" in flota(target, "setup", flag, "--force").err
 
 
+def test_the_package_is_built_only_with_consent(run_setup, made_packages: list[str]) -> None:
+    assert "install the package flota 3.0" in run_setup(FRESH, "--init", typed="n\n").out
+    assert made_packages == []
+    run_setup(FRESH, "--init", typed="y\n")
+    assert made_packages == ["amd64"]
+
+
+@pytest.mark.parametrize(
+    ("address", "is_valid"),
+    [
+        # An interface needs an address, and a name must resolve.
+        ("eth0:2378", True),
+        ("wlan0", False),
+        ("localhost", True),
+        ("no..name", False),
+        # Any unicast address may be a NAT's.
+        ("203.0.113.1", True),
+        ("0.0.0.0", False),
+    ],
+)
+def test_the_advertised_address_is_checked_first(run_setup, address: str, is_valid: bool) -> None:
+    facts = replace(FRESH, interfaces=frozenset({"eth0", "wlan0"}), addresses=[("eth0", "192.0.2.1")])
+    done = run_setup(facts, "--init", "--advertise-addr", address)
+    assert ("flota will" in done.out, "invalid --advertise-addr" in done.err) == (is_valid, not is_valid)
+
+
+@pytest.mark.parametrize("has_volumes", [True, False])
+def test_a_swarm_with_volumes_is_deleted_only_after_its_backup(run_setup, has_volumes: bool) -> None:
+    done = run_setup(replace(ALONE, has_volumes=has_volumes), "--uninstall", "--force")
+    assert ("cannot back up" in done.err, "leaving the swarm" in done.out) == (has_volumes, not has_volumes)
+
+
 def test_init_leaves_a_node_and_an_unsuitable_machine_unchanged(run_setup) -> None:
     assert run_setup(ALONE, "--init", "--force").status == 0
     assert "it does not run systemd" in run_setup(replace(FRESH, has_systemd=False), "--init", "--force").err
