@@ -6,12 +6,12 @@ only sets and maps change, and desired/published_ports.py fills the maps. Loadin
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Set
 
 from flota.overlay.addresses import UPLINK_RANGE, UPLINK_RANGE_IPV6, version_of
 from flota.overlay.desired.marks import zone_of
 from flota.overlay.desired.tunnel_keys import PORTS
-from flota.v1.node_ports import BETWEEN_NODES, IMAGE_PORT, TCP, UDP, VOLUME_PORTS
+from flota.v1.node_ports import BETWEEN_NODES, IMAGE_PORT, LOCAL_MANAGER_HOST, TCP, UDP, VOLUME_PORTS
 from flota.v1.node_reach import PROBE_RANGE, TUNNEL_RANGES
 
 # The name prefix of tunnel devices between nodes. It matches UPLINK_PREFIX, so the same firewall exceptions apply.
@@ -142,6 +142,7 @@ table inet flota {{
         iifname != {wan} fib daddr type local goto to_ports
     }}
     chain output {{
+        ip daddr {LOCAL_MANAGER_HOST} accept
         fib daddr type local goto to_ports
     }}
     chain to_flota {{
@@ -215,22 +216,35 @@ def without_maps(listing: str) -> str:
     return _MAP.sub(r"\t\1", listing)
 
 
-def gate_rules(versions: Iterable[int], outside: Iterable[str]) -> str:
-    """Return rules that block forwarding between the `outside` interfaces, for these IP versions (router.py)."""
-    protocols = ", ".join(f"ipv{version}" for version in sorted(versions))
-    interfaces = ", ".join(f'"{name}"' for name in sorted(outside))
-    elements = f"elements = {{ {interfaces} }}" if interfaces else ""
+def gate_rules(routing: Mapping[int, Set[str]], outside: Set[str], own_macs: Set[str]) -> str:
+    """Return rules that block routing between the `outside` interfaces (router.py).
+
+    `routing` has the IP versions to block, each with the interfaces whose packets the machine routes without flota.
+    With br_netfilter, bridged frames pass this hook too. Unlike routed ones, they are not addressed to `own_macs`.
+    """
+    drops = []
+    for version, interfaces in sorted(routing.items()):
+        exempt = "".join(f'iifname != "{name}" ' for name in sorted(interfaces))
+        drops.append(f"meta nfproto ipv{version} iifname @outside oifname @outside {exempt}drop")
+    names = [f'"{name}"' for name in outside]
     return f"""{remove_table(GATE)}
 table inet {GATE} {{
-    set outside {{ type ifname; {elements}; }}
+    set outside {{ type ifname; {_elements(names)}; }}
+    set own_macs {{ type ether_addr; {_elements(own_macs)}; }}
     chain forward {{
         type filter hook forward priority filter; policy accept;
         iifname "fl-*" accept
         oifname "fl-*" accept
-        meta nfproto {{ {protocols} }} iifname @outside oifname @outside drop
+        meta oifkind "bridge" ether daddr != @own_macs accept
+        {"; ".join(drops)}
     }}
 }}
 """
+
+
+def _elements(elements: Iterable[str]) -> str:
+    listed = ", ".join(sorted(elements))
+    return f"elements = {{ {listed} }}" if listed else ""
 
 
 def mark_removal() -> str:

@@ -120,9 +120,9 @@ def _close(library: ctypes.CDLL, context: int) -> None:
         _changed.notify()
 
 
-def listed(what: str) -> list[dict[str, Any]]:
-    """The objects of `list WHAT` (libnftables-json(5)), without the elements of named sets. Raises KernelRefused."""
-    return list(json.loads(load(f"list {what}", _JSON | _TERSE))["nftables"])
+def listed(what: str, *, with_elements: bool = False) -> list[dict[str, Any]]:
+    """The objects of `list WHAT` (libnftables-json(5)), by default without sets' elements. Raises KernelRefused."""
+    return list(json.loads(load(f"list {what}", _JSON if with_elements else _JSON | _TERSE))["nftables"])
 
 
 def load(commands: str, output_flags: int = 0) -> str:

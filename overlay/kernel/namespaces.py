@@ -10,7 +10,7 @@ import os
 import subprocess
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from ipaddress import ip_interface
 from pathlib import Path
 
@@ -169,6 +169,23 @@ def keep_router_advertisements() -> None:
         listens = interface / "accept_ra"
         if interface.name != "all" and listens.read_text().strip() == "1":
             listens.write_text("2")
+
+
+def interface_sysctls(version: int, name: str) -> dict[str, str]:
+    """Return a setting of each interface in the calling thread's namespace, and of `default`."""
+    values = {}
+    for file in _NET.glob(f"ipv{version}/conf/*/{name}"):
+        # The interface may have been removed meanwhile.
+        with suppress(FileNotFoundError):
+            values[file.parent.name] = file.read_text().strip()
+    values.pop("all", None)
+    return values
+
+
+def set_interface_sysctl(version: int, interface: str, name: str, value: str) -> None:
+    """Change a setting of an interface, whose name may have dots. Ignores a missing interface."""
+    with suppress(FileNotFoundError):
+        (_NET / f"ipv{version}/conf" / interface / name).write_text(value)
 
 
 def sysctl(name: str) -> str:

@@ -55,6 +55,9 @@ def equip() -> None:
     """Apply the settings that every task needs to the calling thread's namespace."""
     namespaces.set_sysctl("ipv6.conf.default.accept_dad", "0")
     namespaces.set_sysctl("ipv6.conf.default.accept_ra", "0")
+    # As in Docker, a task inherits the machine's forwarding, which firewall/router.py enables only per interface.
+    if namespaces.sysctl("ipv4.conf.default.forwarding") == "1":
+        namespaces.set_sysctl("ipv4.ip_forward", "1")
     # There is one route to each address, and no router that would send redirects.
     for which in ("all", "default"):
         namespaces.set_sysctl(f"ipv4.conf.{which}.accept_redirects", "0")

@@ -6,6 +6,8 @@ from flota.v1.types_pb2 import PortConfig
 
 TCP, UDP = PortConfig.PROTOCOL_TCP, PortConfig.PROTOCOL_UDP
 SSH_PORT, DNS_PORT, MANAGER_PORT = 22, 53, 2377
+# Where a machine reaches its own manager. Unlike 127.0.0.1, this loopback address never leads to a published port.
+LOCAL_MANAGER_HOST = "127.0.23.77"
 METRICS_PORTS = (9323, 9324)
 # TCP. A node takes one of the next seven ports if this one is in use.
 IMAGE_PORT = 7946
@@ -15,6 +17,8 @@ VOLUME_PORTS = range(7954, 7962)
 ENCRYPTED_PORTS = (51820, 51821)
 # The maximum length of NodeDescription.listeners.
 MAX_LISTENERS = 200
+# The maximum length of NodeDescription.bypassed_ports.
+MAX_BYPASSED_RANGES = 200
 
 # By (protocol, port). On these, and on the swarm's VXLAN port, flota's traffic never reaches a published port.
 BETWEEN_NODES: dict[tuple[int, int], str] = {

@@ -130,6 +130,8 @@ class Namespace:
             entries = kernel.neighbours(socket.AF_BRIDGE)
         facts += [entry.attributes for entry in entries if "NDA_DST" in entry.attributes]
         facts += [(name, self.sysctl(name)) for name in ("ipv4.ip_forward", "ipv6.conf.all.forwarding")]
+        with self.entered():
+            facts += [(file, file.read_text()) for file in Path("/proc/sys/net/ipv4/conf").glob("lan0/forwarding")]
         # Tables and elements are listed in no fixed order.
         words = re.findall(r"[^\s,]+", self.nft("list ruleset"))
         return Counter(fact for fact in map(str, facts) if "fe80" not in fact) + Counter(words)

@@ -77,13 +77,18 @@ async def test_forwarding_never_joins_the_machines_networks_and_ends_unless_anot
     node.ip("link add bond type bridge")
     first.repair(node.links())
     assert elements(node, "outside", "flota-gate") == {"lan0", "card", "bond"}
+    node.ip("address add 2001:db8:1::1/64 dev docker0")
     router.Router(node.directory).end()
-    assert node.sysctl("ipv4.ip_forward") == "1"
+    assert node.sysctl("ipv6.conf.all.forwarding") == "1"
     node.ip("link delete docker0")
     first.end()
     first.repair(node.links())
     first.repair_rules()
-    assert (node.sysctl("ipv4.ip_forward"), node.sysctl("ipv6.conf.all.forwarding"), node.nft("list tables")) == (
+    assert (
+        node.sysctl("ipv4.conf.lan0.forwarding"),
+        node.sysctl("ipv6.conf.all.forwarding"),
+        node.nft("list tables"),
+    ) == (
         "0",
         "0",
         "",

@@ -42,7 +42,7 @@ async def test_the_nodes_namespace_is_restored_at_once_and_connections_survive(t
     await asyncio.sleep(1.5)
     await until(lambda: flow.send(b"x") and server.recvfrom(99)[1][0] == node.address)
     assert (node.snapshot(), node.links()["fl-ingress"].index) == (before, uplink)
-    node.sysctl("ipv4.ip_forward", 0)
+    node.sysctl("ipv4.conf.lan0.forwarding", 0)
     for run, *damage in (
         (node.ip, "rule delete priority 30000; route flush table 987258", "-6"),
         (node.nft, "flush map inet flota published"),
