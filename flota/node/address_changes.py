@@ -102,17 +102,19 @@ class AddressWatch:
         move = self._move()
         is_back = move is not None and await addresses.returned(after, move.former, addresses.machine_interfaces)
         changed = await addresses.followed(after, addresses.machine_interfaces, node.other_managers())
+        listened_on = node.listen_address()
         node.missing_addresses = await addresses.missing(after, addresses.machine_interfaces)
+        must_rebind = node.record == before and node.listen_address() != listened_on
         private = await self._private_address(after)
         self._is_missing = bool(node.missing_addresses) or private is None
         # The worker listens on the private address, so a change must be applied.
         has_other_private = bool(private and self._private) and private != self._private
-        if is_back or changed or has_other_private:
+        if is_back or changed or has_other_private or must_rebind:
             async with node.lock:
                 if node.record != before:
                     self._changed.set()
                     return
-                await take_addresses(node, after)
+                await take_addresses(node, after, restart_manager=must_rebind)
                 if changed and node.record is not None:
                     node.move = Move(before, at_start=False)
         elif move is not None and move.at_start:

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from flota.base import programs
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.local_pb2 import InitRequest, JoinRequest, RestoreRequest
+from flota.v1.node_ports import LOCAL_MANAGER_HOST
 from flota.v1.process_pb2 import NodeRecord
 
 DEFAULT_PORT = 2377
@@ -276,6 +277,16 @@ def advertised(record: NodeRecord) -> str:
     """Return the host:port at which other nodes reach this node's manager, with the DNS name if one was given."""
     port = record.advertise_address.rpartition(":")[2]
     return f"{record.advertise_name}:{port}" if record.advertise_name else record.advertise_address
+
+
+def on_loopback(address: str) -> str:
+    """Return the loopback address for a machine's own manager, with the port of `address`."""
+    return f"{LOCAL_MANAGER_HOST}:{address.rpartition(':')[2]}"
+
+
+def local_target(listen: str) -> str:
+    """Return the host:port at which this machine reaches its manager that listens on `listen`."""
+    return on_loopback(listen) if _host(listen) in ("0.0.0.0", "::") else listen
 
 
 def _host(address: str) -> str:

@@ -70,7 +70,7 @@ def manager_config(
     identity: Identity,
     bootstrap: BootstrapOptions | None,
 ) -> ManagerConfig:
-    """The manager's configuration, without its unlock keys and the other managers' addresses."""
+    """The manager's configuration, without its listen address, its unlock keys and the other managers' addresses."""
     config = ManagerConfig(
         node_id=identity.node_id,
         cluster_id=identity.cluster_id,
@@ -78,7 +78,6 @@ def manager_config(
         identity_directory=str(paths.open_identity),
         raft_directory=str(paths.raft),
         socket=str(paths.child_socket("manager")),
-        listen_address=record.listen_address,
         advertise_address=advertised(record),
         metrics_address=options.manager_metrics,
         credential_helpers=options.credential_helpers,

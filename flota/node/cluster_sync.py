@@ -188,7 +188,7 @@ class ClusterSync:
             )
             if not (asked or node.key_exposed or self._failed_to_store) and self._seconds_left() > 0:
                 return True
-            managers = [*node.other_managers(), record.advertise_address] if node.is_manager else node.other_managers()
+            managers = [*node.other_managers(), node.local_manager()] if node.is_manager else node.other_managers()
             try:
                 issued = await renew_certificate(identity, managers)
                 if asked and session is not None and issued.role != session.node.role:

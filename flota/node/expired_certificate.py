@@ -16,7 +16,7 @@ async def after_refusal(node: Node, managers: Sequence[str]) -> bool:
     if identity is None or is_good(identity.certificate, certificate.now()):
         return False
     # Skip this node's own manager, which has the same clock.
-    own = node.record.advertise_address if node.record is not None else ""
+    own = node.local_manager()
     node.other_clock = await _ask([address for address in managers if address != own])
     clock_is_wrong = node.other_clock is not None and is_good(identity.certificate, node.other_clock.now())
     if clock_is_wrong or not node.is_manager or node.signing_error:

@@ -226,6 +226,7 @@ class Node:
         self.note_move(before)
         # Earlier releases did not record all interfaces.
         await addresses.note_interfaces(record, addresses.machine_interfaces)
+        self.missing_addresses = await addresses.missing(record, addresses.machine_interfaces)
         if record != before:
             try:
                 await self.save_record()
@@ -341,6 +342,19 @@ class Node:
         own = [self.record.advertise_address] if self.is_manager else []
         return list(dict.fromkeys([*own, *known]))
 
+    def listen_address(self) -> str:
+        """Return the host:port for the manager to listen on. The only manager uses loopback while its own is gone."""
+        if self.record is None:
+            return ""
+        _, _, host = addresses.hosts(self.record)
+        if host in self.missing_addresses and self.is_manager and len(self.record.managers) == 1:
+            return addresses.on_loopback(self.record.listen_address)
+        return self.record.listen_address
+
+    def local_manager(self) -> str:
+        """Return the host:port at which this machine reaches its own manager."""
+        return addresses.local_target(self.listen_address())
+
     def other_managers(self) -> list[str]:
         """Return the other managers' addresses, followed by the addresses that this node joined through."""
         if self.record is None or self.identity is None:
@@ -356,6 +370,9 @@ class Node:
             self.options, self.paths, self.hostname, self.record, self.identity, managers
         )
         config.boot_id = self._boot_id
+        config.local_manager = self.local_manager()
+        if self.record is not None and self.is_manager:
+            config.own_manager = self.record.advertise_address
         return config
 
     def manager_config(self) -> ManagerConfig:
@@ -365,6 +382,7 @@ class Node:
         config = child_config.manager_config(
             self.options, self.paths, self.hostname, self.record, self.identity, self.bootstrap
         )
+        config.listen_address = self.listen_address()
         config.unlock_keys.extend(self.keys.unlock_keys)
         config.join_addresses.extend(self.other_managers())
         config.rejoin_addresses[:], self.rejoin_addresses = self.rejoin_addresses, []

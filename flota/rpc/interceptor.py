@@ -37,6 +37,7 @@ from flota.rpc.rate_limits import Rates
 from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, STALE
 from flota.rpc.trailers import ANSWERED, PERHAPS, UNDECIDED_KEY, forwarded_trailers, has_trailer, trailers_of
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.node_ports import is_loopback
 
 _LEADER_PAUSE = 0.05
 _UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
@@ -64,7 +65,10 @@ class Interceptor(grpc.aio.ServerInterceptor):
         router: Router | None,
         watch: Callable[[str, str], None] | None = None,
         audit: Audit | None = None,
+        own_node: tuple[str, str] | None = None,
     ) -> None:
+        """`own_node` is this node's id and advertised IP address, which stands for loopback in the node's own calls."""
+        self._own_node = own_node
         self._audit = audit
         self._authenticate = authenticate
         self._router = router
@@ -213,7 +217,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
                 raise PermissionDenied(f"{method.path} cannot be forwarded for another caller")
             if not forwarded or (caller.kind == Kind.CALLER_LOCAL and not caller.address):
                 # For a call by root on another manager, use that manager's address.
-                caller = replace(caller, address=host_of_peer(context.peer()))
+                caller = replace(caller, address=self._address_of(caller, context))
         if caller.kind == Kind.CALLER_LOCAL and WORKLOAD_KEY in metadata:
             caller = replace(caller, workload=metadata[WORKLOAD_KEY])
         if caller.kind != Kind.CALLER_USER:
@@ -224,6 +228,14 @@ class Interceptor(grpc.aio.ServerInterceptor):
                     self._audit(method, caller, None)(str(error))
                 raise
         return caller
+
+    def _address_of(self, caller: Caller, context: Any) -> str:
+        """Return the caller's address. The leader recognizes machines by it, so loopback would tell it nothing."""
+        address = host_of_peer(context.peer())
+        if self._own_node is None or not is_loopback(address):
+            return address
+        node_id, advertised = self._own_node
+        return advertised if caller.node_id == node_id else address
 
     def _calling(self, context: Any, metadata: dict[str, Any]) -> Calling:
         assert self._authenticate is not None

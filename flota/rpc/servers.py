@@ -23,6 +23,7 @@ from flota.rpc.grpc_workarounds.accepting import AcceptingServer
 from flota.rpc.grpc_workarounds.certificate_fetcher import CertificateFetcher, ServerKeys
 from flota.rpc.handler_runner import LARGEST_TAKEN, Audit
 from flota.rpc.interceptor import Interceptor, Router
+from flota.v1.node_addresses import node_address
 
 _OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
@@ -77,11 +78,13 @@ def node_server(
     router: Router | None = None,
     watch: Callable[[str, str], None] | None = None,
     audit: Audit | None = None,
+    advertised: str = "",
 ) -> grpc.aio.Server:
     """Create a mutual TLS server for other nodes on `listen` (host:port). The caller adds servicers and starts it.
 
     `trust` is evaluated at every handshake and every call, so that token rotations and node removals apply at once.
     `audit` is called for mutating calls. For `watch`, see OpenStreams. Raises OSError if the address cannot be bound.
+    This node's own calls over loopback count as coming from `advertised` (host:port).
     """
 
     def read_keys() -> ServerKeys:
@@ -97,7 +100,9 @@ def node_server(
         fetcher,  # type: ignore[arg-type]  # None = unchanged, which the stubs do not know
         require_client_authentication=True,
     )
-    interceptor = Interceptor(_LateAuthenticator(trust), router, watch, audit)
+    own_address = node_address(advertised.rpartition(":")[0].strip("[]"))
+    own_node = (identity.node_id, own_address) if own_address else None
+    interceptor = Interceptor(_LateAuthenticator(trust), router, watch, audit, own_node)
     # The type stubs describe gRPC's public Server class, not the private one that AcceptingServer extends.
     server: grpc.aio.Server = AcceptingServer([interceptor], _NODE_OPTIONS)  # type: ignore[assignment]
     try:

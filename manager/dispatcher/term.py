@@ -178,7 +178,8 @@ class Term:
             raise NotFound(f"node {caller.node_id} is not part of this cluster (any longer)")
         self.check_managers()
         machine = Machine.of(request.description)
-        self._check_claim(node, machine, caller.address)
+        address = _address_of(caller, node, request.description)
+        self._check_claim(node, machine, address)
         session, replaced = self._presence.open(node.id, request.session_id, self._time())
         session.machine = machine
         if node.role == NodeRole.NODE_ROLE_MANAGER:
@@ -190,7 +191,6 @@ class Term:
                 session.outbox, replaced.outbox = replaced.outbox, None
             replaced.end(FailedPrecondition("another session of this node took this one's place"))
         description = request.description if request.HasField("description") else None
-        address = _address_of(caller, node, request.description)
         change = StatusChange(NodeState.NODE_STATE_READY, "", description, address or None)
         if request.HasField("awake"):
             change = replace(change, awake_since=self._clock.now() - request.awake.seconds - request.awake.nanos / 1e9)

@@ -45,11 +45,13 @@ class Link:
         session: Callable[[grpc.aio.Channel], Session],
         companions: Sequence[Companion] = (),
         bulk_companion: BulkCompanion | None = None,
+        target: str = "",
     ) -> None:
+        """`target` is the host:port to connect to, if that is not the manager's `address`."""
         self.address = address
-        self._channel = node_channel(identity, address)
+        self._channel = node_channel(identity, target or address)
         # The bulk channel connects on first use.
-        self._bulk_channel = node_channel(identity, address, _BULK_IDLE_SECONDS)
+        self._bulk_channel = node_channel(identity, target or address, _BULK_IDLE_SECONDS)
         # The certificate that this connection presents.
         self.certificate_pem = identity.certificate_pem
         self.session = session(self._channel)

@@ -5,10 +5,13 @@ successful session resets the backoff. Backoff is exponential with jitter, so th
 
 The last working address is kept even if the managers do not list it, because the listed addresses may be unreachable
 from this node. The join addresses are tried last. They help if the only known manager failed before it sent the list.
+
+The manager of this machine is reached at a local address, which works without a network.
 """
 
 from collections.abc import Iterable
 from random import Random
+from typing import NamedTuple
 
 from flota.base.deadlines import MAX_SEARCH_DELAY
 from flota.v1.types_pb2 import Peer
@@ -21,12 +24,25 @@ _GROWTH = 1.5
 _SHORTEST_CONNECTING, _MAX_CONNECTING = 0.5, MAX_SEARCH_DELAY
 
 
+class OwnManager(NamedTuple):
+    """The manager that this node runs, or will run if it is promoted."""
+
+    node_id: str
+    local_address: str
+    # Its address among the initial managers, if it is one of them.
+    advertised_address: str = ""
+
+
 class Managers:
     """The managers of the cluster, as last reported."""
 
-    def __init__(self, addresses: Iterable[str], rng: Random, last_resort: Iterable[str] = ()) -> None:
+    def __init__(
+        self, addresses: Iterable[str], rng: Random, last_resort: Iterable[str] = (), own: OwnManager | None = None
+    ) -> None:
         """`addresses` (host:port) are the initial managers. The `last_resort` addresses are never dropped."""
         self._rng = rng
+        self._own = own
+        self._own_addresses = {own.advertised_address} if own is not None else set()
         self._queue = list(dict.fromkeys(addresses))
         rng.shuffle(self._queue)
         self._wait = _FIRST_WAIT
@@ -38,6 +54,12 @@ class Managers:
 
     def update(self, peers: Iterable[Peer]) -> None:
         """Replace the list of managers. An empty list is ignored, because at least its sender is a manager."""
+        peers = list(peers)
+        for peer in peers:
+            if self._own is not None and peer.node_id == self._own.node_id:
+                self._own_addresses.add(peer.address)
+            else:
+                self._own_addresses.discard(peer.address)
         listed = list(dict.fromkeys(peer.address for peer in peers if peer.address))
         if not listed:
             return
@@ -46,8 +68,12 @@ class Managers:
         self._queue = [address for address in self._queue if address in listed or address == self._good] + new
 
     def known(self) -> list[str]:
-        """Return the addresses of all known managers, sorted."""
-        return sorted(self._queue or self._last_resort)
+        """Return the targets of all known managers, sorted by their addresses."""
+        return list(dict.fromkeys(map(self.target, sorted(self._queue or self._last_resort))))
+
+    def target(self, address: str) -> str:
+        """Return the host:port at which this node connects to the manager with this address."""
+        return self._own.local_address if self._own is not None and address in self._own_addresses else address
 
     def listed(self) -> list[str]:
         """Return the addresses of the managers, best candidate first."""

@@ -369,7 +369,9 @@ class Membership:
             description=self._description,
             contact=self._contact,
         )
-        return Link(self._identity, address, make, self._companions, self._bulk_companion)
+        return Link(
+            self._identity, address, make, self._companions, self._bulk_companion, self._managers.target(address)
+        )
 
     def _begin(self, link: Link) -> asyncio.Task[None]:
         self._session, self._resume = link.session, link.session.id

@@ -11,7 +11,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Peer, TaskState, TaskStatus
 from flota.worker.agent.assignments import Assembly, Gap
 from flota.worker.agent.description import generic_resources
-from flota.worker.agent.managers import Managers
+from flota.worker.agent.managers import Managers, OwnManager
 from flota.worker.agent.reporter import TIMEOUT, Reporter, Update
 from tests.unit.worker.node import virtual
 
@@ -251,3 +251,10 @@ def test_the_backoff_grows_to_two_seconds_and_resets_after_a_session() -> None:
 def test_invalid_generic_resources_are_refused(words: list[str]) -> None:
     with pytest.raises(ValueError, match="generic resource"):
         generic_resources(words)
+
+
+def test_only_the_nodes_own_manager_is_reached_locally() -> None:
+    managers = Managers(["a", "b"], Random(1), own=OwnManager("n1", "local", "a"))
+    assert managers.known() == ["local", "b"]
+    managers.update([Peer(node_id="n2", address="a"), Peer(node_id="n1", address="by.name")])
+    assert managers.known() == ["a", "local"]
