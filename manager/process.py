@@ -50,6 +50,7 @@ from flota.manager.operations import Operations
 from flota.manager.problems.loop import Problems
 from flota.manager.problems.metrics import ProblemMetrics
 from flota.manager.problems.model import Facts
+from flota.manager.problems.rules.host_conflicts import port_problems_of
 from flota.manager.raft.interface import MemberStatus, RaftConfig, RaftError
 from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.raft.metrics import RaftMetrics
@@ -228,6 +229,7 @@ class Manager:
             self._router,
             self._unreachable_nodes.poll,
             self._audit.note,
+            config.advertise_address,
         )
         served = asyncio.get_running_loop().create_future()
         opening = asyncio.create_task(self._open_raft(served))
@@ -329,7 +331,8 @@ class Manager:
         )
         volumes_pb2_grpc.add_NodeVolumesServicer_to_server(VolumeCalls(self.store, self._node_calls), server)
         add_VolumeMovesServicer_to_server(VolumeMoves(self._operations, self._moves), server)
-        checks_pb2_grpc.add_NetworkChecksServicer_to_server(NetworkCheckCalls(self.store, self._node_calls), server)
+        checks = NetworkCheckCalls(self.store, self._node_calls, port_problems_of)
+        checks_pb2_grpc.add_NetworkChecksServicer_to_server(checks, server)
         upgrades_pb2_grpc.add_NodeUpgradesServicer_to_server(UpgradeCalls(self.store, self._node_calls), server)
 
     async def _open_raft(self, served: Awaitable[None]) -> RaftNode:

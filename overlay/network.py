@@ -63,8 +63,8 @@ from flota.v1.listening_ports import (
     exposed_ports,
 )
 from flota.v1.node_reach import is_lookalike
+from flota.v1.objects_pb2 import BypassedPorts, NodeListener, Task
 from flota.v1.objects_pb2 import Network as NetworkObject
-from flota.v1.objects_pb2 import NodeListener, Task
 from flota.v1.types_pb2 import NetworkAttachment
 
 _log = structlog.get_logger("overlay")
@@ -353,6 +353,11 @@ class Network:
     def listen_address(self) -> str:
         """The listen address of this node's servers for other nodes: its VTEP, or the wildcard behind a 1:1 NAT."""
         return self._underlay.source
+
+    @property
+    def bypassed_ports(self) -> list[BypassedPorts]:
+        """The ports that the machine's firewalls close, but not once they are published."""
+        return self._segments.firewall_exceptions.bypassed
 
     def node_listeners(self) -> list[NodeListener]:
         """The machine's listeners that a published port could hide. flota's ports between nodes are not among them."""

@@ -27,7 +27,7 @@ from flota.worker import metrics
 from flota.worker.agent.description import Description, describe
 from flota.worker.agent.link import BulkCompanion
 from flota.worker.agent.listener_certificates import watch_listeners
-from flota.worker.agent.managers import Managers
+from flota.worker.agent.managers import Managers, OwnManager
 from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.node_pressure import Gauge
 from flota.worker.agent.reporter import Reporter
@@ -100,7 +100,8 @@ class ClusterComponents:
             containers_memory=runtime.memory.left_and_limit,
             task_memory=lambda: runtime.take_memory_sample(),
         )
-        managers = Managers(config.managers, SystemRandom(), config.join_addresses)
+        own = OwnManager(config.node_id, config.local_manager, config.own_manager) if config.local_manager else None
+        managers = Managers(config.managers, SystemRandom(), config.join_addresses, own)
         self._reverse_proxy = ReverseProxy(
             run / "door",
             network.ingress,
@@ -253,6 +254,8 @@ class ClusterComponents:
             removed_volumes=disks.removed_volumes,
         )
         description.listeners.extend(self._network.node_listeners())
+        description.bypassed_ports.extend(self._network.bypassed_ports)
+        description.proxy_ports.extend(self._reverse_proxy.served_ports)
         description.enforces_policy = self._network.enforces_policy
         description.reboot_required, description.installs_packages = disks.reboot_required, disks.installs_packages
         description.system_reserve_bytes = system_reserve(
@@ -269,6 +272,10 @@ class ClusterComponents:
         if conditions.listed() != list(described.conditions):
             return True
         if self._network.node_listeners() != list(described.listeners):
+            return True
+        if self._network.bypassed_ports != list(described.bypassed_ports):
+            return True
+        if self._reverse_proxy.served_ports != list(described.proxy_ports):
             return True
         if self._reach() != described.reach or self._bridges.held() != list(described.bridge_subnets):
             return True

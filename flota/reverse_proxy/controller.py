@@ -113,6 +113,8 @@ class ReverseProxy:
         self._is_open = False
         # The forwarded ports. A port on which another program of the node listens is not forwarded.
         self._ports: set[int] = set()
+        # The forwarded ports on which HAProxy answered after the last iteration.
+        self.served_ports: list[int] = []
         # HAProxy's backend → its route's host and path.
         self._routes: dict[str, str] = {}
         self._iterations = 0
@@ -196,7 +198,10 @@ class ReverseProxy:
             problem = "" if self._has_complete_set else self.problem
             try:
                 await self._reconcile()
+                self.served_ports = sorted(self._ports)
+                problem = problem or self._taken_port()
             except (HAProxyError, OSError) as error:
+                self.served_ports = []
                 problem = str(error)
             finally:
                 self._reconciling = False
@@ -254,12 +259,14 @@ class ReverseProxy:
             await self._serve(state, place)
         self._ports_file.write_text(" ".join(map(str, sorted(self._ports))))
         await self._proxy.remove_idle()
-        for port in PORTS:
+
+    def _taken_port(self) -> str:
+        """Describe a port that routes need and another program has; empty if there is none."""
+        for port in PORTS if self._has_routes else ():
             if port not in self._ports:
                 program = holder(port) or "another program"
-                raise HAProxyError(
-                    f"port {port} of the node belongs to {program}: stop it, or publish the service otherwise"
-                )
+                return f"port {port} of the node belongs to {program}: stop it, or publish the service otherwise"
+        return ""
 
     async def _serve(self, state: State, place: IngressNamespace) -> None:
         """Run HAProxy with the state, omitting the items that it is known to reject. Raises HAProxyError, OSError."""

@@ -8,6 +8,8 @@ from flota.v1.problems_pb2 import PastProblem, Problem
 # How long a problem stays in the history after its end.
 HISTORY_SECONDS = 7 * 86400
 NO_LEADER_CODE = "no-leader"
+FIREWALL_BYPASSED_CODE = "firewall-bypassed"
+SUBNET_CONFLICT_CODE = "subnet-conflict"
 # The problem code prefix for protections that an upgraded swarm has not enabled yet.
 PROTECTION = "protection-"
 RESTORE_QUORUM = "start the managers that are down; if most are lost for good: flota swarm init --force-new-cluster"

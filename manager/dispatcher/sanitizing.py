@@ -17,7 +17,7 @@ from flota.manager.store.tables import Reader
 from flota.v1.address_ranges import MAX_RANGES, parsed
 from flota.v1.network_devices import MAX_DEVICES
 from flota.v1.node_addresses import MAX_KEYS, is_tunnel_key, node_address
-from flota.v1.node_ports import MAX_LISTENERS
+from flota.v1.node_ports import MAX_BYPASSED_RANGES, MAX_LISTENERS
 from flota.v1.node_reach import MAX_UNREACHED, is_private
 from flota.v1.objects_pb2 import Node, NodeDescription, NodeReach
 from flota.v1.plain_text import plain
@@ -76,7 +76,7 @@ def described(reported: NodeDescription) -> NodeDescription:
     result.conditions.extend(conditions)
     if result.HasField("reach"):
         _limit_reach(result.reach)
-    del result.subnets[MAX_SUBNETS:], result.listeners[MAX_LISTENERS:]
+    del result.subnets[MAX_SUBNETS:], result.listeners[MAX_LISTENERS:], result.bypassed_ports[MAX_BYPASSED_RANGES:]
     result.address_ranges[:] = map(str, parsed(result.address_ranges[:MAX_RANGES]))
     result.bridge_subnets[:] = map(str, parsed(result.bridge_subnets[:MAX_SUBNETS]))
     if len(result.network_devices) > MAX_DEVICES:

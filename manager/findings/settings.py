@@ -7,8 +7,9 @@ from flota.manager.operations.address_capacity import too_small
 from flota.manager.operations.routes import on_proxy_ports, resolution_warnings, route_warnings
 from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
-from flota.specs.constraints import node_fits
+from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.findings import Finding, Severity
+from flota.specs.networks.bypassed_firewalls import bypasses, has_firewall
 from flota.specs.networks.policy import policy_warnings
 from flota.specs.networks.port_conflicts import ingress_ports, port_conflicts
 from flota.specs.rules.task import is_spread_label, unmeetable
@@ -16,8 +17,9 @@ from flota.specs.schedules import schedule_warnings
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.task_images import platform_warnings
 from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
-from flota.v1.network_options import STABLE_ADDRESS_OPTION
+from flota.v1.network_options import HOST, STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Service
+from flota.v1.port_ranges import port_ranges
 from flota.v1.specs_pb2 import ServiceSpec
 
 
@@ -35,6 +37,7 @@ def of_service(tx: Transaction, service: Service) -> Iterator[str]:
     yield from platform_warnings(spec, tx.nodes)
     for _, text in port_conflicts(ingress_ports(spec.endpoint.ports), tx.nodes):
         yield Finding(text, remedy="publish another port", key="ports")
+    yield from _of_firewalls(tx, spec)
     if not spec.routes:
         return
     constraints = tx.cluster.spec.front_door_constraints if tx.cluster is not None else ()
@@ -57,6 +60,17 @@ async def of_references(tx: Transaction, services: Sequence[Service]) -> list[Fi
         warnings += [(service, text) for text in policy_warnings(service.spec, tx.services, tx.nodes)]
         await asyncio.sleep(0)
     return [Finding(text, service=service.spec.annotations.name) for service, text in warnings]
+
+
+def _of_firewalls(tx: Transaction, spec: ServiceSpec) -> Iterator[Finding]:
+    if not spec.endpoint.ports or any(network.target == HOST for network in spec.task.networks):
+        return
+    nodes = list(filter(has_firewall, tx.nodes))
+    for ports in port_ranges(spec.endpoint):
+        publishing = nodes if ingress_ports([ports.first]) else [one for one in nodes if placement_selects(spec, one)]
+        for bypass in bypasses(ports, publishing):
+            remedy = f"restrict it with --publish {bypass.restricted()}, or with x-allow: [SUBNET] in a Compose file"
+            yield Finding(f"published {bypass.text}", remedy=remedy, key="ports")
 
 
 def _of_placement(spec: ServiceSpec) -> list[str]:

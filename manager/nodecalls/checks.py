@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing
 from typing import Any
 
@@ -44,6 +44,7 @@ from flota.v1.checks_pb2 import (
 )
 from flota.v1.network_options import is_encrypted
 from flota.v1.objects_pb2 import Cluster, Node
+from flota.v1.problems_pb2 import Problem
 from flota.v1.types_pb2 import NodeState
 
 _CHECK = "/flota.v1.NetworkChecks/CheckNetworks"
@@ -63,7 +64,13 @@ _ALL_TURNS = 3.0
 class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
     """The NetworkChecks servicer of a manager."""
 
-    def __init__(self, store: Store, nodes: NodeCalls) -> None:
+    def __init__(
+        self,
+        store: Store,
+        nodes: NodeCalls,
+        port_problems: Callable[[Store, Node], Awaitable[list[Problem]]] | None = None,
+    ) -> None:
+        self._port_problems = port_problems
         self._store = store
         self._nodes = nodes
         # All checks use the same trial networks.
@@ -95,6 +102,8 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         ranges = [*ranges_of(node), *parsed(reports[0].address_ranges)]
         for one in collisions(ranges, self._store.cluster, networks, self._store.nodes):
             answer.collisions.add(cause=one.cause("this node"), remedy=one.remedy, is_movable=one.is_movable)
+        if self._port_problems is not None:
+            answer.port_problems.extend(await self._port_problems(self._store, node))
         for cut in cuts_at(node_id, up, (self._store.cluster or Cluster()).spec.node_tunnels):
             answer.cuts.add(cause=cut.cause, remedy=cut.remedy)
         for report in reports:

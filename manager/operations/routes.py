@@ -86,12 +86,14 @@ def route_warnings(nodes: Iterable[Node], services: Iterable[Service], spec: Ser
     if not (nodes := list(nodes)):
         yield "no node answers routes: none fulfils the constraints of swarm update --front-door-constraint"
     yield from earlier_releases.outdated_nodes(nodes, spec)
-    problems: dict[str, list[str]] = {}
+    problems: dict[tuple[str, str], list[str]] = {}
     for node in nodes:
         if node.description.door_trouble and node.status.state != NodeState.NODE_STATE_DOWN:
-            problems.setdefault(node.description.door_trouble, []).append(node.description.hostname)
-    for problem, names in problems.items():
-        yield f"the reverse proxy does not answer on {', '.join(sorted(names))}: {problem}"
+            served = node.description.proxy_ports
+            effect = f"answers only at port {served[0]}" if served else "does not answer"
+            problems.setdefault((effect, node.description.door_trouble), []).append(node.description.hostname)
+    for (effect, problem), names in problems.items():
+        yield f"the reverse proxy {effect} on {', '.join(sorted(names))}: {problem}"
     for service in services:
         for port in filter(takes_proxy_port, service.endpoint.ports or service.spec.endpoint.ports):
             name = service.spec.annotations.name

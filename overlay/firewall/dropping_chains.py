@@ -12,9 +12,9 @@ from typing import Any
 from flota.overlay.addresses import UPLINK_PREFIX
 
 Json = Mapping[str, Any]
-_NO_EFFECT = {"counter", "log", "comment"}
+NO_EFFECT = {"counter", "log", "comment"}
 # Statements after which the packet may be accepted.
-_MAY_ACCEPT = {"accept", "vmap", "queue", "xt"}
+MAY_ACCEPT = {"accept", "vmap", "queue", "xt"}
 
 
 def dropping_chains(table: Sequence[Json], outside: str) -> Iterator[str]:
@@ -27,7 +27,7 @@ def dropping_chains(table: Sequence[Json], outside: str) -> Iterator[str]:
         if "dormant" in item.get("table", {}).get("flags", ()):
             return
         if "rule" in item:
-            rules[item["rule"]["chain"]].extend(_without_verdict_map(item["rule"]["expr"]))
+            rules[item["rule"]["chain"]].extend(without_verdict_map(item["rule"]["expr"]))
     packet = {"iifname": outside, "iif": outside, "oifname": f"{UPLINK_PREFIX}0", "oif": f"{UPLINK_PREFIX}0"}
     packet |= {"state": "new", "status": "dnat", "l4proto": "tcp", "protocol": "tcp"}
     for chain in (item["chain"] for item in table if is_unmanaged_forward_chain(item)):
@@ -45,7 +45,7 @@ def is_unmanaged_forward_chain(item: Json) -> bool:
     return not is_iptables and not chain["table"].startswith(("flota", "firewalld"))
 
 
-def _without_verdict_map(rule: Sequence[Json]) -> list[Sequence[Json]]:
+def without_verdict_map(rule: Sequence[Json]) -> list[Sequence[Json]]:
     """Replace a rule that ends in a literal verdict map by one rule for each of its entries."""
     vmap = rule[-1].get("vmap") if rule else None
     if vmap is None or isinstance(vmap["data"], str):
@@ -62,7 +62,7 @@ def _verdicts(chain: str, rules: Mapping[str, Iterable[Sequence[Json]]], packet:
     for rule in rules[chain]:
         is_certain = True
         for kind, value in (pair for statement in rule for pair in statement.items()):
-            if kind in _MAY_ACCEPT:
+            if kind in MAY_ACCEPT:
                 return {"accept"}
             if kind in ("drop", "reject", "return", "jump", "goto"):
                 ends = _verdicts(value["target"], rules, packet) if kind in ("jump", "goto") else {kind} & {"return"}
@@ -70,15 +70,15 @@ def _verdicts(chain: str, rules: Mapping[str, Iterable[Sequence[Json]]], packet:
                 found |= ends - {"return"} if continues else ends
                 if is_certain and not continues:
                     return found
-            elif kind not in _NO_EFFECT:
-                matches = _matches(value, packet) if kind == "match" else None
-                if matches is False:
+            elif kind not in NO_EFFECT:
+                is_match = matches(value, packet) if kind == "match" else None
+                if is_match is False:
                     break
-                is_certain &= bool(matches)
+                is_certain &= bool(is_match)
     return found | {"return"}
 
 
-def _matches(match: Json, packet: Mapping[str, str]) -> bool | None:
+def matches(match: Json, packet: Mapping[str, str]) -> bool | None:
     """Whether the packet matches the expression; None if that cannot be determined."""
     left, right = match["left"], match["right"]
     if "payload" in left:

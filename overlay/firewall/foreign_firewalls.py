@@ -31,9 +31,11 @@ from flota.base.conditions import Code
 from flota.overlay.addresses import UPLINK_PREFIX
 from flota.overlay.desired.tunnel_keys import PORTS
 from flota.overlay.errors import KernelRefused
+from flota.overlay.firewall.bypassed_ports import bypassed_ports
 from flota.overlay.firewall.dropping_chains import dropping_chains, is_unmanaged_forward_chain
 from flota.overlay.firewall.rules import TRANSFER_PORTS, WAN_PREFIX
 from flota.overlay.kernel import libnftables
+from flota.v1.objects_pb2 import BypassedPorts
 
 _log = structlog.get_logger("overlay")
 # Seconds for which a failed firewall command stays reported. Longer than the interval between rule checks
@@ -141,6 +143,11 @@ class FirewallExceptions:
         self._vxlan_port = vxlan_port
         # Whether any network needs the exceptions.
         self.is_wanted = False
+        # Replaced, never mutated, so that it can be read without the lock.
+        self.bypassed: list[BypassedPorts] = []
+        # The listings and the interface from which `bypassed` was computed.
+        self._listings: dict[Tables, str] = {}
+        self._interface = ""
         self._lock = threading.Lock()
 
     def repair(self) -> None:
@@ -150,17 +157,35 @@ class FirewallExceptions:
                 self._repair()
 
     def _repair(self) -> None:
-        for place, listing in _listings():
+        listings = dict(_listings())
+        for place, listing in listings.items():
             self._add(place, listing)
         if (existing := _firewalld()) is not None and UPLINK_PREFIX not in existing:
             self._change_firewalld("add")
         _report_dropping_chains()
+        self._find_bypassed(listings)
 
     def repair_legacy(self) -> None:
         """Like `repair`, but only for the legacy tables, whose changes cause no kernel notification."""
         with self._lock:
-            for place, listing in _listings(legacy=True) if self.is_wanted else ():
+            if not self.is_wanted:
+                return
+            listings = dict(self._listings)
+            for place, listing in _listings(legacy=True):
                 self._add(place, listing)
+                listings[place] = listing
+            if listings != self._listings or _default_interface() != self._interface:
+                self._find_bypassed(listings)
+
+    def _find_bypassed(self, listings: dict[Tables, str]) -> None:
+        self._listings = listings
+        self._interface = _default_interface()
+        ipv4 = [listing for place, listing in listings.items() if place.list.startswith("iptables")]
+        try:
+            self.bypassed = bypassed_ports(ipv4, self._interface)
+        except (KernelRefused, ValueError) as error:
+            # A chain may have been deleted meanwhile, which causes another check.
+            _log.debug("cannot read the port rules of other firewalls", reason=str(error))
 
     def _add(self, place: Tables, listing: str) -> None:
         self._restore(place, rules_to_add(listing))

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from tests.vm.debian import Transcript, Wrong, debian_tree, package
-from tests.vm.machines import IMAGE, INSTALL, Machine, Machines, Typing, reboot, runs
+from tests.vm.machines import IMAGE, INSTALL, SUBNET, Machine, Machines, Typing, reboot, runs
 
 PACKAGES = ("docker.io", "iptables", "ufw")
 # A common configuration, which forwards only explicitly allowed traffic.
@@ -42,7 +42,7 @@ def neighbours(transcript: Transcript) -> None:
         full = machines.boot("n1", debian_tree("neighbours", PACKAGES))
         furnish(typed, machines, full)
         join(typed, plain, full)
-        obey_the_doctor(typed, full, "nft 'insert rule inet filter forward", "ufw allow 4789/udp")
+        obey_the_doctor(typed, full, "nft 'insert rule inet filter forward", "ufw allow proto udp from ")
         serve(typed, machines, plain, full, RELOADS)
         reboots(typed, machines, plain, full)
         leave(typed, machines, full)
@@ -57,7 +57,7 @@ def firewalld(transcript: Transcript) -> None:
         typed.say("# A machine with firewalld.")
         typed(full, "firewall-cmd --state")
         join(typed, plain, full)
-        obey_the_doctor(typed, full, "firewall-cmd --zone=public --add-port=4789/udp")
+        obey_the_doctor(typed, full, "firewall-cmd --zone=public --add-rich-rule=")
         serve(typed, machines, plain, full, ("firewall-cmd --reload", "systemctl restart firewalld"))
 
 
@@ -86,17 +86,17 @@ def furnish(typed: Typing, machines: Machines, machine: Machine) -> None:
 def obey_the_doctor(typed: Typing, machine: Machine, *expected: str) -> None:
     """Run the commands that `flota doctor` advises for firewalls. Raises Wrong if the advice is not as `expected`."""
     typed.say("\n# What is in the way, and what to do.")
-    findings = typed(machine, "flota doctor | grep -A1 firewall").splitlines()
+    findings = typed(machine, "flota doctor | grep -A1 -E 'firewall .*(keeps|drop|rules)'").splitlines()
     remedies = [line.partition("→ ")[2] for line in findings if "→ " in line]
     for needed in expected:
         if not any(remedy.startswith(needed) for remedy in remedies):
             raise Wrong(f"flota doctor does not say: {needed}")
     for remedy in remedies:
         command, _, elsewhere = remedy.partition(" (and the same in ")
-        typed(machine, command)
+        typed(machine, command.replace("NODES_SUBNET", f"{SUBNET}.0/24"))
         if elsewhere:
             keep(machine)
-    left = typed(machine, "flota doctor | grep -A1 firewall")
+    left = typed(machine, "flota doctor | grep -A1 -E 'firewall .*(keeps|drop|rules)'")
     if "→" in left:
         raise Wrong("what flota doctor says does not help")
 

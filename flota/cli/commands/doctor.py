@@ -33,7 +33,13 @@ async def doctor(session: Session, form: str | None) -> None:
     """
     from flota.cli.doctor.report import report
 
-    report(await _findings(session), form)
+    report(_without_repeats(await _findings(session)), form)
+
+
+def _without_repeats(findings: list[Finding]) -> list[Finding]:
+    """Omit the swarm's problems that a later check has found too, and has printed with its area in front."""
+    checked = {(finding.code, finding.what.partition(": ")[2]) for finding in findings if finding.code}
+    return [finding for finding in findings if (finding.code, finding.what) not in checked]
 
 
 async def _findings(session: Session) -> list[Finding]:
@@ -47,7 +53,9 @@ async def _findings(session: Session) -> list[Finding]:
     from flota.client.daemon_advice import how_to_start
     from flota.client.session import failure_of
     from flota.specs.problems import RESTORE_QUORUM
+    from flota.v1.control_pb2 import ListNodesRequest
     from flota.v1.local_pb2 import InfoRequest, InfoResponse
+    from flota.v1.node_reach import data_path_of
     from flota.v1.types_pb2 import NodeRole
 
     if session.elsewhere:
@@ -71,6 +79,8 @@ async def _findings(session: Session) -> list[Finding]:
     if info.state == InfoResponse.STATE_ACTIVE and info.role == NodeRole.NODE_ROLE_MANAGER:
         try:
             own += await swarm_problems(session)
+            nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+            here.peers = sorted({data_path_of(node) for node in nodes if node.id != info.node_id} - {""})
         except grpc.aio.AioRpcError as error:
             own.append(failure("swarm", str(failure_of(error, session.host)), RESTORE_QUORUM))
     is_cut_off = any(one.area == "swarm" and one.advice and not one.code for one in own)

@@ -22,6 +22,8 @@ _AREA = "firewall"
 _IMPACT = "published ports do not answer, tasks cannot reach other networks"
 _OUR_CHAIN = "FLOTA-FORWARD"
 _TUNNELS = "fl-wg_"
+# With more nodes, the advice has a placeholder instead of a command for each.
+_MAX_SOURCES = 4
 _DROP_VERDICTS = {"drop", "reject"}
 # Tables managed by other programs, which have better commands than nft.
 _MANAGED = {("ip", "filter"), ("ip6", "filter"), ("inet", "firewalld"), ("ip", "firewalld"), ("ip6", "firewalld")}
@@ -101,10 +103,12 @@ def _ufw(machine: Machine) -> Iterator[Finding]:
     if status or "-N ufw-user-input" not in listing or "-P INPUT ACCEPT" in listing:
         return
     allowed = re.findall(r"^-A ufw-user-input (.*)-j ACCEPT$", listing, re.MULTILINE)
-    for ports, protocol, needs in _needed(machine):
+    for ports, protocol, needs, sources in _needed(machine):
         if not all(any(_lets_in(rule, port, protocol) for rule in allowed) for port in ports):
             shown = f"{_span(ports, ':')}/{protocol}"
-            yield warning(_AREA, f"ufw keeps other nodes from {shown}, for {needs}", f"ufw allow {shown}")
+            rules = [f"proto {protocol} from {source} to any port {_span(ports, ':')}" for source in sources]
+            advice = " && ".join(f"ufw allow {rule}" for rule in rules or [shown])
+            yield warning(_AREA, f"ufw keeps other nodes from {shown}, for {needs}", advice)
 
 
 def _span(ports: Sequence[int], separator: str) -> str:
@@ -131,36 +135,46 @@ def _firewalld(machine: Machine) -> Iterator[Finding]:
     if zone.strip() == "trusted":
         return
     place = f"--zone={zone.strip()}"
-    for ports, protocol, needs in _needed(machine):
+    _, rich_rules = machine.run(["firewall-cmd", place, "--list-rich-rules"])
+    for ports, protocol, needs, sources in _needed(machine):
         shown = f"{_span(ports, '-')}/{protocol}"
-        if machine.run(["firewall-cmd", place, f"--query-port={shown}"])[0]:
-            opening = f"{place} --add-port={shown}"
-            yield warning(
-                _AREA,
-                f"firewalld keeps other nodes from {shown}, for {needs}",
-                f"firewall-cmd {opening} && firewall-cmd --permanent {opening}",
-            )
+        accepting = f'port port="{_span(ports, "-")}" protocol="{protocol}" accept'
+        if accepting in rich_rules or not machine.run(["firewall-cmd", place, f"--query-port={shown}"])[0]:
+            continue
+        openings = [
+            f"--add-rich-rule='rule family=ipv{6 if ':' in source else 4} source address={source} {accepting}'"
+            for source in sources
+        ]
+        advice = " && ".join(
+            f"firewall-cmd {place} {opening} && firewall-cmd --permanent {place} {opening}"
+            for opening in openings or [f"--add-port={shown}"]
+        )
+        yield warning(_AREA, f"firewalld keeps other nodes from {shown}, for {needs}", advice)
 
 
-def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str]]:
-    """Yield (ports, protocol, purpose) for the ports that other nodes connect to.
+def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str, Sequence[str]]]:
+    """Yield (ports, protocol, purpose, sources) for the ports that other nodes connect to.
 
+    Only the ports for managers and tunnels have no sources: they authenticate nodes, whose addresses a NAT may change.
     Non-default ports come from the node's record. Workers do not need the manager port.
     """
+    if machine.peers is not None and not machine.peers:
+        return
+    nodes = machine.peers if machine.peers and len(machine.peers) <= _MAX_SOURCES else ["NODES_SUBNET"]
     record = _record(machine)
     listens = str(record.get("listenAddress", "")).rpartition(":")[2]
     is_manager = (machine.state / "raft").exists()
     if not machine.in_swarm or is_manager:
-        yield [int(listens or 2377)], "tcp", "managers"
-    yield [IMAGE_PORT], "tcp", "images from other nodes"
-    yield VOLUME_PORTS, "tcp", "volumes from other nodes"
-    yield [int(record.get("dataPathPort", 4789))], "udp", "networks"
+        yield [int(listens or 2377)], "tcp", "managers", ()
+    yield [IMAGE_PORT], "tcp", "images from other nodes", nodes
+    yield VOLUME_PORTS, "tcp", "volumes from other nodes", nodes
+    yield [int(record.get("dataPathPort", 4789))], "udp", "networks", nodes
     for port in ENCRYPTED_PORTS:
-        yield [port], "udp", "encrypted networks"
+        yield [port], "udp", "encrypted networks", nodes
     address = node_address(str(record.get("dataPathAddress", "")))
     # A worker behind NAT needs no open port: it initiates its tunnels.
     if _has_tunnels(machine) and (is_manager or (address and not is_private(address))):
-        yield [TUNNEL_PORT], "udp", "tunnels between nodes"
+        yield [TUNNEL_PORT], "udp", "tunnels between nodes", ()
 
 
 def _has_tunnels(machine: Machine) -> bool:

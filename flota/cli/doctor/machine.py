@@ -59,6 +59,8 @@ class Machine:
     in_swarm: bool = False
     run: Callable[[Sequence[str]], tuple[int, str]] = field(default=lambda command: _run(command))
     synchronised: Callable[[], bool] = field(default=lambda: _clock_is_synchronised())
+    # The addresses of the swarm's other nodes; None if they are unknown.
+    peers: Sequence[str] | None = None
 
     def read(self, path: str) -> str:
         """A file's text; empty when it does not exist."""

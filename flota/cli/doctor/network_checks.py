@@ -13,6 +13,7 @@ from flota.cli.doctor import connectivity, network, subnets
 from flota.cli.doctor.addresses import mixed_versions, stale_advertised_addresses, without_ipv6
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.node_tunnels import node_tunnels
+from flota.cli.doctor.problems import finding_of
 from flota.client.compat.calls import is_unimplemented
 from flota.client.session import failure_of
 from flota.specs.networks.required_tunnels import cuts
@@ -117,6 +118,7 @@ async def _of_this_node(session: Session) -> _Checked:
     polled = [report for report in answer.reports if not report.error]
     of_nodes = [
         *(found or [ok(subnets.AREA, "no network collides with this node's addresses or routes")]),
+        *map(finding_of, answer.port_problems),
         *network.unchecked_nodes((), answer.reports, names),
         *(failure("tunnels", one.cause, one.remedy) for one in answer.cuts),
         *between_nodes(polled, names, answer.has_encrypted_networks, is_cut=bool(answer.cuts)),

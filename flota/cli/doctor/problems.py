@@ -8,7 +8,7 @@ from flota.cli.doctor.finding import Finding, Verdict, ok, untried
 from flota.cli.output.problems import acknowledgement_line
 from flota.client.compat.problems import EARLIER_RELEASE
 from flota.client.problems import list_problems
-from flota.specs.problems import is_advice, severity_word
+from flota.specs.problems import FIREWALL_BYPASSED_CODE, is_advice, severity_word
 from flota.v1.control_pb2 import ListNodesRequest
 from flota.v1.objects_pb2 import ManagerStatus
 from flota.v1.problems_pb2 import Problem
@@ -23,6 +23,7 @@ _AREAS = {
     "manager": "managers",
     "service": "services",
     "volume": "volumes",
+    "firewall": "firewall",
     "backup": "backups",
     "floating": "floating addresses",
     **dict.fromkeys(("route", "proxy", "certificate"), "front door"),
@@ -51,6 +52,9 @@ def finding_of(problem: Problem) -> Finding:
 
 
 def _verdict(problem: Problem) -> Verdict:
+    # An open port alerts nobody, but it has not passed the check either.
+    if problem.code == FIREWALL_BYPASSED_CODE and not problem.HasField("acknowledgement"):
+        return "warning"
     if is_advice(problem):
         return "ok"
     # A service that is still starting is expected to have missing tasks.

@@ -6,14 +6,15 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.swarm.subnets import replacement, retired_addresses
+from flota.specs.networks.port_conflicts import short_list
 from flota.specs.networks.subnets import Pools, collisions, in_use, overlap, subnets_of
 from flota.specs.node_names import node_name
+from flota.specs.problems import SUBNET_CONFLICT_CODE
 from flota.v1.address_ranges import parsed, ranges_of
 from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Cluster, Network, Node, Task
 
 AREA = "subnets"
-_NODES_SHOWN = 3
 
 
 def subnets(
@@ -23,7 +24,7 @@ def subnets(
     ranges = {node_name(node): ranges_of(node) for node in nodes}
     found = []
     for one in collisions({each for some in ranges.values() for each in some}, cluster, networks, nodes):
-        holders = _listed(name for name, some in ranges.items() if overlap([one.subnet], some))
+        holders = short_list({name for name, some in ranges.items() if overlap([one.subnet], some)})
         found.append(collision(one.cause(holders), one.remedy, one.is_movable))
     found += _left_behind(networks, nodes, tasks)
     found = found or [ok(AREA, "no network collides with a node's addresses or routes")]
@@ -35,7 +36,7 @@ def subnets(
 
 def collision(cause: str, remedy: str, is_movable: bool) -> Finding:
     """Return the finding for a collision. A user-chosen subnet gets only a warning: it may overlap on purpose."""
-    return (failure if is_movable else warning)(AREA, cause, remedy)
+    return Finding(AREA, "failure" if is_movable else "warning", cause, remedy, code=SUBNET_CONFLICT_CODE)
 
 
 def of_this_node(
@@ -78,14 +79,8 @@ def _left_behind(networks: Sequence[Network], nodes: Sequence[Node], tasks: Sequ
             if overlap(parsed([address]), ranges):
                 kept.setdefault(replacement(task), []).append(address)
         for remedy, addresses in sorted(kept.items()):
-            what = f"on network {network.spec.annotations.name}, tasks still have {_listed(addresses)}"
+            what = f"on network {network.spec.annotations.name}, tasks still have {short_list(set(addresses))}"
             if shared := own.intersection(addresses):
                 yield failure(AREA, f"{what}, and a node has {min(shared)}", remedy)
             else:
                 yield warning(AREA, f"{what}: machines with such an address are out of reach", remedy)
-
-
-def _listed(names: Iterable[str]) -> str:
-    ordered = sorted(names)
-    more = f" and {len(ordered) - _NODES_SHOWN} more" if len(ordered) > _NODES_SHOWN else ""
-    return f"{', '.join(ordered[:_NODES_SHOWN])}{more}"

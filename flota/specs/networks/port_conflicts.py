@@ -30,7 +30,7 @@ def port_conflicts(ports: Iterable[PortConfig], nodes: Iterable[Node]) -> Iterat
                 found.setdefault(key, {}).setdefault(effect, set()).add(program)
     for key, effects in sorted(found.items()):
         port = published[key][0]
-        text = ", and ".join(f"{effect} {_listed(programs)}" for effect, programs in sorted(effects.items()))
+        text = ", and ".join(f"{effect} {short_list(programs)}" for effect, programs in sorted(effects.items()))
         yield port, f"published port {port.published_port}/{word(PortConfig.Protocol, port.protocol)} {text}"
 
 
@@ -45,6 +45,7 @@ def _effect(port: PortConfig, listener: NodeListener, node: Node) -> str:
     return "" if listener.port == DNS_PORT and not port.host_address else "is left to"
 
 
-def _listed(programs: set[str]) -> str:
-    more = f" and {len(programs) - _MAX_NAMED} more" if len(programs) > _MAX_NAMED else ""
-    return ", ".join(islice(sorted(programs), _MAX_NAMED)) + more
+def short_list(names: set[str]) -> str:
+    """Return the first few names, and the number of the others."""
+    more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
+    return ", ".join(islice(sorted(names), _MAX_NAMED)) + more

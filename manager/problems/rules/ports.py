@@ -1,4 +1,4 @@
-"""Published ports that refuse connections although their service has all its tasks, or that a node's program has."""
+"""Published ports that refuse connections although their service has all its tasks."""
 
 from collections.abc import Iterable
 
@@ -6,25 +6,19 @@ from flota.manager.problems.model import (
     ADVICE,
     CRITICAL,
     WARNING,
-    AsyncFindings,
     Code,
     Findings,
     View,
-    each,
     each_service,
-    whole_swarm,
 )
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.store import tasks_of
-from flota.specs.enum_names import word
-from flota.specs.networks.port_conflicts import ingress_ports, port_conflicts
 from flota.specs.rollout.lifecycle import is_up
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_warnings import about_open_ports
-from flota.v1.network_options import HOST
-from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.port_ranges import first_ports, port_ranges, ports_at
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.port_ranges import first_ports
 from flota.v1.task_states import REPLICAS
 from flota.v1.types_pb2 import PortConfig
 
@@ -41,48 +35,6 @@ NO_BACKEND = Code(
     grace=20,
     delay=30,
 )
-CONFLICT = Code(
-    "port-conflict",
-    "network",
-    WARNING,
-    meaning="A program of a node listens on a port that a service publishes there. The port hides that "
-    "program from its clients. [SSH keeps its port](networks.md#ports-that-a-node-needs), so that the service is "
-    "unreachable there.",
-    remedy="Publish another port, or only on another address, or stop the program.",
-)
-
-
-@whole_swarm("node", "service")
-async def conflicts(view: View) -> AsyncFindings:
-    listening: dict[int, dict[str, Node]] = {}
-    async for node in each(list(view.store.nodes)):
-        for listener in node.description.listeners:
-            listening.setdefault(listener.port, {})[node.id] = node
-    async for service in each(list(view.store.services) if listening else []):
-        shared = list(ports_at(port_ranges(service.endpoint), listening.keys()))
-        for number in {port.published_port for port in shared}:
-            ports = [port for port in shared if port.published_port == number]
-            nodes, ingress = listening[number], ingress_ports(ports)
-            for problem in _conflicts(service, ingress, nodes.values()):
-                yield problem
-            if host_mode := [port for port in ports if port not in ingress]:
-                holders = nodes.keys() & _nodes_with_host_ports(view, service)
-                for problem in _conflicts(service, host_mode, (nodes[node_id] for node_id in holders)):
-                    yield problem
-
-
-def _nodes_with_host_ports(view: View, service: Service) -> set[str]:
-    """A task on the host's network does not count, because it is the listener."""
-    running = filter(is_up, tasks_of(view.store, service.id, REPLICAS))
-    return {task.node_id for task in running if all(network.target != HOST for network in task.spec.networks)}
-
-
-def _conflicts(service: Service, ports: Iterable[PortConfig], nodes: Iterable[Node]) -> Findings:
-    name = service.spec.annotations.name
-    for port, text in port_conflicts(ports, nodes):
-        protocol = word(PortConfig.Protocol, port.protocol)
-        fix = f"flota service update --publish-rm {port.target_port}/{protocol} {name}"
-        yield CONFLICT.problem(service, f"service {name}: {text}", fix, part=f"{port.published_port}/{protocol}")
 
 
 @each_service

@@ -32,7 +32,7 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_idle, is_job
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.reverse_proxy import DASHBOARD, place_of
+from flota.v1.reverse_proxy import DASHBOARD, PORTS, place_of
 from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import NodeState
 
@@ -63,7 +63,8 @@ PROXY_DOWN = Code(
     "route",
     CRITICAL,
     meaning="A node that should answer routes does not, no running node fulfils --front-door-constraint, a floating "
-    "address is on a node that does not fulfil it, or nodes cannot pass requests for the dashboard to a manager.",
+    "address is on a node that does not fulfil it, or nodes cannot pass requests for the dashboard to a manager. "
+    "It is a warning if another program has port 80, and HTTPS works.",
     remedy="The problem names the cause. Usually HAProxy is not installed, or another program has port 80 or 443. "
     "If HAProxy hangs, end its process, and flota starts a new one.",
 )
@@ -181,7 +182,12 @@ def _proxies(view: View, proxies: list[Node], ready: list[Node]) -> Findings:
         if node.description.door_trouble:
             cause, _, fix = node.description.door_trouble.partition(": ")
             name = node_name(node)
-            yield PROXY_DOWN.problem(node, f"{name} answers no routes: {cause}", fix or f"on {name}: flota doctor")
+            text = f"{name} answers no routes: {cause}"
+            served = [port for port in PORTS if port in node.description.proxy_ports]
+            if served:
+                text = f"{name} answers routes only over {'HTTP' if served == [80] else 'HTTPS'}: {cause}"
+            severity = WARNING if served == [443] else CRITICAL
+            yield PROXY_DOWN.problem(node, text, fix or f"on {name}: flota doctor", severity=severity)
     yield from _addresses_without_proxy(view, proxies)
     names = sorted(node_name(node) for node in ready if DASHBOARD in node.description.door_faults)
     if names and (cluster := view.store.cluster) is not None and (host := host_of(cluster)):

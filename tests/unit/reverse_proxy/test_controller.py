@@ -121,6 +121,7 @@ async def test_the_proxy_runs_while_there_is_a_route(tmp_path: Path, monkeypatch
     await told(service("a.example.com"))
     assert overlay.led == {443}
     assert "port 80 of the node belongs to" in door.problem
+    assert door.served_ports == [443]
     news.clear()
     overlay.taken = set()
     async with asyncio.timeout(10):

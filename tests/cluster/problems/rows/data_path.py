@@ -42,6 +42,21 @@ def port_of_a_program_of_the_node(scene):
     yield
 
 
+@row("firewall-bypassed", "services", "exposed", "8098/tcp is open to all clients.*nftables on w1")
+def port_that_a_firewall_closes(scene):
+    chain = "chain input { type filter hook input priority 0; tcp dport 8098 drop; }"
+    scene.nodes["w1"].exec(["nft", f"table inet own {{ {chain}; }}"])
+    scene.service("exposed", "-p", "8098:80", script=SERVER.format(80))
+    problem = yield
+    scene.run_fix(problem, SUBNET="192.0.2.0/24")
+
+
+@row("subnet-conflict", IN_PROCESS, "ingress", "collides with 10.0.0.0/24, an address or route of w9")
+def route_into_the_ingress_network(scene):
+    scene.add_node_with_route("w9", "10.0.0.0/24")
+    yield
+
+
 def only_w2_runs_the_proxy(scene):
     wait_until(
         lambda: scene.flota("swarm", "update", "--front-door-constraint", "node.hostname==w2", check=False), "an update"

@@ -44,7 +44,20 @@ def test_ports_blocked_by_ufw_are_reported(tmp_path: Path, is_manager: bool, exp
     if is_manager:
         (tmp_path / "raft").mkdir()
     ufw = made_up(tmp_path, {"iptables": UFW, "iptables-nft": UFW})
-    assert advised(ufw) == [*expected, "ufw allow 7946/tcp", "ufw allow 7954:7961/tcp", "ufw allow 4789/udp"]
+    assert advised(ufw) == [
+        *expected,
+        "ufw allow proto tcp from NODES_SUBNET to any port 7946",
+        "ufw allow proto tcp from NODES_SUBNET to any port 7954:7961",
+        "ufw allow proto udp from NODES_SUBNET to any port 4789",
+    ]
+
+
+def test_ports_are_opened_only_to_the_other_nodes(tmp_path: Path) -> None:
+    machine = made_up(tmp_path, {"iptables": UFW})
+    machine.peers = ["10.1.0.2"]
+    assert advised(machine)[-1] == "ufw allow proto udp from 10.1.0.2 to any port 4789"
+    machine.peers = []
+    assert advised(machine) == []
 
 
 def test_custom_swarm_ports_are_checked(tmp_path: Path) -> None:
@@ -52,9 +65,9 @@ def test_custom_swarm_ports_are_checked(tmp_path: Path) -> None:
     (tmp_path / "node.json").write_text(json.dumps({"listenAddress": "0.0.0.0:2378", "dataPathPort": 4790}))
     assert advised(made_up(tmp_path, {"iptables": UFW})) == [
         "ufw allow 2378/tcp",
-        "ufw allow 7946/tcp",
-        "ufw allow 7954:7961/tcp",
-        "ufw allow 4790/udp",
+        "ufw allow proto tcp from NODES_SUBNET to any port 7946",
+        "ufw allow proto tcp from NODES_SUBNET to any port 7954:7961",
+        "ufw allow proto udp from NODES_SUBNET to any port 4790",
     ]
 
 
@@ -87,6 +100,8 @@ def test_firewalld_ports_are_checked_in_the_zone_of_the_nodes_interface(
                 return 0, "public\n"
             case ["--state"]:
                 return 0, "running\n"
+            case [_, "--list-rich-rules"]:
+                return 0, 'rule family="ipv4" source address="10.1.0.2" port port="7946" protocol="tcp" accept'
             case [place, query]:
                 return int((place, query) != (f"--zone={zone}", "--query-port=51820/udp")), ""
         return 1, "no zone"
@@ -94,8 +109,9 @@ def test_firewalld_ports_are_checked_in_the_zone_of_the_nodes_interface(
     (tmp_path / "node.json").write_text(json.dumps({"advertiseInterface": interface}))
     opened = [advice.partition(" && ")[0] for advice in advised(Machine(tmp_path, tmp_path, True, run))]
     assert opened == [
-        f"firewall-cmd --zone={zone} --add-port={port}"
-        for port in ("7946/tcp", "7954-7961/tcp", "4789/udp", "51821/udp")
+        f"firewall-cmd --zone={zone} --add-rich-rule='rule family=ipv4 source address=NODES_SUBNET "
+        f'port port="{port}" protocol="{protocol}" accept\''
+        for port, protocol in (("7954-7961", "tcp"), ("4789", "udp"), ("51821", "udp"))
     ]
 
 

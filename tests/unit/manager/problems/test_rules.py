@@ -16,7 +16,7 @@ from flota.manager.problems.model import CRITICAL, Subject
 from flota.manager.problems.tracker import Tracker
 from flota.specs.notifications import TOPICS
 from flota.specs.problems import by_urgency, is_alarm, severity_word, state_word
-from flota.v1.objects_pb2 import Service, Task, VolumeHome
+from flota.v1.objects_pb2 import Network, Service, Task, VolumeHome
 from flota.v1.problems_pb2 import Acknowledgement
 from flota.v1.stack_pb2 import StackRun
 from flota.v1.types_pb2 import NodeRole, NodeState, TaskState
@@ -280,6 +280,65 @@ async def test_a_published_port_on_which_a_node_listens_is_reported(swarm, numbe
     await swarm.change(swarm.service("web"), f"endpoint {{ ports {{ published_port: {number} {published} }} }}")
     texts = [line.partition(" → ")[0] for line in await swarm.said("port-conflict")]
     assert texts == [f"warning: service web: published port {number}/tcp {effect} on m1"] * bool(effect)
+
+
+@pytest.mark.parametrize(
+    ("port", "count"),
+    [
+        # A port that the firewall closes is reported.
+        ("published_port: 5432", 1),
+        ('published_port: 5432 interface: "eth0"', 1),
+        # One that it allows is not.
+        ("published_port: 80", 0),
+        ("published_port: 5432 protocol: PROTOCOL_UDP", 0),
+        # Nor is one that its service restricts, or that no task has opened there.
+        ('published_port: 5432 allow: "10.0.5.0/24"', 0),
+        ('published_port: 5432 host_address: "127.0.0.1"', 0),
+        ('published_port: 5432 interface: "wg0"', 0),
+        ("published_port: 5432 publish_mode: PUBLISH_MODE_HOST", 0),
+    ],
+)
+async def test_a_port_that_bypasses_a_firewall_is_advice(swarm, port, count):
+    await swarm.add()
+    closed = 'bypassed_ports { firewall: "ufw" first: 81 last: 5432 interface: "eth0" }'
+    await swarm.change(swarm.node("m1"), f"description {{ {closed} }}")
+    await swarm.change(swarm.service("web"), f"endpoint {{ ports {{ {port} }} }}")
+    text = "advice: service web: published port 5432/tcp is open to all clients: it bypasses the firewall (ufw on m1)"
+    assert [line.partition(" → ")[0] for line in await swarm.said("firewall-bypassed")] == [text] * count
+
+
+@pytest.mark.parametrize(
+    ("proxy", "start"),
+    [
+        # The reverse proxy hides a server that came later, and leaves its port to one that came first.
+        ("proxy_ports: [80, 443]", "warning: the reverse proxy: published port 80/tcp hides nginx on m1"),
+        ('proxy_ports: 443 door_trouble: "taken"', "warning: m1 answers routes only over HTTPS: taken"),
+        ('door_trouble: "taken"', "critical: m1 answers no routes: taken"),
+    ],
+)
+async def test_a_web_server_beside_the_reverse_proxy_is_reported(swarm, proxy, start):
+    await swarm.add('routes { host: "shop.test" }', running=1)
+    await swarm.change(swarm.node("m1"), f'description {{ listeners {{ port: 80 program: "nginx" }} {proxy} }}')
+    [line] = await swarm.said("port-conflict", "proxy-down")
+    assert line.startswith(start)
+
+
+@pytest.mark.parametrize(
+    ("route", "spec", "severities"),
+    [
+        # An overlap is a warning, unless the user has chosen the subnet.
+        ("10.8.0.0/16", "", ["warning"]),
+        ("10.8.0.0/16", 'ipam { subnet: "10.8.1.0/24" }', ["advice"]),
+        # Other routes, and networks in the LAN, are no conflict.
+        ("10.9.0.0/16", "", []),
+        ("10.8.0.0/16", 'driver { name: "macvlan" }', []),
+    ],
+)
+async def test_a_subnet_that_overlaps_a_route_is_reported(swarm, route, spec, severities):
+    network = f'spec {{ annotations {{ name: "app" }} {spec} }} ipam {{ subnet: "10.8.1.0/24" }}'
+    await swarm.put(Merge(network, Network(id="n1")))
+    await swarm.change(swarm.node("m1"), f'description {{ address_ranges: "{route}" }}')
+    assert [line.partition(":")[0] for line in await swarm.said("subnet-conflict")] == severities
 
 
 @pytest.mark.parametrize(("network", "count"), [("app", 1), ("host", 0)])

@@ -1,0 +1,178 @@
+"""What flota overrides or collides with on its machines: their listeners, firewalls and subnets."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+
+from flota.manager.problems.model import (
+    ADVICE,
+    WARNING,
+    AsyncFindings,
+    Code,
+    Findings,
+    Subject,
+    View,
+    each,
+    each_node,
+    whole_swarm,
+)
+from flota.manager.store import Store, tasks_of
+from flota.specs.enum_names import word
+from flota.specs.networks.bypassed_firewalls import bypasses, has_firewall
+from flota.specs.networks.port_conflicts import ingress_ports, port_conflicts, short_list
+from flota.specs.networks.subnets import bridges_of, collisions, overlap, subnets_of
+from flota.specs.node_names import node_name
+from flota.specs.problems import FIREWALL_BYPASSED_CODE, SUBNET_CONFLICT_CODE
+from flota.specs.rollout.lifecycle import is_up
+from flota.v1.address_ranges import Range, parsed
+from flota.v1.network_options import HOST, is_in_lan
+from flota.v1.node_ports import TCP
+from flota.v1.objects_pb2 import Node, Service
+from flota.v1.port_ranges import PortRange, port_ranges, ports_at
+from flota.v1.problems_pb2 import Problem
+from flota.v1.reverse_proxy import PORTS
+from flota.v1.task_states import REPLICAS
+from flota.v1.types_pb2 import NodeState, PortConfig
+
+CONFLICT = Code(
+    "port-conflict",
+    "network",
+    WARNING,
+    meaning="A program of a node listens on a port that a service publishes there, or that the reverse proxy had "
+    "first. The port hides that program from its clients. [SSH keeps its port](networks.md#ports-that-a-node-needs), "
+    "so that the service is unreachable there.",
+    remedy="Publish another port, or only on another address, or stop the program.",
+)
+FIREWALL_BYPASSED = Code(
+    FIREWALL_BYPASSED_CODE,
+    "network",
+    ADVICE,
+    meaning="A node's firewall closes a port, but the port is [open](host.md#firewalls), because a service publishes "
+    "it or the reverse proxy has it.",
+    remedy="Restrict the port with [`allow=`](network-policy.md#allowed-clients-of-a-published-port). If it is meant "
+    "for everyone, allow it in the firewall.",
+)
+SUBNET_CONFLICT = Code(
+    SUBNET_CONFLICT_CODE,
+    "network",
+    WARNING,
+    meaning="A network's subnet overlaps an address or route of a node, so its containers cannot reach machines there. "
+    "It is advice for a subnet that you have chosen, which may overlap on purpose.",
+    remedy="[Move the network](clouds.md#when-a-node-collides) with the printed command.",
+    delay=30,
+)
+
+
+async def port_problems_of(store: Store, node: Node) -> list[Problem]:
+    """Return the conflicts of one node's ports, for `doctor` on a worker."""
+    hidden = [problem async for problem in _hidden_listeners(store, [node])]
+    bypassed = [problem async for problem in _bypassed_firewalls(store, [node])]
+    return [*hidden, *bypassed, *_of_proxy(node)]
+
+
+@whole_swarm("node", "service")
+def listeners(view: View) -> AsyncFindings:
+    return _hidden_listeners(view.store, list(view.store.nodes))
+
+
+async def _hidden_listeners(store: Store, nodes: Iterable[Node]) -> AsyncIterator[Problem]:
+    listening: dict[int, dict[str, Node]] = {}
+    async for node in each(nodes):
+        for listener in node.description.listeners:
+            listening.setdefault(listener.port, {})[node.id] = node
+    async for service in each(list(store.services) if listening else []):
+        shared = list(ports_at(port_ranges(service.endpoint), listening.keys()))
+        for number in {port.published_port for port in shared}:
+            ports = [port for port in shared if port.published_port == number]
+            ingress = ingress_ports(ports)
+            for problem in _conflicts(service, ingress, listening[number].values()):
+                yield problem
+            if host_mode := [port for port in ports if port not in ingress]:
+                for problem in _conflicts(service, host_mode, _with_host_ports(store, service, listening[number])):
+                    yield problem
+
+
+def _with_host_ports(store: Store, service: Service, nodes: Mapping[str, Node]) -> list[Node]:
+    """Return those of the nodes that publish host-mode ports. A task on the host's network is a listener instead."""
+    running = filter(is_up, tasks_of(store, service.id, REPLICAS))
+    node_ids = {task.node_id for task in running if all(network.target != HOST for network in task.spec.networks)}
+    return [nodes[node_id] for node_id in node_ids & nodes.keys()]
+
+
+def _conflicts(service: Service, ports: Iterable[PortConfig], nodes: Iterable[Node]) -> Iterator[Problem]:
+    name = service.spec.annotations.name
+    for port, text in port_conflicts(ports, nodes):
+        protocol = word(PortConfig.Protocol, port.protocol)
+        fix = f"flota service update --publish-rm {port.target_port}/{protocol} {name}"
+        yield CONFLICT.problem(service, f"service {name}: {text}", fix, part=f"{port.published_port}/{protocol}")
+
+
+@whole_swarm("node", "service")
+def firewalls(view: View) -> AsyncFindings:
+    return _bypassed_firewalls(view.store, list(view.store.nodes))
+
+
+async def _bypassed_firewalls(store: Store, nodes: Iterable[Node]) -> AsyncIterator[Problem]:
+    protected = {node.id: node async for node in each(nodes) if has_firewall(node)}
+    async for service in each(list(store.services) if protected else []):
+        name = service.spec.annotations.name
+        for ports in port_ranges(service.endpoint):
+            is_ingress = ports.first.publish_mode == PortConfig.PUBLISH_MODE_INGRESS
+            for bypass in bypasses(
+                ports, protected.values() if is_ingress else _with_host_ports(store, service, protected)
+            ):
+                port = bypass.port
+                change = f"--publish-add {bypass.restricted()}"
+                if not any(ports_at(port_ranges(service.spec.endpoint), {port.published_port})):
+                    # The spec has this port without a number, so --publish-add would not replace it.
+                    change = f"--publish-rm {port.target_port}/{word(PortConfig.Protocol, port.protocol)} {change}"
+                text = f"service {name}: published {bypass.text}"
+                yield FIREWALL_BYPASSED.problem(
+                    service, text, f"flota service update {change} {name}", part=bypass.name
+                )
+            await asyncio.sleep(0)
+
+
+@each_node
+def reverse_proxy(view: View, node: Node) -> Findings:
+    return _of_proxy(node)
+
+
+def _of_proxy(node: Node) -> Iterator[Problem]:
+    if node.status.state == NodeState.NODE_STATE_DOWN:
+        return
+    name = node_name(node)
+    for number in set(PORTS).intersection(node.description.proxy_ports):
+        port = PortConfig(protocol=TCP, published_port=number)
+        for _, text in port_conflicts([port], [node]):
+            constraint = f"--front-door-constraint 'node.hostname!={name}'"
+            fix = f"give the program another port, or serve routes on other nodes: flota swarm update {constraint}"
+            yield CONFLICT.problem(node, f"the reverse proxy: {text}", fix, part=str(number))
+        for bypass in bypasses(PortRange(port), [node]):
+            fix = "restrict private routes with allow=SUBNET, and allow the port in the firewall"
+            yield FIREWALL_BYPASSED.problem(node, f"the reverse proxy's {bypass.text}", fix, part=str(number))
+
+
+@whole_swarm("node", "network", "cluster")
+async def subnets(view: View) -> AsyncFindings:
+    nodes = list(view.store.nodes)
+    networks = list(view.store.networks)
+    holders: dict[Range, set[str]] = {}
+    async for node in each(nodes):
+        for used in parsed(node.description.address_ranges):
+            holders.setdefault(used, set()).add(node_name(node))
+    if not any([overlap(subnets_of(one), holders) async for one in each(networks) if not is_in_lan(one.spec)]):
+        return
+    for collision in collisions(holders, view.store.cluster, networks, nodes):
+        names = {name for used in holders if overlap([collision.subnet], [used]) for name in holders[used]}
+        subject = Subject("network", collision.network.spec.annotations.name, collision.network.id)
+        severity = WARNING if collision.is_movable else ADVICE
+        yield SUBNET_CONFLICT.problem(subject, collision.cause(short_list(names)), collision.remedy, severity=severity)
+
+
+@each_node
+def local_subnets(view: View, node: Node) -> Findings:
+    if found := overlap(bridges_of(node), parsed(node.description.address_ranges)):
+        subnet, used = found
+        name = node_name(node)
+        text = f"subnet {subnet} of a local network of {name} collides with {used}, an address or route of that node"
+        yield SUBNET_CONFLICT.problem(node, text, f"on {name}: flota doctor")

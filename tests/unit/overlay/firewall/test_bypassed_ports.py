@@ -1,0 +1,85 @@
+"""The ports that a firewall closes for the machine's programs, but not for published ports."""
+
+from flota.overlay.firewall.bypassed_ports import bypassed_ports
+from flota.v1.node_ports import TCP
+from tests.unit.overlay.testbed import in_testbed
+
+UFW = """-P INPUT DROP
+-P FORWARD DROP
+-N ufw-user-input
+-A INPUT -i lo -j ACCEPT
+-A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+-A INPUT -j ufw-not-local
+-A INPUT -j ufw-user-input
+-A INPUT -m limit --limit 3/min -j LOG --log-prefix "[UFW BLOCK] "
+-A ufw-not-local -m addrtype --dst-type LOCAL -j RETURN
+-A ufw-not-local -j DROP
+-A FORWARD -j ufw-user-forward
+-A FORWARD -j FLOTA-FORWARD
+-A FLOTA-FORWARD -o fl-+ -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT
+"""
+# Maps ufw's rules to whether a published port 5432/tcp bypasses them.
+UFW_RULES = {
+    # The first rule for the port decides, or else the policy.
+    "input -p tcp -m tcp --dport 22 -j ACCEPT": True,
+    "input -p udp -m udp --dport 5432 -j ACCEPT": True,
+    "input -p tcp -m multiport --dports 80,5000:5432 -j ACCEPT": False,
+    'input -p tcp --dport 5432 -m comment --comment "no -j ACCEPT" -j DROP; input -j ACCEPT': True,
+    "input -p tcp ! --dport 5432 -j DROP; input -j ACCEPT": False,
+    # A port that only some clients may use is closed for the others.
+    "input -s 10.0.0.0/8 -j ACCEPT": True,
+    "input -i wg0 -j ACCEPT": True,
+    "input -i lan+ -j ACCEPT": False,
+    "input -s 203.0.113.9/32 -j DROP; input -j ACCEPT": False,
+    # A rule that only sometimes drops leaves the port open.
+    "input -m recent --update --seconds 30 -j REJECT; input -j ACCEPT": False,
+    # Rules for forwarded packets cover a published port.
+    "forward -p tcp -m tcp --dport 5432 -j DROP": False,
+    "forward -p tcp -m tcp --dport 5432 -j ACCEPT": False,
+    "forward -i br0 -o br0 -j ACCEPT": True,
+}
+NFTABLES_RULES = {
+    # The first rule for the port decides, or else the policy.
+    "policy accept": False,
+    "tcp dport 5432 counter reject": True,
+    "policy drop; iif lo accept; ct state vmap { established : accept, invalid : drop }; ct status dnat accept": True,
+    "policy drop; udp dport 5432 accept; icmp type echo-request accept; tcp dport != 5432 accept": True,
+    "policy drop; tcp dport { 22, 5000-6000 } accept": False,
+    # Sets and other chains are followed.
+    "policy drop; tcp dport @databases accept": False,
+    "tcp dport @databases drop": True,
+    "policy drop; jump web; accept": False,
+    "policy drop; goto web; accept": True,
+    # A port that only some clients may use is closed for the others.
+    "policy drop; ip saddr 10.0.0.0/8 accept; ip6 saddr fe80::/10 accept": True,
+    # A rule that only sometimes drops leaves the port open.
+    "limit rate over 10/second drop": False,
+}
+
+
+def bypassed(*listings):
+    return [
+        one.firewall
+        for one in bypassed_ports(listings, "lan0")
+        if one.protocol == TCP and one.first <= 5432 <= one.last
+    ]
+
+
+@in_testbed
+async def test_ufw_is_bypassed_where_it_closes_a_port_for_input_only(testbed):
+    await testbed.machine()
+    for rules, expected in UFW_RULES.items():
+        listing = UFW + "".join(f"-A ufw-user-{rule}\n" for rule in rules.split("; "))
+        assert bypassed(listing) == ["ufw"] * expected, rules
+
+
+@in_testbed
+async def test_nftables_is_bypassed_where_it_closes_a_port_for_input_only(testbed):
+    node = await testbed.machine()
+    shared = "set databases { type inet_service; elements = { 3306, 5432 }; }; chain web { tcp dport 80 accept; }"
+    for rules, expected in NFTABLES_RULES.items():
+        node.nft(f"table inet own {{ {shared}; chain input {{ type filter hook input priority 0; {rules}; }}; }}")
+        assert bypassed() == ["nftables"] * expected, rules
+        node.nft("table inet own { chain forward { type filter hook forward priority 0; tcp dport 5432 drop; }; }")
+        assert bypassed() == []
+        node.nft("delete table inet own")
