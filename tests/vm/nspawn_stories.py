@@ -17,6 +17,8 @@ A story is one test scenario:
     upgrade   under requests, three machines go from the first release to this one, and on to a next one by
               `flota upgrade`; three others go from the second release to this one
     lookups   glibc and musl resolve names through `flota upgrade`, a restart and a stop; ssh.socket keeps its port
+    lived-in  a machine with ufw, nginx and a bridge: README's lines, an offline boot, an upgrade from the clone, the
+              removal, and the way back
     pip       the package replaces a flota that pip installed
 
 Without --story, all stories run and the Vagrantfile is validated too. Prints each command with its output, and the
@@ -32,7 +34,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.vm import adding, features, lookups, provisioning_faults, rebooting, recovery, tutorial
+from tests.vm import adding, features, lived_in, lookups, provisioning_faults, rebooting, recovery, tutorial
 from tests.vm.debian import (
     CACHE,
     NEXT,
@@ -270,6 +272,7 @@ STORIES = {
     "swarm": [(swarm, package)],
     "upgrade": [(upgrade_from_0_1_0_initial, package), (upgrade_from_0_1_0, released_package)],
     "lookups": [(lookups.lookups, None)],
+    "lived-in": [(lived_in.lived_in, None)],
     "pip": [(pip, package)],
 }
 

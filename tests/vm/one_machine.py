@@ -6,8 +6,11 @@ network: apt reads /pool, Python's packages come from the test's index, and busy
 
 import os
 import re
+import select
+import shlex
 import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.vm.adding import CONTAINERS, HOME, LEFT, expect, with_user
@@ -56,6 +59,7 @@ class Terminal:
 
     def __init__(self, transcript: Transcript, machines: Machines, binds: dict[Path, str] | None = None) -> None:
         self.say = transcript.say
+        self.clone = "flota"
         index, sources = package_index(), sources_in_git(machines.where / "sources")
         # uv downloads locked packages from the addresses in uv.lock, whichever index is configured.
         (machines.where / "repository").symlink_to(index)
@@ -65,16 +69,27 @@ class Terminal:
         self.machine.inside("sh", "-ec", USER)
         self.public_key = self.machine.inside("su", "-", "ann", "-c", HOME)
 
-    def __call__(self, line: str) -> str:
-        """Type a line in the clone, answer its prompts, and return its output. Raises Wrong."""
+    def __call__(self, line: str, interrupt_when: str = "") -> str:
+        """Type a line in the clone, answer its prompts, and return its output. Raises Wrong.
+
+        Ctrl-C is typed as soon as the shell condition `interrupt_when` holds.
+        """
         self.say(f"m1$ {line}")
         answers = {rb"password for \w+: $": PASSWORD, rb"\[y/N\]: $": "y"}
         # script provides a terminal that belongs to the machine.
-        shell = f'cd flota && TERM=dumb exec timeout {LIMIT} script --quiet --return --command "$0" /dev/null'
+        shell = f"cd {shlex.quote(self.clone)} && "
+        shell += f'TERM=dumb exec timeout {LIMIT} script --quiet --return --command "$0" /dev/null'
         command = [*self.machine.enter(), "su", "-", "ann", "-c", shell, line]
         start, screen = time.monotonic(), b""
+        is_interrupted = False
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
-            while data := os.read(process.stdout.fileno(), 1 << 16):
+            while True:
+                while interrupt_when and not is_interrupted and not select.select([process.stdout], [], [], 0.2)[0]:
+                    if not subprocess.run([*self.machine.enter(), "sh", "-c", interrupt_when]).returncode:
+                        process.stdin.write(b"\x03")
+                        is_interrupted = True
+                if not (data := os.read(process.stdout.fileno(), 1 << 16)):
+                    break
                 screen += data
                 for prompt, text in answers.items():
                     if re.search(prompt, screen):
@@ -83,7 +98,7 @@ class Terminal:
         # Progress bars redraw their lines.
         for text in [*dict.fromkeys(printed.splitlines()), f"({time.monotonic() - start:.0f} s)"]:
             self.say(f"  {text}".rstrip())
-        if process.returncode:
+        if bool(process.returncode) != bool(interrupt_when):
             raise Wrong(f"{line}: exit status {process.returncode}\n{self.machine.journal()}")
         return printed
 
@@ -92,15 +107,15 @@ def one_machine(transcript: Transcript) -> None:
     """Type the README's lines, and remove flota again."""
     with Machines([]) as machines:
         ann = Terminal(transcript, machines)
-        _type_readme(ann)
-        _uninstall(ann)
+        type_readme(ann)
+        uninstall(ann)
 
 
 def growth(transcript: Transcript) -> None:
     """Like `one_machine`, but the swarm gets a second machine and an upgrade in between."""
     with Machines([]) as machines:
         ann = Terminal(transcript, machines)
-        _type_readme(ann)
+        type_readme(ann)
         worker = stock_machine(machines, "w1")
         expect(ann(f"flota node add {with_user(worker, ann.public_key, 'admin')}"), "between all 2 nodes works")
         wait("w1 serves the page", lambda: machines.client.reaches(f"http://{worker.address}:8080"), LIMIT)
@@ -110,10 +125,10 @@ def growth(transcript: Transcript) -> None:
         if ann.machine.inside(*CONTAINERS) != containers:
             raise Wrong("containers did not survive the upgrade")
         ann("flota node rm --uninstall w1")
-        _uninstall(ann)
+        uninstall(ann)
 
 
-def _type_readme(ann: Terminal) -> None:
+def type_readme(ann: Terminal) -> None:
     setup, deploy, visit = (line for _, line in steps((ROOT / "README.md").read_text()))
     start = time.monotonic()
     expect(ann(setup), "haproxy", "Continue?")
@@ -124,8 +139,11 @@ def _type_readme(ann: Terminal) -> None:
     expect(ann("flota node ls"), "Leader")
 
 
-def _uninstall(ann: Terminal) -> None:
-    ann("sudo flota setup --uninstall")
-    if left := ann.machine.inside("sh", "-c", f"getent group flota; command -v restic; {LEFT}").strip():
-        raise Wrong(f"something of flota is left:\n{left}")
+def uninstall(ann: Terminal, program: str = "sudo flota", kept: Sequence[str] = ()) -> str:
+    """Remove flota, and return the command's output. Only the paths and tables in `kept` may be left."""
+    printed = ann(f"{program} setup --uninstall")
+    found = ann.machine.inside("sh", "-c", f"getent group flota; command -v restic; {LEFT}").splitlines()
+    if left := set(found).difference(kept):
+        raise Wrong(f"something of flota is left: {sorted(left)}")
     expect(ann("! tools/flota swarm init"), "/home/ann/flota/tools/flota setup --init")
+    return printed

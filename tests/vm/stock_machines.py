@@ -26,7 +26,7 @@ PACKAGES = ("linux-image-amd64", "initramfs-tools", "busybox", "zstd", "apparmor
 # Installed packages that the machines' apt source has too, besides flota's dependencies.
 REPLACEABLE = ("apparmor", "libc6", "systemd")
 # More packages of that source. Release 0.3.0 depends on busybox-static, and other scenarios install the others.
-AVAILABLE = ("busybox-static", "curl", "python3-pip-whl", "runc", "sudo")
+AVAILABLE = ("busybox-static", "curl", "nginx-light", "python3-pip-whl", "runc", "sudo", "ufw")
 # Files that take long to install and index, and that no virtual server reads.
 DRIVERS = ("gpu", "media", "iio", "infiniband", "scsi", "usb", "staging", "comedi", "net/ethernet", "net/wireless")
 UNUSED = (
