@@ -13,7 +13,7 @@ from flota.client.lines import multiline
 from flota.client.logs import last_lines
 from flota.client.reconnect import until_answered
 from flota.client.watch import Selector, View
-from flota.specs.rollout.updates import update_mark
+from flota.specs.rollout.updates import is_retried_rollback, update_mark
 from flota.specs.services.convergence import Convergence, Goal, Progress
 from flota.specs.services.stability import Stability, Stuck
 from flota.v1.control_pb2 import ConfirmTasksRequest, ConfirmTasksResponse
@@ -75,7 +75,7 @@ class Waiter:
             service.id: Convergence(
                 service,
                 old_update=update_mark(service),
-                rollback_wanted=rollback_wanted,
+                rollback_wanted=rollback_wanted or is_retried_rollback(service),
                 goal=(goals or {}).get(service.id, Goal.STABLE),
             )
             for service in services

@@ -428,8 +428,10 @@ def _begin_rollback(tx: Transaction, op: Operation, changed: Service, stored: Se
     # A second rollback must not return to a bad version. `rollback --to` still can.
     _set_rollback_target(changed, stored if may_be_restored(tx, stored, op.now()) else None)
     if features.supports(tx.cluster, features.VERSION_STANDING):
+        # A user may name any revision, whereas a stack returns only to one that has succeeded.
+        assumed = Service.STANDING_UNPROVEN if revision else Service.STANDING_PROVEN
         is_previous = changed.spec_version == stored.previous_spec_version
-        changed.standing = stored.previous_standing if is_previous else Service.STANDING_PROVEN
+        changed.standing = stored.previous_standing if is_previous else assumed
         changed.previous_standing = standing_of(tx, stored)
     if is_job(changed):
         _begin_run(changed, op.now())

@@ -24,6 +24,7 @@ from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.limits import MAX_TASKS
 from flota.specs.rollout.lifecycle import Phase, classify, is_at_work, is_down
 from flota.specs.rollout.monitoring import is_crash_looping, monitor, ran_since
+from flota.specs.rollout.serving import runs_without_serving
 from flota.specs.rollout.slots import host_of, is_global, way_back
 from flota.specs.rollout.updates import has_failed, is_rolling_back, is_under_way
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, place_of
@@ -64,8 +65,8 @@ class Budget:
             return self._wait_for_job(task) if task is not None else None
         if not (parallelism := self._plan.parallelism):
             return None
-        # Stopping a task that is not ready costs no availability.
-        disrupted = self._disrupted if task is not None else {}
+        # Stopping a task that is not ready, or has never opened its slot's served ports, costs no availability.
+        disrupted = self._disrupted if task is not None and not runs_without_serving(task) else {}
         keys = chain(disrupted, (key for key in reserved if key not in disrupted))
         others = list(islice((key for key in keys if key != slot.key), min(parallelism, MAX_TASKS)))
         if len(others) < parallelism:

@@ -14,7 +14,7 @@ from random import Random
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, timestamp
-from flota.manager.orchestrator import dependencies, global_services, jobs, one_offs, replicated, runs
+from flota.manager.orchestrator import dependencies, global_services, jobs, one_offs, passive_replicas, replicated, runs
 from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.lost_nodes import returned
 from flota.manager.orchestrator.relocation_policy import has_leaving_task
@@ -27,7 +27,7 @@ from flota.manager.store import Event, ReadTables, Store
 from flota.manager.timers import Timers
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
-from flota.specs.rollout.lifecycle import awaits_ports, classify, is_slow_to_listen
+from flota.specs.rollout.lifecycle import awaits_ports, classify
 from flota.specs.rollout.slots import is_global
 from flota.specs.services.service_tasks import (
     STOP,
@@ -110,24 +110,13 @@ def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decis
         decision.groups.append(Group(service.id, update=[service]))
     if not is_job(service):
         decision.amendments += filter(None, (updated_in_place(service, task, world.tables) for task in tasks))
-        decision.amendments += _excused_from_listening(service, tasks, world)
+        decision.amendments += passive_replicas.amendments(service, tasks, world, decision)
     _record_blocked_stops(tasks, world, decision)
     _add_amendments(service, world, decision)
     decision.waits = bool(waiting)
     if returns.wake_at is not None:
         decision.wake(returns.wake_at)
     return decision
-
-
-def _excused_from_listening(service: Service, tasks: Iterable[Task], world: World) -> Iterator[Task]:
-    """Once one task of a version listens, those that still wait may be passive replicas."""
-    for task in tasks:
-        if task.must_listen and is_slow_to_listen(task) and not world.is_outdated(service, task):
-            choice = world.ports.of(task, world.tables)
-            if not choice.must_listen:
-                changed = copy.deepcopy(task)
-                changed.must_listen = False
-                yield changed
 
 
 def _record_blocked_stops(tasks: Iterable[Task], world: World, decision: Decision) -> None:
@@ -351,7 +340,7 @@ class Orchestrator(WatchLoop):
         decided = (
             old.desired_state != task.desired_state or old.evicted != task.evicted or old.on_trial != task.on_trial
         )
-        if ended or awaited or contested or decided or not is_replica(task):
+        if ended or awaited or contested or decided or passive_replicas.is_news(old, task) or not is_replica(task):
             self._enqueue(task.service_id)
 
     def _is_contested(self, task: Task) -> bool:

@@ -1,16 +1,18 @@
-"""Chooses the ports that a new task waits for: those that the service's replicas have in common. Pure.
+"""Chooses the ports that a new task waits for, and those that it is expected to serve. Pure.
 
-They are a guess, which prefers other replicas and paces an update. Only `must_listen` can fail one. The worker does the
-waiting (worker/tasks/listening.py).
+It waits for the ports that the service's replicas have in common. They are a guess, which prefers other replicas and
+paces an update. The worker does the waiting (worker/tasks/listening.py). Only the ports that the task's slot has served
+can fail an update (specs/rollout/serving.py).
 """
 
+import copy
 from collections.abc import Sequence
 
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.defaults import MONITOR_SECONDS
-from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_in_service, is_slow_to_listen, is_up
+from flota.specs.rollout import serving
+from flota.specs.rollout.lifecycle import Phase, classify, is_in_service, is_up
 from flota.specs.rollout.monitoring import Result, monitor, ran_for, seconds_of
-from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import place_of
 from flota.specs.sort_keys import slot_order
 from flota.v1.listening_ports import (
@@ -22,8 +24,8 @@ from flota.v1.listening_ports import (
     retargeted,
     tcp_ports,
 )
-from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_presumed_lost, is_terminal
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_presumed_lost, is_terminal, is_wanted
 
 # A task that failed or was stopped within so many seconds may have been about to open more ports.
 _STARTED_AFTER = 60.0
@@ -35,25 +37,72 @@ class PortChoices:
     """Use one instance for one state of the store: it reads each version's tasks once."""
 
     def __init__(self) -> None:
-        self._choices: dict[tuple[str, bytes], Task] = {}
+        self._versions: dict[tuple[str, bytes], _VersionPorts] = {}
 
-    def of(self, task: Task, tables: ReadTables) -> Task:
-        """Return a message that has only the port fields for a new task of this one's version."""
+    def of(self, service: Service, task: Task, tables: ReadTables) -> Task:
+        """Return a message that has only the port fields for this new task."""
         key = task.service_id, task.spec.SerializeToString(deterministic=True)
-        if key not in self._choices:
-            self._choices[key] = _choose(task, tables)
-        return self._choices[key]
+        if key not in self._versions:
+            self._versions[key] = _VersionPorts(service, task, tables)
+        return self._versions[key].in_slot(place_of(task))
 
 
-def _choose(task: Task, tables: ReadTables) -> Task:
-    service = tables.services.get(task.service_id)
-    tasks = sorted(tasks_of(tables, task.service_id, (Task.KIND_REPLICA, Task.KIND_CANARY)), key=slot_order)
-    if service is None or not tasks:
-        return Task(target_ports=task.target_ports)
-    if task.spec != service.spec.task:
-        # An earlier version keeps its own target ports.
-        task = next((other for other in reversed(tasks) if other.spec == task.spec and other.target_ports), task)
+class _VersionPorts:
+    """What the stored tasks of a service say about the new tasks of one version."""
+
+    def __init__(self, service: Service, task: Task, tables: ReadTables) -> None:
+        stored = tables.services.get(service.id) or service
+        tasks = sorted(tasks_of(tables, service.id, (Task.KIND_REPLICA, Task.KIND_CANARY)), key=slot_order)
+        own = [other for other in tasks if other.spec == task.spec]
+        is_current = task.spec == stored.spec.task
+        if not is_current:
+            # An earlier version keeps its own target ports.
+            task = next((other for other in reversed(own) if other.target_ports), task)
+        self._common = _common_ports(task, tasks, tables)
+        self._targets = exposed_ports(self._common)
+        self._deadline = max(stored.spec.update.deadline.seconds, stored.spec.rollback.deadline.seconds, 0)
+        self._predecessors = _current_task_of_each_slot(tasks) if self._targets else {}
+        self._is_served = any(map(self._served_ports, self._predecessors.values()))
+        self._proven_ports = serving.ports_served_by_version(service if is_current else Service(), own)
+        self._may_need_lock = any(
+            is_wanted(other) and (self._is_passive(other) or _served_only_after_its_wait(other))
+            for other in self._predecessors.values()
+        )
+
+    def in_slot(self, place: int | str) -> Task:
+        choice = copy.deepcopy(self._common)
+        served = awaited = self._targets.intersection(choice.awaited_ports)
+        if (predecessor := self._predecessors.get(place)) is not None:
+            choice.passive = self._is_served and self._is_passive(predecessor)
+            served = set() if choice.passive else self._served_ports(predecessor) or awaited
+        choice.served_ports[:] = sorted(served)
+        if served or awaited:
+            choice.listen_deadline = self._deadline
+        # A start-first task that needs a lock has to start without it. The updater then waits for the version to serve.
+        choice.must_listen = (
+            bool(served & awaited) and served.isdisjoint(self._proven_ports) and not self._may_need_lock
+        )
+        return choice
+
+    def _served_ports(self, task: Task) -> set[int]:
+        return retargeted(serving.served_ports(task), exposed_ports(task), self._targets)
+
+    def _is_passive(self, task: Task) -> bool:
+        # The change may publish a port on which the task already listens.
+        return serving.is_passive(task) and self._targets.isdisjoint(reported_ports(task.status.container))
+
+
+def _current_task_of_each_slot(tasks: Sequence[Task]) -> dict[int | str, Task]:
+    """Return each slot's task that serves, or else its wanted one, or else its newest. `tasks` are oldest first."""
+    ranked = sorted(tasks, key=lambda task: (is_wanted(task), serving.is_serving(task)))
+    return {place_of(task): task for task in ranked}
+
+
+def _common_ports(task: Task, tasks: Sequence[Task], tables: ReadTables) -> Task:
+    """Return a message with the port fields that are the same for all new tasks of this one's version."""
     choice = Task(target_ports=task.target_ports)
+    if not tasks:
+        return choice
     targets = exposed_ports(choice)
     started = list(filter(_has_started, tasks))
     own = [other for other in started if other.spec == task.spec and exposed_ports(other) == targets]
@@ -79,9 +128,6 @@ def _choose(task: Task, tables: ReadTables) -> Task:
     choice.awaited_ports[:] = sorted(
         port for port in common if len(seen) > 1 or port in targets or port not in EPHEMERAL_PORTS
     )
-    if common & targets:
-        choice.listen_deadline = max(service.spec.update.deadline.seconds, service.spec.rollback.deadline.seconds, 0)
-        choice.must_listen = not (own or is_rolling_back(service) or _may_be_passive(tasks, replicas, targets))
     return choice
 
 
@@ -115,15 +161,7 @@ def _has_run_long(task: Task) -> bool:
     return is_terminal(task) and run >= least
 
 
-def _may_be_passive(tasks: Sequence[Task], replicas: Sequence[Task], targets: set[int]) -> bool:
-    """Whether a slot has not served, although its version has. Such a replica may listen only while it has a lock."""
-    waiting = [task for task in tasks if replicas and awaits_ports(task) and not task.must_listen]
-    # After a failover, the slot of the passive replica has served before.
-    slots = {place_of(task): task for task in (*waiting, *replicas, *filter(is_slow_to_listen, waiting))}
-    return any(targets.isdisjoint(_ports_of(task, targets)) or _was_passive(task) for task in slots.values())
-
-
-def _was_passive(task: Task) -> bool:
+def _served_only_after_its_wait(task: Task) -> bool:
     """Whether the task opened its ports only after the longest wait had ended with a warning, in any release."""
     container = task.status.container
     has_waited = 0 < seconds_of(container.started_at) <= seconds_of(task.running_since_on_node) - LONG_TIMEOUT

@@ -400,7 +400,7 @@ def new_slot_task(service: Service, key: Key, world: World, desired: Desired, wh
     number, node_id = (key, "") if isinstance(key, int) else (0, key)
     task = new_task(world.cluster, service, number, node_id, desired, world.now, world.rng, why, by)
     if not is_job(service):
-        ports = world.ports.of(task, world.tables)
+        ports = world.ports.of(service, task, world.tables)
         task.target_ports.clear()
         task.MergeFrom(ports)
     return task

@@ -120,9 +120,8 @@ def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task |
     if targets is not None:
         changed.target_ports.clear()
         changed.target_ports.update(targets)
-        changed.awaited_ports[:] = sorted(
-            retargeted({*task.awaited_ports}, exposed_ports(task), exposed_ports(changed))
-        )
+        for ports in (changed.awaited_ports, changed.served_ports):
+            ports[:] = sorted(retargeted(set(ports), exposed_ports(task), exposed_ports(changed)))
     if not is_updated:
         return changed
     if takes_configs(service, task):

@@ -25,6 +25,7 @@ from flota.specs.rollout.lifecycle import (
     should_run,
 )
 from flota.specs.rollout.monitoring import is_crash_looping, ran_for, seconds_of, stopped_at
+from flota.specs.rollout.serving import runs_without_serving
 from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.restart_policy import STABLE_AFTER
@@ -262,8 +263,13 @@ def is_recycled(service: Service, slot: Slot) -> bool:
     config = service.spec.update
     if config.failure_action == config.FAILURE_ACTION_CONTINUE or config.max_failure_ratio:
         # Such an update also completes after crashes that it has counted as failures.
-        is_tolerated &= any(other.spec != task.spec for other in exits)
+        is_tolerated &= any(task.spec != other.spec == service.previous_spec.task for other in exits)
     return old in exits and (task.restarts.after_success or is_tolerated)
+
+
+def has_closed_ports(task: Task) -> bool:
+    """Whether a task that has started listens on none of its slot's served ports."""
+    return classify(task) is Phase.PORTS_CLOSED or runs_without_serving(task)
 
 
 def way_back(service: Service) -> str:
@@ -313,7 +319,7 @@ def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
             where = f" (last on {host_of(last, nodes.get(last.node_id))})" if last.node_id else ""
             why = f"it exited with status 0; {RUN_ONCE}" if last.status.state == _COMPLETE else reason(last)
             return f"{name} failed {times}{where}: {why}"
-    if classify(task) is Phase.PORTS_CLOSED and not task.status.error:
+    if has_closed_ports(task) and not task.status.error:
         return f"{name}{where} {CLOSED_PORTS}{way_back(service)}"
     note = task.status.error or task.status.message
     if is_slow_to_listen(task):

@@ -16,10 +16,21 @@ from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.incremental import Steps, at_once, first, select
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
-from flota.specs.rollout.lifecycle import Phase, classify, is_down, is_in_service, may_run, should_run
+from flota.specs.rollout.lifecycle import awaits_ports, is_down, is_in_service, may_run, should_run
 from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.monitoring import seconds_of as seconds_of
-from flota.specs.rollout.slots import Nodes, Slot, Survey, describe, host_of, is_global, is_recycled, survey_in_steps
+from flota.specs.rollout.serving import runs_without_serving
+from flota.specs.rollout.slots import (
+    Nodes,
+    Slot,
+    Survey,
+    describe,
+    has_closed_ports,
+    host_of,
+    is_global,
+    is_recycled,
+    survey_in_steps,
+)
 from flota.specs.services.service_tasks import is_idle, is_job, is_outdated, is_scheduled
 from flota.specs.status_phrases import awaits_volume_move
 from flota.v1.objects_pb2 import Service, Task
@@ -33,9 +44,8 @@ _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLET
 _STARTING, _PREPARING = TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_PREPARING
 _REMOVE = TaskState.TASK_STATE_REMOVE
 # Slot causes in order of priority. The service reports the first cause that any slot has.
-_CAUSES = (
-    RolloutCause.ROLLOUT_CAUSE_TASK_FAILED,
-    RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP,
+_FAILURES = (RolloutCause.ROLLOUT_CAUSE_TASK_FAILED, RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP)
+_OBSTACLES = (
     RolloutCause.ROLLOUT_CAUSE_UNHEALTHY,
     RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE,
     RolloutCause.ROLLOUT_CAUSE_NO_NODE,
@@ -169,11 +179,12 @@ def _note_progress(
         stamp = task.running_since if has_run else task.status.applied_at
         if (at := seconds_of(stamp)) > latest_seconds:
             latest, latest_seconds = stamp, at
-        if state > _RUNNING or is_in_service(task) or is_down(nodes.get(task.node_id)):
+        is_starting = state == _STARTING or runs_without_serving(task)
+        if state > _RUNNING or (is_in_service(task) and not is_starting) or is_down(nodes.get(task.node_id)):
             continue
         if not should_run(task):
             pause = max(pause, task.spec.container.stop_grace_period.seconds)
-        elif state == _STARTING:
+        elif is_starting:
             # A wait's default timeout equals the default deadline, and must not end before a longer one.
             extension = task.listen_deadline - UPDATE_DEADLINE_SECONDS
             pause = max(pause, container.healthcheck.start_period.seconds, extension)
@@ -212,9 +223,8 @@ def _note_wait(
 ) -> Steps[bool]:
     """Record in `rollout` why the service has not converged. Returns False if there is nothing to wait for."""
     updating = is_updating(service)
-    unready = [slot for slot in survey.slots if slot.phase != Rollout.PHASE_SUCCEEDED]
-    awaited = yield from select(unready, lambda slot: not (rollout.ready and _is_skipped(service, slot)))
-    is_filled = rollout.ready + len(unready) - len(awaited) >= survey.desired
+    awaited = yield from _awaited_slots(service, survey, is_any_ready=rollout.ready > 0)
+    is_filled = len(survey.slots) - len(awaited) >= survey.desired
     idle = is_idle(service)
     stopping = yield from first(tasks, lambda task: _has_to_stop(task, nodes, is_service_idle=idle))
     # The orchestrator has yet to choose the slots that a scale-down removes.
@@ -226,31 +236,56 @@ def _note_wait(
             rollout.message = "no node takes its tasks now; they start when one does"
         return False
     # During an update, the updater handles failed tasks and reports the result itself.
-    causes = _CAUSES[2:] if updating else () if has_surplus else _CAUSES
+    causes = _OBSTACLES if updating else () if has_surplus else (*_FAILURES, *_OBSTACLES)
     worst = yield from _worst(awaited, causes)
     if service.waits_for:
         _block(rollout, RolloutCause.ROLLOUT_CAUSE_DEPENDENCY, f"waits for {service.waits_for}")
     elif updating and service.gate.stage:
         _note_gate(rollout, service)
     elif has_no_node:
-        _block(rollout, RolloutCause.ROLLOUT_CAUSE_NO_NODE, "no available node satisfies its constraints and platforms")
-        if is_job(service) and not any(placement_selects(service.spec, node) for node in nodes.values()):
-            rollout.phase, rollout.message = Rollout.PHASE_FAILED, f"the job has not run: {rollout.message}"
+        _note_no_node(rollout, service, nodes)
     elif (updating or has_surplus) and (blocked := (yield from first(tasks, lambda task: bool(task.blocked_by)))):
         _block(rollout, RolloutCause.ROLLOUT_CAUSE_AVAILABILITY, f"waits for {blocked.blocked_by}")
     elif worst is not None:
-        rollout.phase, rollout.cause, rollout.message = worst.phase, worst.cause, describe(service, worst, nodes)
-        rollout.failed_task_id = worst.failed.id if worst.failed is not None and worst.cause in _CAUSES[:2] else ""
-    elif stopping := stopping or (yield from first(tasks, lambda task: _is_stopping(task, nodes))):
-        host = host_of(stopping, nodes.get(stopping.node_id))
-        rollout.message = f"waits for task {service.spec.annotations.name}.{stopping.slot or host} on {host} to stop"
-    elif slot := next((slot for slot in awaited if slot.is_updated), None):
-        rollout.message = describe(service, slot, nodes)
-    elif closed := (yield from first(survey.slots, lambda slot: classify(slot.task) is Phase.PORTS_CLOSED)):
-        rollout.message = describe(service, closed, nodes)
-    elif updating:
-        rollout.message = "waits for the monitor time or the delay of its update"
+        _note_slot(rollout, service, worst, nodes)
+    else:
+        stopping = stopping or (yield from first(tasks, lambda task: _is_stopping(task, nodes)))
+        rollout.message = yield from _progress_message(service, stopping, awaited, survey, nodes)
     return True
+
+
+def _note_no_node(rollout: Rollout, service: Service, nodes: Nodes) -> None:
+    _block(rollout, RolloutCause.ROLLOUT_CAUSE_NO_NODE, "no available node satisfies its constraints and platforms")
+    if is_job(service) and not any(placement_selects(service.spec, node) for node in nodes.values()):
+        rollout.phase = Rollout.PHASE_FAILED
+        rollout.message = f"the job has not run: {rollout.message}"
+
+
+def _note_slot(rollout: Rollout, service: Service, slot: Slot, nodes: Nodes) -> None:
+    rollout.phase = slot.phase
+    rollout.cause = slot.cause
+    rollout.message = describe(service, slot, nodes)
+    if slot.failed is not None and slot.cause in _FAILURES:
+        rollout.failed_task_id = slot.failed.id
+
+
+def _progress_message(
+    service: Service, stopping: Task | None, awaited: list[Slot], survey: Survey, nodes: Nodes
+) -> Steps[str]:
+    """Return what a rollout that is not blocked waits for."""
+    if stopping is not None:
+        host = host_of(stopping, nodes.get(stopping.node_id))
+        return f"waits for task {service.spec.annotations.name}.{stopping.slot or host} on {host} to stop"
+    slot = next((slot for slot in awaited if slot.is_updated), None)
+    slot = slot or (yield from first(survey.slots, lambda slot: has_closed_ports(slot.task) or awaits_ports(slot.task)))
+    if slot is not None:
+        return describe(service, slot, nodes)
+    return "waits for the monitor time or the delay of its update" if is_updating(service) else ""
+
+
+def _awaited_slots(service: Service, survey: Survey, *, is_any_ready: bool) -> Steps[list[Slot]]:
+    unready = [slot for slot in survey.slots if slot.phase != Rollout.PHASE_SUCCEEDED]
+    return (yield from select(unready, lambda slot: not (is_any_ready and _is_skipped(service, slot))))
 
 
 def _worst(slots: list[Slot], causes: "Sequence[RolloutCause.ValueType]") -> Steps[Slot | None]:

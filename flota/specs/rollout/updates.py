@@ -47,6 +47,11 @@ def is_rolling_back(service: Service) -> bool:
     return service.update_status.state in (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
 
 
+def is_retried_rollback(service: Service) -> bool:
+    """Whether a user has continued a failed rollback, for example by changing its settings."""
+    return is_rolling_back(service) and service.update_status.HasField("retried_at")
+
+
 def is_rolled_back(service: Service) -> bool:
     """Whether a rollback has completed."""
     return service.update_status.state == UpdateStatus.STATE_ROLLBACK_COMPLETED

@@ -18,8 +18,9 @@ from flota.manager.orchestrator.rollout.gate_failure import failed
 from flota.manager.orchestrator.slots import Decision, World, drop, has_ended, new_slot_task
 from flota.manager.orchestrator.tasks import is_node_ready, with_traffic
 from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.update.failure_messages import duration, why_failed
 from flota.manager.orchestrator.update.plan import UpdatePlan
-from flota.manager.orchestrator.update.verdicts import duration, is_overdue, usual_run, why_failed
+from flota.manager.orchestrator.update.verdicts import is_overdue, usual_run
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
 from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports, is_up, may_get_traffic

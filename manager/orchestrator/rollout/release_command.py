@@ -14,9 +14,10 @@ from flota.manager.orchestrator.rollout.gate_failure import failed
 from flota.manager.orchestrator.slots import Decision, World, drop, new_slot_task
 from flota.manager.orchestrator.tasks import is_node_ready, is_over_for_good, make_command
 from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
-from flota.manager.orchestrator.update.verdicts import duration, is_overdue
+from flota.manager.orchestrator.update.verdicts import is_overdue
 from flota.specs.rollout.lifecycle import should_run, was_assigned
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task, service_steps
 from flota.specs.services.service_tasks import was_stopped_with_its_service

@@ -30,7 +30,7 @@ class UpdatePlan:
     action: "UpdateConfig.FailureAction.ValueType"
     ratio: float
     start_first: bool
-    # A crash after so long a run is no evidence against the new version, because an earlier version did the same.
+    # A crash after so long a run is no evidence against the new version, because the last completed one did the same.
     usual_run: float = math.inf
 
     def is_too_many(self, failed: int, concerned: int) -> bool:

@@ -12,9 +12,10 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.replacement import awaits_images, is_prepared, supports_standby
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.tasks import must_leave
+from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.update_status import is_under_way
-from flota.manager.orchestrator.update.verdicts import duration, is_overdue
+from flota.manager.orchestrator.update.verdicts import is_overdue
 from flota.manager.store import ReadTables
 from flota.specs.constraints import placement_selects
 from flota.specs.rollout.lifecycle import is_in_service

@@ -8,19 +8,26 @@ from collections.abc import Iterable
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.update.plan import UpdatePlan
+from flota.manager.orchestrator.update.verdicts import may_have_exited_by_design
 from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_last_resort, is_up
-from flota.specs.rollout.monitoring import is_crash_looping, launched_at, stopped_at
+from flota.specs.rollout.monitoring import is_crash_looping, launched_at, ran_since, stopped_at
+from flota.specs.rollout.serving import runs_without_serving
 from flota.v1.listening_ports import has_open_target
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_terminal
 
 # Seconds in which a replica that fails during an update may come back with its own version.
 _RECOVERY_TIME = 60.0
+# The same for a replica that ended a long run just before the update.
+_RESTART_TIME = 15.0
 # Seconds that the report of a failure may need to reach the leader.
 _REPORT_DELAY = 1.0
 
 
 def may_seek_peers(task: Task, slots: Iterable[Slot], plan: UpdatePlan, world: World, decision: Decision) -> bool:
     """Whether a new task waits for ports or, while no replica is ready, for its health check."""
+    if runs_without_serving(task):
+        return decision.has_passed(ran_since(task) + max(plan.trial, plan.delay), world)
     if classify(task) is not Phase.STARTING or not task.status.container.pid:
         return False
     phases = (classify(other, world.node(other.node_id)) for slot in slots for other in slot.live)
@@ -41,10 +48,22 @@ def may_join(slot: Slot, seekers: Iterable[Task], plan: UpdatePlan, world: World
 
 def is_down(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
     """Whether the slot answers no client, and is not about to."""
-    if any(is_up(task) or (is_last_resort(task) and has_open_target(task)) for task in slot.live):
+    if any(map(_may_answer, slot.live)):
         return False
     since = max((stopped_at(task) for task in slot.tasks if task.HasField("running_since")), default=0.0)
     failed_earlier = since < seconds(service.update_status.started_at) + _REPORT_DELAY
+    if _is_between_runs(slot):
+        return decision.has_passed(since + (_RESTART_TIME if failed_earlier else _RECOVERY_TIME), world)
     if failed_earlier or is_crash_looping(slot.newest, slot.tasks, world.now):
         return True
     return decision.has_passed(since + _RECOVERY_TIME, world)
+
+
+def _may_answer(task: Task) -> bool:
+    return (is_up(task) and not runs_without_serving(task)) or (is_last_resort(task) and has_open_target(task))
+
+
+def _is_between_runs(slot: Slot) -> bool:
+    """Whether the slot may only be restarting a server that exits by design."""
+    last = next(filter(is_terminal, reversed(slot.tasks)), None)
+    return last is not None and may_have_exited_by_design(last)

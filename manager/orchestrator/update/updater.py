@@ -23,11 +23,12 @@ Based on SwarmKit's manager/orchestrator/update.
 
 import copy
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 from flota.manager.availability import availability
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
-from flota.manager.orchestrator import replacement
+from flota.manager.orchestrator import passive_replicas, replacement
 from flota.manager.orchestrator.decision_log import UPDATE, short
 from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.relocation import pair_of
@@ -35,6 +36,7 @@ from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
 from flota.manager.orchestrator.tasks import is_gone
 from flota.manager.orchestrator.update import quorum, update_status
+from flota.manager.orchestrator.update.failure_messages import in_words
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.prefetch import Prefetch
 from flota.manager.orchestrator.update.stalls import is_excluded, stall_of
@@ -42,7 +44,6 @@ from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.update.verdicts import (
     Outcome,
     Verdict,
-    in_words,
     is_overdue,
     is_skippable,
     is_unproven,
@@ -50,6 +51,7 @@ from flota.manager.orchestrator.update.verdicts import (
     proof_of,
     usual_run,
 )
+from flota.specs.rollout import serving
 from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
@@ -118,7 +120,7 @@ class _Step:
             UpdatePlan.of(service), usual_run=usual_run(service, world.tables.tasks.by("service", service.id))
         )
         self.prefetch = Prefetch(service, self.plan, world)
-        judged = [(slot, verdict) for slot in live if (verdict := judge(service, slot, self.plan, world, decision))]
+        judged = list(judge(service, live, self.plan, world, decision))
         self.skipped = {slot.key for slot, verdict in judged if is_skippable(slot, verdict, world)}
         if len(self.skipped) == len(judged) and all(slot.key in self.skipped for slot in self.dirty):
             # No other slot can test the version.
@@ -240,6 +242,9 @@ class _Step:
 
     def _begins(self, slot: Slot, reserved: set[Key]) -> bool:
         """Take a turn for the slot, if one is free."""
+        if self._lets_start(slot):
+            reserved.add(slot.key)
+            return False
         seekers = (verdict.task for key, verdict in self.verdicts.items() if key in self.seeking_peers)
         is_down = self.seeking_peers and quorum.is_down(self.service, slot, self.world, self.decision)
         is_needed = is_down and quorum.may_join(slot, seekers, self.plan, self.world, self.decision)
@@ -247,6 +252,15 @@ class _Step:
             return False
         reserved.add(slot.key)
         return True
+
+    def _lets_start(self, slot: Slot) -> bool:
+        """Whether the slot's task keeps its turn, until it shows whether its replacement will have to serve."""
+        task = slot.live[0]
+        return task.id in self._undecided and not is_crash_looping(task, slot.tasks, self.world.now)
+
+    @cached_property
+    def _undecided(self) -> set[str]:
+        return passive_replicas.undecided(self.service, self.world)
 
     def _stop_old_task(self, slot: Slot, clean: Task, writes: list[Group]) -> None:
         """Add `writes`, unless another replica has failed since the slot got its turn. It then begins again later."""
@@ -314,6 +328,11 @@ class _Step:
             return update_status.without_tasks(service, world.now)
         if self.dirty:
             return self._fail_by(self.verdicts[self.dirty[0].key])
+        late = (verdict for verdict in bad if verdict.outcome is Outcome.LATE)
+        closed = next((verdict for verdict in late if serving.has_yet_to_serve(verdict.task)), None)
+        if closed is not None and not any(serving.is_serving(task) for slot in self.live for task in slot.live):
+            # Passive replicas pass the monitor time, but do not show that the version works.
+            return self._fail_by(closed)
         # A slot in a crash loop proves nothing. Among several such slots, one is always within its monitor time.
         current = (
             task for slot in self.live for task in slot.live if not is_crash_looping(task, slot.tasks, world.now)
@@ -334,7 +353,7 @@ class _Step:
         return update_status.completed(service, world.now, f", though {' and '.join(remarks)}" if remarks else "")
 
     def _fail_by(self, verdict: Verdict) -> Service:
-        failure, task_id = in_words(verdict, self.plan, self.world), verdict.task.id
+        failure, task_id = in_words(self.service, verdict, self.plan, self.world), verdict.task.id
         if verdict.outcome is Outcome.LATE:
             return self._fail(failure, task_id, cause=RolloutCause.ROLLOUT_CAUSE_DEADLINE)
         if verdict.outcome is Outcome.LOST:
@@ -365,7 +384,8 @@ def _turn(slot: Slot, plan: UpdatePlan, world: World) -> tuple[bool, ...]:
     """The sort key for slots: the least reliable come first, and working slots on paused nodes last.
 
     A task in a crash loop runs part of the time, but is ranked as failing. Otherwise each new bad version could replace
-    a healthy replica instead of the crashing one.
+    a healthy replica instead of the crashing one. Passive slots come before all others, or an old task would take over
+    from the active one.
     """
     task = slot.live[0]
     node = world.node(task.node_id)
@@ -374,7 +394,10 @@ def _turn(slot: Slot, plan: UpdatePlan, world: World) -> tuple[bool, ...]:
     recent = [other for other in running if is_unproven(other, max(plan.monitor, STABLE_AFTER), world.now)]
     has_fault = any(classify(other) in (Phase.UNHEALTHY, Phase.PORTS_CLOSED) for other in running)
     is_failing = has_fault or any(other.restarts.attempts for other in recent)
-    return _has_healthy_task(slot), not has_ended(task, world), not is_failing, is_paused, not recent
+    has_served_ports = any(map(serving.served_ports, slot.live))
+    is_serving = any(map(serving.is_serving, slot.live))
+    has_task = _has_healthy_task(slot), not has_ended(task, world)
+    return has_served_ports, *has_task, is_serving, not is_failing, is_paused, not recent
 
 
 def _newest_clean(service: Service, slot: Slot, world: World) -> Task | None:

@@ -3,45 +3,48 @@
 A slot is judged by its first new task: the first task of the new version created since the update began. A task that
 was lost or shut down before the end of the monitor time says nothing about the version. Its replacement is judged
 instead, or the other slots if the restart policy allows no replacement. With the default monitor time, a crash of any
-new task fails its slot, unless an earlier version has crashed after a similar run.
+new task fails its slot, unless the last completed version has crashed after a similar run. A slot that served keeps
+starting until a task of the new version serves, in any slot.
 """
 
 import math
 import signal
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import cache
 
 from flota.manager.availability import is_given_up
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.lost_nodes.replacing import lost_after
-from flota.manager.orchestrator.restart import STOP_TIMEOUT, why_ended
+from flota.manager.orchestrator.restart import STOP_TIMEOUT
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.tasks import is_node_ready, must_leave
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.volumes.placement.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
-from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import (
     Phase,
     awaits_ports,
     classify,
     ended_by_itself,
-    is_in_service,
     is_paced_by_ports,
     is_unschedulable,
-    is_up,
     was_assigned,
 )
 from flota.specs.rollout.monitoring import Observation, Result, launched_at, monitor, ran_for, stopped_at
-from flota.specs.rollout.slots import CLOSED_PORTS, RUN_ONCE, name_of
+from flota.specs.rollout.serving import (
+    has_yet_to_serve,
+    of_completed_version,
+    ports_served_by_version,
+    runs_without_serving,
+)
 from flota.specs.rollout.updates import is_open, is_rolling_back
 from flota.specs.services.restart_policy import STABLE_AFTER
-from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end, place_of, reason
-from flota.specs.syntax.units import NANO, format_duration
-from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
-from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, is_wanted, short_name
-from flota.v1.types_pb2 import TaskState, UpdateConfig
+from flota.specs.services.service_tasks import ended_as_expected, is_outdated
+from flota.v1.objects_pb2 import Service, Task, VolumeMove
+from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, is_wanted
+from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import is_moving
 
 # Seconds after an election during which no deadline expires, so that nodes can report what happened without a leader.
@@ -94,16 +97,22 @@ def first_new_task(service: Service, slot: Sequence[Task], plan: UpdatePlan | No
     return next(iter(counted or new[-1:]), None)
 
 
+def may_have_exited_by_design(task: Task) -> bool:
+    """Whether the task has exited after a long run. A program does not kill itself by design."""
+    has_exited = is_terminal(task) and ended_by_itself(task) and task.status.container.exit_code != _KILLED
+    return has_exited and (ran_for(task) or 0.0) >= STABLE_AFTER
+
+
 def usual_run(service: Service, tasks: Iterable[Task]) -> float:
     """Return `UpdatePlan.usual_run`. Runs that end after a number of requests vary, so half an earlier run suffices."""
-    crashed = (task for task in tasks if is_terminal(task) and classify(task) is Phase.FAILED and is_replica(task))
-    # A program does not kill itself by design.
+    crashed = [task for task in tasks if may_have_exited_by_design(task) and classify(task) is Phase.FAILED]
+    began = seconds(service.update_status.started_at)
     runs = (
         ran_for(task) or 0.0
-        for task in crashed
-        if task.status.container.exit_code != _KILLED and not _is_of_new_version(service, task)
+        for task in of_completed_version(service, crashed)
+        if is_replica(task) and (seconds(task.meta.created_at) < began or not _is_of_new_version(service, task))
     )
-    return min((min(run / 2, _LONG_RUN) for run in runs if run >= STABLE_AFTER), default=math.inf)
+    return min((min(run / 2, _LONG_RUN) for run in runs), default=math.inf)
 
 
 def _observe(service: Service, task: Task, plan: UpdatePlan, now: float) -> Observation:
@@ -124,8 +133,48 @@ def _is_excused(service: Service, task: Task) -> bool:
     return stopped_at(task) < seconds(service.update_status.retried_at) and not ended_as_expected(service, task)
 
 
-def judge(service: Service, slot: Slot, plan: UpdatePlan, world: World, decision: Decision) -> Verdict | None:
-    """Return the slot's current outcome, or None if it has no task that the update must monitor."""
+def judge(
+    service: Service, slots: Sequence[Slot], plan: UpdatePlan, world: World, decision: Decision
+) -> Iterator[tuple[Slot, Verdict]]:
+    """Yield the current outcome of each slot that has a task which the update must monitor."""
+
+    @cache
+    def served() -> set[int]:
+        new = (task for slot in slots for task in slot.tasks if not world.is_outdated(service, task))
+        return ports_served_by_version(service, new)
+
+    for slot in slots:
+        verdict = _judge_slot(service, slot, plan, world, decision)
+        task = slot.live[-1]
+        is_passing = verdict is None or verdict.outcome in (Outcome.WATCHED, Outcome.PROVEN)
+        is_closed = is_passing and has_yet_to_serve(task) and not world.is_outdated(service, task)
+        if is_closed and served().isdisjoint(task.served_ports):
+            verdict = _until_served(service, slot, task, plan, world, decision) or verdict
+        if verdict is not None:
+            yield slot, verdict
+
+
+def _until_served(
+    service: Service, slot: Slot, task: Task, plan: UpdatePlan, world: World, decision: Decision
+) -> Verdict | None:
+    """Judge a task whose slot has served, while no task of its version has."""
+    if awaits_ports(task):
+        return _judge_task(service, slot, task, plan, world, decision)
+    if not runs_without_serving(task):
+        return None
+    since = max(map(seconds, (task.running_since, task.released_at, service.update_status.started_at)))
+    is_late = is_overdue(service, since, deadline_of(service, task, plan), world, decision)
+    return Verdict(Outcome.LATE if is_late else Outcome.STARTING, task)
+
+
+def deadline_of(service: Service, task: Task, plan: UpdatePlan) -> float:
+    """Return the seconds that a task has to start. In a rollback, it has as long to listen as in an update."""
+    if not is_rolling_back(service) or not (awaits_ports(task) or runs_without_serving(task)):
+        return plan.deadline
+    return max(plan.deadline, UpdatePlan.of(Service(spec=service.spec)).deadline)
+
+
+def _judge_slot(service: Service, slot: Slot, plan: UpdatePlan, world: World, decision: Decision) -> Verdict | None:
     task = first_new_task(service, slot.tasks, plan)
     if task is not None and (verdict := _judge_task(service, slot, task, plan, world, decision)):
         return verdict
@@ -170,7 +219,7 @@ def _judge_task(
     if proof := proof_of(service, task, plan, world, decision):
         return Verdict(proof, task)
     node = world.node(task.node_id)
-    limit = plan.deadline
+    limit = deadline_of(service, task, plan)
     since = max(map(seconds, (task.meta.created_at, task.not_before, task.released_at, task.running_since)))
     if was_assigned(task) and not is_node_ready(node):
         limit = deadline_while_unreachable(service, plan, world)
@@ -265,67 +314,3 @@ def is_overdue(service: Service, since: float, limit: float, world: World, decis
     """Whether `limit` seconds have passed since `since` or the last resume. If not, schedule a decision for then."""
     since = max(since, seconds(service.update_status.resumed_at), world.tables.waits_restart_at)
     return decision.has_passed(max(since + limit, world.leads_since + NEW_LEADER_GRACE), world)
-
-
-def in_words(verdict: Verdict, plan: UpdatePlan, world: World) -> str:
-    """Return a human-readable description of a slot's failure."""
-    task = verdict.task
-    node = world.node(task.node_id)
-    name = name_of(task, node)
-    if task.slot and node is not None:
-        name += f" on {node_name(node)}"
-    if verdict.outcome is Outcome.LOST and (
-        is_terminal(task) or node is None or is_node_ready(node) or is_given_up(node)
-    ):
-        return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
-    if classify(task) is Phase.PORTS_CLOSED:
-        return f"{name} {CLOSED_PORTS}"
-    if verdict.outcome is Outcome.FAILED:
-        if task.status.state == TaskState.TASK_STATE_COMPLETE:
-            text = f"{name} exited with status 0 within the monitor time"
-            service = world.tables.services.get(task.service_id)
-            if service is None or not may_end(service):
-                # The remaining old tasks would fail the next attempt in the same way.
-                has_more = any(map(is_in_service, world.tables.tasks.by("service", task.service_id)))
-                return f"{text}; {RUN_ONCE}" + ", with --update-monitor 0" * has_more
-            flag = "--rollback-monitor" if is_rolling_back(service) else "--update-monitor"
-            return f"{text}, in place of a task that kept running; if it is meant to run once, set {flag} 0"
-        return f"{name} {why_failed(task, node)}"
-    if was_assigned(task) and not is_node_ready(node):
-        return f"{name} is on a node that does not answer"
-    if is_up(task):
-        return f"{name} was not confirmed as running by its node"
-    note = task.status.error or task.status.message
-    if not was_assigned(task):
-        return f"{name} found no node within {duration(plan.deadline)}: {note}"
-    if awaits_ports(task):
-        note += _way_forward(task, plan, world)
-    return f"{name} did not start within {duration(plan.deadline)}: {short_name(task.status.state).lower()}, {note}"
-
-
-def _way_forward(task: Task, plan: UpdatePlan, world: World) -> str:
-    """A task that needs an old task's lock, or a peer of its own version, looks like a hung one. The user can tell."""
-    tasks = list(filter(is_wanted, world.tables.tasks.by("service", task.service_id)))
-    slots = len(set(map(place_of, filter(is_replica, tasks))))
-    flags = "--update-order stop-first " * plan.start_first
-    flags += f"--update-parallelism {slots} " * (slots > 1)
-    if not (any(map(is_in_service, tasks)) and flags):
-        return ""
-    remedy = f"to go on: flota service update {flags}{task.service_annotations.name}"
-    if plan.action == UpdateConfig.FAILURE_ACTION_ROLLBACK:
-        remedy = f"repeat the change with {flags.strip()}"
-    return f" (if it cannot listen until the old tasks have stopped, {remedy})"
-
-
-def why_failed(task: Task, node: Node | None) -> str:
-    """Describe the fault of a task that has failed the monitor time. The task may still run."""
-    if ended_by_itself(task):
-        return why_ended(task, node)
-    if task.status.container.local_restarts:
-        return task.status.message
-    return f"failed: {reason(task)}" if classify(task) is Phase.UNHEALTHY else "failed its health check for a while"
-
-
-def duration(time: float) -> str:
-    """Format seconds in the duration syntax of command-line flags."""
-    return format_duration(round(time * NANO))

@@ -88,7 +88,8 @@ def test_a_canary_step_starts_and_ends():
         web=canary,updating task=old task2=canary,complete                                 | the canary: its tasks start
         web=canary,updating,spec.update.monitor:{} task=old task2=canary,exited-early      | * exited with status 0
         web=canary,updating,spec.update.monitor.seconds:60 task=old task2=canary,complete  | * exited with status 0
-        web=canary,updating task=old,failed,unwanted task2=old task3=canary,failed         | the canary: its tasks start
+        web=canary,updating,from-old task=old,failed,unwanted task2=old task3=canary,failed
+            | the canary: its tasks start
         web=canary,updating,short-deadline task=old task2=canary,on_trial,confirmation_asked_at:{} | * that it runs
         web=canary,updating,two,spec.canary.steps.percent:100,gate.step:1 task=old task2=canary | *: its tasks start
         web=canary,updating,two,spec.canary.steps.percent:100,gate.step:1,short-deadline task=old task2=canary
@@ -98,7 +99,7 @@ def test_a_canary_step_starts_and_ends():
         web=canary,counting,updating,after-db db task=old task2=canary            | the canary gets *
         web=canary,updating,short-deadline task=old task2=canary,on_trial n1=unknown,just-back | * was not ready *
         web=canary,updating,short-deadline task=old task2=canary,young n1=unknown | the canary: its tasks start
-        web=canary,updating task=old,failed,unwanted task2=old task3=canary,failed,status.timestamp.seconds:925
+        web=canary,updating,from-old task=old,failed,unwanted task2=old task3=canary,failed,status.timestamp.seconds:925
             | the canary: its tasks start
     """
     check(table, Situation.update_message)

@@ -29,13 +29,18 @@ def test_the_old_tasks_grace_period_does_not_count_against_the_deadline():
 def test_a_late_crash_counts_unless_the_old_version_crashed_too():
     table = """
         web=updating task=old,stopped task2=failed,unwanted task3         | * failed: *
-        web=updating task=old,failed,unwanted task2=failed,unwanted task3 | update completed
-        web=updating task=old,failed,unwanted,status.container.exit_code:137 task2=failed,unwanted task3 | * failed: *
-        web=updating task=old,failed,unwanted,status.timestamp.seconds:909 task2=failed,unwanted task3 | * failed: *
-        web=updating task=old,failed,unwanted,status.timestamp.seconds:910 task2=failed,unwanted task3 | * completed
-        web=updating task=old,failed,unwanted,status.timestamp.seconds:1000 task2=failed,unwanted task3 | * completed
-        web=updating task=old,failed,unwanted,status.timestamp.seconds:1001 task2=failed,unwanted task3 | * failed: *
-        web=updating task=old,failed,unwanted,one-off task2=failed,unwanted task3 | * failed: *
+        web=updating,from-old task=old,failed,unwanted task2=failed,unwanted task3 | update completed
+        web=updating,from-old task=old,failed,unwanted,status.container.exit_code:137 task2=failed,unwanted task3
+            | * failed: *
+        web=updating,from-old task=old,failed,unwanted,status.timestamp.seconds:909 task2=failed,unwanted task3
+            | * failed: *
+        web=updating,from-old task=old,failed,unwanted,status.timestamp.seconds:910 task2=failed,unwanted task3
+            | * completed
+        web=updating,from-old task=old,failed,unwanted,status.timestamp.seconds:1000 task2=failed,unwanted task3
+            | * completed
+        web=updating,from-old task=old,failed,unwanted,status.timestamp.seconds:1001 task2=failed,unwanted task3
+            | * failed: *
+        web=updating,from-old task=old,failed,unwanted,one-off task2=failed,unwanted task3 | * failed: *
     """
     check(table, Situation.update_result)
 
@@ -54,7 +59,8 @@ def test_a_fix_reaches_the_slots_that_are_down():
         web=updating,two,serial,spec.update.delay.seconds:70 task=old,waiting task2=slot2,waiting |
         web=updating,two task=old,starting task2=slot2,waiting,young                    | create new
         web=updating,two task=old,starting task2=slot2,starting                         |
-        web=updating,two task=old,failed,unwanted task2=slot2,waiting task3=old,waiting,looping | create new
+        web=updating,two task=old,failed,unwanted task2=slot2,waiting task3=old,waiting,looping |
+        web=updating,two task=old,exited-early,unwanted task2=slot2,waiting task3=old,waiting,looping | create new
         web=updating,two task=old,failed,unwanted,stale task2=slot2,waiting task3=old,waiting | create new
     """
     check(table, Situation.task_writes)

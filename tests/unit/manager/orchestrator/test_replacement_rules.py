@@ -379,31 +379,6 @@ def test_the_restart_of_a_task_on_trial_is_on_trial():
     check(table, lambda case: created(case).on_trial)
 
 
-def test_a_new_version_must_listen_only_if_every_replica_has_served():
-    late = "status.container.started_at.seconds:1"
-    table = f"""
-        web=published task=old,http                                              | True
-        web=published task=old,metrics                                           | False
-        task=old,http                                                            | False
-        web=published,rolling-back task=old,http                                 | False
-        web=published task=old,http,serves,must_listen:true,awaited_ports:80     | True
-        web=published task=old,http task2=serves,must_listen:true,awaited_ports:80 | True
-        web=published task=old,http task2=old,slot2,waiting                      | False
-        web=published task=old,http task2=old,slot2,waiting,must_listen:true     | True
-        web=published task=old,http task2=old,slot2,starting                     | True
-        web=published task=old,http,{late},status.error:'late'                   | False
-        web=published task=old,http,{late},status.error:'late',predecessor_ports:81 | True
-        web=published task=old,http,{late}                                       | True
-        web=published task=old,http,status:{{error:'late';container:{{started_at:{{seconds:899}}}}}} | True
-        web=published task=old,http,status.error:'late'                          | True
-        web=published task=old,waiting,awaited_ports:80       | True
-        web=published task=stopped,serves,http task2=old,http | False
-        web=published task=stopped,http task2=old,http        | True
-        web=published task=stopped,serves task2=old,http      | False
-    """
-    check(table, lambda case: slots.new_slot_task(case.web, 1, case.world, case.task.desired_state, "").must_listen)
-
-
 def test_restarts_on_the_node_count_within_the_window():
     def is_restarted(case):
         case.task.spec.restart.max_attempts, case.task.spec.restart.window.seconds = 2, 50

@@ -158,11 +158,6 @@ def test_a_task_records_each_step():
         web=canary,updating task=old task2=canary,confirmed |
         task=scaled,alone,follows            | task -constraints -keeps_affinities
         task=serves,awaited_ports:80,scaled | task -awaited_ports -target_ports
-        task=waiting,must_listen:true,status.error:'closed' | task -must_listen
-        task=waiting,must_listen:true        |
-        task=waiting,status.error:'closed'   |
-        task=waiting,must_listen:true,status.error:'closed',old web=failed |
-        web=published,failed task=waiting,serves,must_listen:true,status.error:'closed' task2=old,http |
         web=updating,two task=confirmed task2=slot2,young               | task proven
         web=updating task=young                                         |
         web=updating,on-failure task=complete,unwanted,replaces_running | task proven

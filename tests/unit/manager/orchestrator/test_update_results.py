@@ -84,14 +84,17 @@ def test_an_update_ends_with_the_reason():
         web=updating,published task=scaled,failed                        | update in progress
         web=updating,retried task=failed,status.applied_at.seconds:990   | * failed: no reason given
         web=updating,retried,on-failure task=exited-early,unwanted       | update completed
-        web=updating task=old,failed,unwanted task2=failed,status.timestamp.seconds:925 | update completed
-        web=updating task=old,failed,unwanted task2=failed,status.timestamp.seconds:924 | * failed: no reason given
-        web=updating task=old,failed,unwanted,status.container.exit_code:137 task2=failed | * failed: no reason given
-        web=updating task=old,failed,unwanted,one-off task2=failed       | * failed: no reason given
+        web=updating,from-old task=old,failed,unwanted task2=failed,status.timestamp.seconds:925 | update completed
+        web=updating,from-old task=old,failed,unwanted task2=failed,status.timestamp.seconds:924
+            | * failed: no reason given
+        web=updating,from-old task=old,failed,unwanted,status.container.exit_code:137 task2=failed
+            | * failed: no reason given
+        web=updating,from-old task=old,failed,unwanted,one-off task2=failed       | * failed: no reason given
         web=updating task=old,complete,unwanted task2=failed             | * failed: no reason given
-        web=updating task=old,failed,unwanted,status.timestamp.seconds:909 task2=failed | * failed: no reason given
-        web=updating task=old,failed,unwanted,status.timestamp.seconds:910 task2=failed | update completed
-        web=updating task=old,failed,unwanted,running_since_on_node.seconds:1 task2=failed,status.timestamp.seconds:960
+        web=updating,from-old task=old,failed,unwanted,status.timestamp.seconds:909 task2=failed
+            | * failed: no reason given
+        web=updating,from-old task=old,failed,unwanted,status.timestamp.seconds:910 task2=failed | update completed
+        web=updating,from-old task=old,failed,unwanted,running_since_on_node.seconds:1 task2=failed,status.timestamp.seconds:960
             | update completed
         web=updating task=proven,stopped task2=failed                    | * failed: no reason given
         web=updating task=proven n1=unknown                              | update completed

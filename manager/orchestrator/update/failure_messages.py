@@ -1,0 +1,91 @@
+"""Describes to users why a slot has failed its update. Pure."""
+
+from flota.manager.availability import is_given_up
+from flota.manager.orchestrator.restart import why_ended
+from flota.manager.orchestrator.slots import World
+from flota.manager.orchestrator.tasks import is_node_ready
+from flota.manager.orchestrator.update.plan import UpdatePlan
+from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, deadline_of
+from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import (
+    Phase,
+    awaits_ports,
+    classify,
+    ended_by_itself,
+    is_in_service,
+    is_up,
+    was_assigned,
+)
+from flota.specs.rollout.serving import runs_without_serving
+from flota.specs.rollout.slots import CLOSED_PORTS, RUN_ONCE, name_of
+from flota.specs.rollout.updates import is_rolling_back
+from flota.specs.services.service_tasks import may_end, place_of, reason
+from flota.specs.syntax.units import NANO, format_duration
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_replica, is_terminal, is_wanted, short_name
+from flota.v1.types_pb2 import TaskState, UpdateConfig
+
+
+def in_words(service: Service, verdict: Verdict, plan: UpdatePlan, world: World) -> str:
+    """Return a human-readable description of a slot's failure."""
+    task = verdict.task
+    node = world.node(task.node_id)
+    name = name_of(task, node)
+    if task.slot and node is not None:
+        name += f" on {node_name(node)}"
+    if verdict.outcome is Outcome.LOST and (
+        is_terminal(task) or node is None or is_node_ready(node) or is_given_up(node)
+    ):
+        return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
+    if classify(task) is Phase.PORTS_CLOSED or (verdict.outcome is Outcome.LATE and runs_without_serving(task)):
+        return f"{name} {CLOSED_PORTS}"
+    if verdict.outcome is Outcome.FAILED:
+        if task.status.state == TaskState.TASK_STATE_COMPLETE:
+            text = f"{name} exited with status 0 within the monitor time"
+            if not may_end(service):
+                # The remaining old tasks would fail the next attempt in the same way.
+                has_more = any(map(is_in_service, world.tables.tasks.by("service", task.service_id)))
+                return f"{text}; {RUN_ONCE}" + ", with --update-monitor 0" * has_more
+            flag = "--rollback-monitor" if is_rolling_back(service) else "--update-monitor"
+            return f"{text}, in place of a task that kept running; if it is meant to run once, set {flag} 0"
+        return f"{name} {why_failed(task, node)}"
+    if was_assigned(task) and not is_node_ready(node):
+        return f"{name} is on a node that does not answer"
+    if is_up(task):
+        return f"{name} was not confirmed as running by its node"
+    note = task.status.error or task.status.message
+    if not was_assigned(task):
+        return f"{name} found no node within {duration(plan.deadline)}: {note}"
+    if awaits_ports(task):
+        note += _way_forward(service, task, plan, world)
+    limit = duration(deadline_of(service, task, plan))
+    return f"{name} did not start within {limit}: {short_name(task.status.state).lower()}, {note}"
+
+
+def _way_forward(service: Service, task: Task, plan: UpdatePlan, world: World) -> str:
+    """A task that needs an old task's lock, or a peer of its own version, looks like a hung one. The user can tell."""
+    tasks = list(filter(is_wanted, world.tables.tasks.by("service", task.service_id)))
+    slots = len(set(map(place_of, filter(is_replica, tasks))))
+    config = "rollback" if is_rolling_back(service) else "update"
+    flags = f"--{config}-order stop-first " * plan.start_first
+    flags += f"--{config}-parallelism {slots} " * (slots > 1)
+    if not (any(map(is_in_service, tasks)) and flags):
+        return ""
+    remedy = f"to go on: flota service update {flags}{task.service_annotations.name}"
+    if plan.action == UpdateConfig.FAILURE_ACTION_ROLLBACK:
+        remedy = f"repeat the change with {flags.strip()}"
+    return f" (if it cannot listen until the old tasks have stopped, {remedy})"
+
+
+def why_failed(task: Task, node: Node | None) -> str:
+    """Describe the fault of a task that has failed the monitor time. The task may still run."""
+    if ended_by_itself(task):
+        return why_ended(task, node)
+    if task.status.container.local_restarts:
+        return task.status.message
+    return f"failed: {reason(task)}" if classify(task) is Phase.UNHEALTHY else "failed its health check for a while"
+
+
+def duration(time: float) -> str:
+    """Format seconds in the duration syntax of command-line flags."""
+    return format_duration(round(time * NANO))
