@@ -41,10 +41,12 @@ _COMMAND = re.compile(r"(?<!as after): flota (?:service|task) (\w[\w -]*\w)")
 _FLAGS = re.compile(r"(repeat the change with|or|set) ((?:--[\w-]+ [\w-]+(?:, with | )?)+)")
 
 
-def play(history: History) -> Record:
+def play(history: History, *, until_rest: bool = False) -> Record:
+    """A history with `--unusual` ends with its last command, unless `until_rest` is set."""
+
     async def main():
         async with LifecycleSwarm(seed=0).alive(len(NODES)) as swarm:
-            await Operator(swarm).play(history)
+            await Operator(swarm).play(history, until_rest)
             return swarm.record
 
     async def no_logs(*_):
@@ -84,14 +86,14 @@ class Operator:
         self._swarm, self._control, self._record = swarm, swarm.control, swarm.record
         self._version = 0
 
-    async def play(self, history: History) -> None:
+    async def play(self, history: History, until_rest: bool) -> None:
         is_sequential = "--unusual" in history[0]
         for line in history:
             await asyncio.sleep(0.01)
             running = self._swarm.spawn(self._run(line.removesuffix("&").split()))
             timeout = _SETTLE_TIMEOUT if is_sequential else _COMMAND_TIMEOUT
             await asyncio.wait([running], timeout=0 if line.endswith("&") else timeout)
-        if not is_sequential:
+        if until_rest or not is_sequential:
             await self._swarm.wait(self._is_settled, _SETTLE_TIMEOUT)
         self._record.end = now()
 
@@ -296,6 +298,10 @@ class Operator:
         for slot in slots:
             self._swarm.broken.add((self._service.spec.task.container.image, slot))
             await self.crash(slot)
+
+    async def hang(self):
+        """Make the current version hang at each later start, as after a migration of its database."""
+        self._record.hung_since[self._service.spec.task.container.image] = now()
 
     async def power_cut(self):
         """All nodes lose power. The command `recover` then waits for the service."""

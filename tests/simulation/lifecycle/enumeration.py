@@ -25,6 +25,11 @@ _BAD_UPDATES = ("update never-listens", _INTERRUPTED, "update crashes-late")
 _STEPS = ("update {program}", *_BAD_UPDATES, "rollback", "crash 1; sleep 7", "power-cut; sleep 20")
 _RARER_STEPS = ("update crashes", "update migrates", "restart", "stop; start", "drain n1", "failover", "scale 3")
 _SAMPLE_SIZE = 40
+# Good changes that look like bad ones.
+_CHOSEN = (
+    "create needs-peer --unusual --replicas=2 --publish; update quick; rollback",
+    "create port-on-demand --unusual --publish; sleep 7; update quick",
+)
 
 
 def _history(program: str, layout: str, steps: Sequence[str]) -> str:
@@ -35,10 +40,14 @@ def _after_a_bad_version() -> Iterator[str]:
     sequences = (
         (_INTERRUPTED, "rollback", "rollback"),
         ("update never-listens", "update never-listens"),
-        ("update crashes-late", "update crashes-late"),
+        ("update crashes-later", "update crashes-later"),
+        ("hang", "update quick", "rollback"),
     )
     for steps, layout in product(sequences, (*_LAYOUTS, "--replicas=5 --publish")):
         yield _history("quick", layout, steps)
+    for bad, layout in product(("never-listens", "crashes-later"), ("--global --publish", "--replicas=5 --publish")):
+        yield _history("quick", layout, [f"update {bad}", "rollback", f"update {bad}"])
+        yield _history("quick", layout, [f"update {bad}", "update crashes", "rollback --to=2"])
     for layout in _SERVICES["needs-peer"]:
         yield _history("needs-peer", layout, ["corrupt 1 2 3; sleep 3", "update {program}"])
 
@@ -68,5 +77,5 @@ def _sample() -> Iterator[str]:
         yield _history(program, layout, rng.choices(choices, k=3 + seed % 2))
 
 
-HISTORIES = tuple(dict.fromkeys([*_after_a_bad_version(), *_each_program(), *_each_pair(), *_sample()]))
+HISTORIES = tuple(dict.fromkeys([*_after_a_bad_version(), *_each_program(), *_each_pair(), *_sample(), *_CHOSEN]))
 IN_CI = HISTORIES[::5]

@@ -27,12 +27,17 @@ def outcome(history: str) -> dict[str, float]:
         "replicas without an answer at the end": (record.claims[-1].replicas or len(NODES)) - len(answering),
         "programs stopped while starting": sum(map(_was_stopped_while_starting, record.runs)),
         "false successes": sum(not _is_served(record, periods, time) for time in successes),
-        "false failures": sum(_works(record.claim_at(change.start + 0.005).image) for change in failures),
+        "false failures": sum(_can_succeed(record, change) for change in failures),
     }
 
 
 def _works(image: str) -> bool:
     return behaviour_of(image).is_good or behaviour_of(image) in UNUSUAL.values()
+
+
+def _can_succeed(record: Record, change: Command) -> bool:
+    image = record.claim_at(change.start + 0.005).image
+    return _works(image) and change.start < record.hung_since.get(image, inf)
 
 
 def _answering_periods(record: Record) -> Iterator[tuple[float, float, Run]]:

@@ -57,6 +57,8 @@ UNUSUAL = {
     "recycles": Behaviour(listens_after=3, exits_after=17, exit_code=0),
     "recycles-with-1": Behaviour(listens_after=3, exits_after=17),
 }
+# A bad version that only its history tells from a server which exits by design. Random histories leave it out.
+_DECEPTIVE = {"crashes-later": Behaviour(listens_after=3, exits_after=16)}
 # What the command `corrupt` makes of a program.
 BROKEN = Behaviour(listens_after=inf, exits_after=0.1)
 JOB = Behaviour(listens_after=inf, exits_after=20, exit_code=0)
@@ -64,4 +66,4 @@ JOB = Behaviour(listens_after=inf, exits_after=20, exit_code=0)
 
 def behaviour_of(image: str) -> Behaviour:
     name = image.partition(":")[0]
-    return JOB if name == "job" else UNUSUAL.get(name) or BEHAVIOURS[name]
+    return JOB if name == "job" else UNUSUAL.get(name) or _DECEPTIVE.get(name) or BEHAVIOURS[name]

@@ -114,6 +114,8 @@ class Record:
     routings: list[Routing] = field(default_factory=list)
     commands: list[Command] = field(default_factory=list)
     claims: list[Claim] = field(default_factory=list)
+    # The images whose programs hang at their start, and since when.
+    hung_since: dict[str, float] = field(default_factory=dict)
     last_write: float = 0.0
     end: float = inf
 

@@ -52,6 +52,8 @@ class ProgramKernel(Kernel):
         behaviour = behaviour_of(container.image).on(node)
         if (container.image, str(task.slot or node.removeprefix("n"))) in self._world.broken:
             behaviour = BROKEN
+        elif container.image in self._world.record.hung_since:
+            behaviour = behaviour_of("never-listens")
         port = int(dict(variable.split("=") for variable in container.env).get("PORT", 0))
         created = seconds(task.meta.created_at) - self._world.clock.EPOCH
         run = Run(task.id, str(task.slot or node), node, container.image, port, behaviour, created, now())
