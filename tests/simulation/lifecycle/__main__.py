@@ -20,7 +20,7 @@ _PROGRESS_INTERVAL = 500
 
 def _failures(history: History) -> dict[str, str]:
     try:
-        return violations(play(history))
+        return violations(play(history, until_rest=True))
     except Exception:  # noqa: BLE001 - one history must not end a long run
         return {"no_exception": traceback.format_exc()}
 
@@ -43,7 +43,7 @@ def check_seeds(seeds: range) -> bool:
 
 
 def show(history: History) -> bool:
-    record = play(history)
+    record = play(history, until_rest=True)
     print(record.timeline())
     for check, violation in violations(record).items():
         print(f"{check}: {violation}")

@@ -1,7 +1,8 @@
 """Judges a Record by the guarantees of the task life cycle. This module and the record import nothing from flota.
 
 Each check yields the time and a description of every violation. No scheduler can act on news that has not reached it,
-so the checks allow for the delays below, and for nodes that are out of reach.
+so the checks allow for the delays below, and for nodes that are out of reach. Every check applies to every history.
+Whatever a check lets pass is a sentence in docs/reference/lifecycle.md.
 """
 
 import re
@@ -27,15 +28,16 @@ _RECOVERY_TIME = 8.0
 # A replica that answers within these seconds is coming back soon.
 _SOON = 25.0
 _DNS_TTL = 2.0
-# Seconds after which a wait for ports may end with a warning.
-_SHORTEST_PORT_WAIT = 60.0
+# Seconds after which a wait for ports may end with a warning: for an unpublished port, and for a served one.
+_PORT_WAIT, _SERVED_PORT_WAIT = 60.0, 300.0
 # Seconds by which a task's time of creation may be rounded down.
 _ROUNDING = 0.001
 # Seconds after which a program may exit by design.
 _LONG_RUN = 10.0
 _OUTAGES = ("disconnect", "power-off")
 _FAULTS = (*_OUTAGES, "delay", "failover")
-_SPEC_CHANGES = ("update", "restart", "rollback", "resume", "stop", "start", "scale", "configure", "remove")
+_ATTEMPTS = ("update", "move-port", "retarget", "restart", "rollback", "resume", "stop", "start")
+_SPEC_CHANGES = (*_ATTEMPTS, "scale", "configure", "remove")
 # Seconds by which an outage may be longer than under Swarm's rules.
 _OUTAGE_TOLERANCE = 4.0
 
@@ -72,6 +74,9 @@ def starting_tasks_are_the_last_resort(record: Record) -> Violations:
 def traffic_goes_to_the_port_of_its_version(record: Record) -> Violations:
     for run in record.runs:
         for routing in record.routings_to(run):
+            if "route" in record.flags and record.during(routing.start - _LATENCY, routing.start, "retarget"):
+                # A change of only a route's port applies at once.
+                continue
             if routing.targets[run.task_id] != run.port and run.answers(routing.start):
                 yield routing.start, f"{run} has port {run.port}, but gets traffic on {routing.targets[run.task_id]}"
 
@@ -169,7 +174,7 @@ def stop_first_never_runs_twice(record: Record) -> Violations:
 
 def failed_tasks_fail_the_update(record: Record) -> Violations:
     for claim in _transitions(record, "completed"):
-        began, usual = _last_change(record, claim.start, *_SPEC_CHANGES[:6]), _usual_crashes(record, claim.start)
+        began, usual = _last_change(record, claim.start, *_ATTEMPTS), _exits_by_design(record, claim.start)
         # As in Swarm, any change of the service, also a `scale`, begins a paused update anew.
         scaled = _last_change(record, claim.start, "scale", "configure")
         began = max([began, *(pause.start for pause in _transitions(record, "paused") if pause.start < scaled)])
@@ -222,12 +227,24 @@ def success_is_true(record: Record) -> Violations:
             continue
         image = record.claim_at(time).image
         ready = {run.slot for run in record.runs if run.image == image and _seems_ready(record, run, time)}
-        admitted = 0
-        if success == completed:
-            restarting = {run.slot for run in _usual_crashes(record, time)} - ready
-            admitted = _admitted_failures(record, record.claim_at(time)) + len(restarting)
+        ready |= {run.slot for run in _exits_by_design(record, time) if run.failed > time - _SOON}
+        admitted = _admitted_failures(record, record.claim_at(time)) if success == completed else 0
         if len(ready) + admitted < _placeable(record, time):
             yield time, f"{success}, but {len(ready)} replicas of {image} are ready"
+
+
+def completed_versions_have_served(record: Record) -> Violations:
+    """Whatever the faults, no update or rollback ends a service's answers and then reports success."""
+    if not record.is_exposed:
+        return
+    for claim in (*_transitions(record, "completed"), *_transitions(record, "rollback_completed")):
+        began = _last_change(record, claim.start, "update", "restart", "rollback")
+        had_served = any(run.answers_from + _POLL_TIME < min(began, run.answers_until) for run in record.runs)
+        new = [
+            run for run in record.runs if run.image == claim.image and run.started < claim.start and began < run.ended
+        ]
+        if had_served and new and claim.replicas != 0 and all(run.answers_from > claim.start for run in new):
+            yield claim.start, f"the change to {claim.image} is completed, although none of its tasks has answered"
 
 
 def commands_warn(record: Record) -> Violations:
@@ -340,10 +357,11 @@ def comes_to_rest(record: Record) -> Violations:
             yield end, f"{run} stays on a drained node"
 
 
-# The other checks assume that a program's image alone says when it answers, which is not so with `--unusual`.
-_UNIVERSAL_CHECKS = (never_worse_than_swarm, remedies_work, stop_first_never_runs_twice, no_traffic_after_failure)
 CHECKS = (
-    *_UNIVERSAL_CHECKS,
+    never_worse_than_swarm,
+    remedies_work,
+    stop_first_never_runs_twice,
+    no_traffic_after_failure,
     starting_tasks_are_the_last_resort,
     no_traffic_before_listening,
     traffic_goes_to_the_port_of_its_version,
@@ -356,6 +374,7 @@ CHECKS = (
     failure_action_runs,
     good_updates_succeed,
     success_is_true,
+    completed_versions_have_served,
     commands_warn,
     rollbacks_avoid_failed_versions,
     comes_to_rest,
@@ -364,8 +383,7 @@ CHECKS = (
 
 def violations(record: Record) -> dict[str, str]:
     """Return the first violation of each check that fails, by the check's name."""
-    checks = _UNIVERSAL_CHECKS if "unusual" in record.flags else CHECKS
-    firsts = {check.__name__: min(check(record), default=None) for check in checks}
+    firsts = {check.__name__: min(check(record), default=None) for check in CHECKS}
     return {name: f"at {first[0]:.2f} s, {first[1]}" for name, first in firsts.items() if first}
 
 
@@ -425,14 +443,17 @@ def _last_change(record: Record, time: float, *verbs: str) -> float:
     return max(command.start for command in record.during(0, time, "create", *verbs)) - _ROUNDING
 
 
-def _usual_crashes(record: Record, time: float) -> list[Run]:
-    """Return the new version's crashes after a long run, if an earlier version had one too. They fail no update."""
+def _exits_by_design(record: Record, time: float) -> list[Run]:
+    """Return the new version's exits after a long run: with status 0, or like those of a completed version."""
     began, image = _last_change(record, time, "update", "restart"), record.claim_at(time).image
     late = [run for run in record.runs if run.started + _LONG_RUN < run.failed < time and not run.behaviour.is_good]
     new = [run for run in late if run.image == image and run.created >= began]
     # The command `crash` says nothing about a program.
-    is_usual = any(run not in new and run.behaviour.exits_after < run.failed - run.started + 0.001 for run in late)
-    return new if is_usual else []
+    by_itself = [run for run in late if run.behaviour.exits_after < run.failed - run.started + _ROUNDING]
+    earlier = (claim for claim in record.claims if claim.start < time)
+    completed = {claim.image for claim in earlier if claim.is_green or claim.update_state == "completed"}
+    is_usual = any(run not in new and run.image in completed for run in by_itself)
+    return [run for run in new if is_usual or (run in by_itself and run.behaviour.exit_code == 0)]
 
 
 def _can_know_readiness(record: Record, run: Run) -> bool:
@@ -444,10 +465,7 @@ def _can_know_readiness(record: Record, run: Run) -> bool:
     if run.answers_from == inf and not record.is_exposed:
         # Nothing says that the new version of an internal service has to listen.
         return False
-    has_waited = all(routing.start >= run.started + _SHORTEST_PORT_WAIT for routing in record.routings_to(run))
-    hangs = run.answers_from == inf and has_waited
-    if hangs and record.claim_at(run.started).update_state.startswith("rollback"):
-        # Closed ports never fail a rollback, not even a second one that returns to a version that hangs.
+    if _wait_has_timed_out(record, run):
         return False
     time = run.created
     replicas = [other for other in record.runs if other.is_alive(time - _LATENCY) and record.routings_to(other)]
@@ -459,17 +477,25 @@ def _can_know_readiness(record: Record, run: Run) -> bool:
             other.node in outage.words and outage.start < other.answers_from + _POLL_TIME for other in replicas + routed
         ):
             return False
-    # So does one that was stopped before it listened, until its slot has served: a guess must not fail the update.
     last_routed = {other.slot: other for other in record.runs if other.started < time and record.routings_to(other)}
-    seems_passive = any(other.signalled < min(time, other.answers_from) for other in last_routed.values())
-    if seems_passive and hangs:
-        return False
     lost = (other for other in last_routed.values() if other.signalled == other.failed == inf)
     portless = (other for other in lost if not other.behaviour.other_port)
     if any(other.started + MONITOR_TIME <= other.ended < min(time, other.answers_from) for other in portless):
         # It ended with its machine, without any port.
         return False
     return bool(replicas) and have_listened and not record.during(time - _LATENCY, time + _ROUNDING, "start")
+
+
+def _wait_has_timed_out(record: Record, run: Run) -> bool:
+    """Whether the task has started at the end of its wait. With served ports, its version has to serve for that."""
+    routings = record.routings_to(run)
+    if not routings:
+        return False
+    started = routings[0].start
+    if not record.is_exposed:
+        return started >= run.started + _PORT_WAIT
+    has_served = any(other.image == run.image and other.answers_from < started + _SOON for other in record.runs)
+    return has_served and started >= run.started + _SERVED_PORT_WAIT
 
 
 def _withdrawn_at(record: Record, run: Run) -> float:

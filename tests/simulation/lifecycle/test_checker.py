@@ -33,6 +33,7 @@ FORGERIES = {
     "failure_action_runs": (BAD, "commands", slice(2, 3), "status", 0),
     "good_updates_succeed": (ONE, "commands", slice(2, 3), "status", 1),
     "success_is_true": (ONE, "runs", slice(1, 2), "image", "quick:1"),
+    "completed_versions_have_served": (ONE, "runs", slice(1, 2), "unblocked", inf),
     "commands_warn": (ONE, "runs", slice(1), "was_killed", True),
     "rollbacks_avoid_failed_versions": (BAD, "claims", slice(5, None), "image", "crashes:2"),
     "comes_to_rest": (ONE, "runs", slice(1), "ended", inf),

@@ -62,7 +62,7 @@ HISTORIES = [
 
 @pytest.mark.parametrize("script", HISTORIES)
 def test_a_chosen_history_keeps_the_guarantees(script):
-    record = play(parse(script))
+    record = play(parse(script), until_rest=True)
     assert not violations(record), record.timeline()
 
 
@@ -92,6 +92,38 @@ def test_the_printed_remedy_deploys_a_version_that_cannot_listen_beside_the_old_
 def test_the_remedies_that_no_random_history_reaches_succeed(flags, script):
     record = play(parse(f"create needs-lock --unusual {flags}; {script}"))
     assert [command.status for command in record.commands if command.is_remedy] == [0], record.timeline()
+
+
+@pytest.mark.parametrize(
+    ("script", "status", "answering"),
+    [
+        # A hung version costs one replica, however it comes back.
+        ("quick --replicas=3; update never-listens &; sleep 20; rollback; rollback", 1, 2),
+        ("quick --global --start-first; hang; update quick; rollback", 1, 3),
+        ("very-slow --replicas=2; sleep 20; crash 1; sleep 17; update never-listens", 1, 1),
+        ("recycles-with-1 --replicas=2; sleep 13; update never-listens", 1, 1),
+        # An active and a passive replica update, but not to a version in which neither serves.
+        ("needs-lock --replicas=2; crash 1; sleep 2; update needs-lock", 0, 1),
+        ("needs-lock; scale 2 &; sleep 5; update needs-lock", 0, 1),
+        ("needs-lock --replicas=2 --on-failure=rollback; update never-listens", 1, 1),
+        ("needs-lock --replicas=2 --on-failure=continue; update never-listens", 1, 0),
+        # A fix reaches a quorum whose members have all started without their ports.
+        ("needs-peer --replicas=2; hang; power-cut; sleep 320; update needs-peer", 0, 2),
+        # The remedy completes a rollback to a version that cannot listen beside the current one.
+        ("needs-peer --replicas=2; update quick; rollback; remedy 0", 0, 2),
+    ],
+)
+def test_a_change_succeeds_only_if_its_version_serves(script, status, answering):
+    record = play(parse("create " + script.replace(";", " --unusual --publish;", 1) + "; sleep 10"))
+    # A server that exits by design may be between two runs.
+    slots = {run.slot for run in record.runs if run.answers(record.end) or run.answers(record.end - 9)}
+    assert (record.commands[-2].status, len(slots)) == (status, answering), record.timeline()
+
+
+@pytest.mark.parametrize(("first", "status"), [("quick", 1), ("crashes-later", 0)])
+def test_late_crashes_are_normal_only_after_a_version_has_completed_with_them(first, status):
+    record = play(parse(f"create {first} --unusual --publish --replicas=6; update crashes-later; update crashes-later"))
+    assert [command.status for command in record.commands] == [0, status, status], record.timeline()
 
 
 def test_a_version_that_crashes_spares_the_replicas_that_are_still_starting():
