@@ -94,7 +94,8 @@ def test_an_update_ends_with_the_reason():
         web=updating,from-old task=old,failed,unwanted,status.timestamp.seconds:909 task2=failed
             | * failed: no reason given
         web=updating,from-old task=old,failed,unwanted,status.timestamp.seconds:910 task2=failed | update completed
-        web=updating,from-old task=old,failed,unwanted,running_since_on_node.seconds:1 task2=failed,status.timestamp.seconds:960
+        web=updating,from-old task=old,failed,unwanted,running_since_on_node.seconds:1
+            task2=failed,status.timestamp.seconds:960
             | update completed
         web=updating task=proven,stopped task2=failed                    | * failed: no reason given
         web=updating task=proven n1=unknown                              | update completed
