@@ -101,6 +101,14 @@ async def _promotion(request: web.Request) -> tuple[PromoteVolumeResponse, str]:
     return plan, " ".join(map(str, (*plan.names, plan.copy.node_id, plan.copy.epoch, plan.copy.serial)))
 
 
+def is_same_or_later(current: str, shown: str) -> bool:
+    """Whether a result of `_promotion` has the copy that was shown. Beside a failed system disk, it is still synced."""
+    copy, _, serial = current.rpartition(" ")
+    shown_copy, _, shown_serial = shown.rpartition(" ")
+    # This orders decimal numbers without parsing the form's text.
+    return copy == shown_copy and (len(serial), serial) >= (len(shown_serial), shown_serial)
+
+
 @routes.get(_PROMOTE)
 async def offer_promotion(request: web.Request) -> web.StreamResponse:
     """Show the copy that a promotion would use."""
@@ -116,7 +124,7 @@ async def offer_promotion(request: web.Request) -> web.StreamResponse:
 async def promote(request: web.Request) -> web.StreamResponse:
     """Promote the copy that the page has shown."""
     (plan, shown), name, session = await _promotion(request), request.match_info["name"], session_of(request)
-    if await field_of(request, "shown") != shown:
+    if not is_same_or_later(shown, await field_of(request, "shown")):
         raise ClientError(f"nothing was promoted: the copies of {name} have changed since the page was shown")
 
     async def work(job: Job) -> None:

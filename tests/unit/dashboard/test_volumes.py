@@ -2,6 +2,7 @@
 
 from flota.dashboard.cluster import Watched
 from flota.dashboard.polled_state import Storage
+from flota.dashboard.volume_recovery import is_same_or_later
 from flota.dashboard.volumes import volume_rows
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.objects_pb2 import Node, VolumeHome, VolumeMove
@@ -48,3 +49,8 @@ def test_volumes_and_backups_have_the_colour_of_their_problems() -> None:
     db, files = volume_rows(cluster)
     assert (db.tone, db.words, files.tone) == ("bad", "ready, 1 problem", "ok")
     assert [backup.tone for backup in db.backups] == ["off", "bad"]
+
+
+def test_a_promotion_accepts_a_later_sync_cycle_of_the_copy_that_was_shown() -> None:
+    results = ("db w1 1 9", "db w1 1 10", "db w1 1 8", "db w2 1 9", "db w1 2 9")
+    assert [result for result in results if is_same_or_later(result, "db w1 1 9")] == ["db w1 1 9", "db w1 1 10"]
