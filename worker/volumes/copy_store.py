@@ -178,6 +178,7 @@ class Copies:
         await self.retire(
             RetireVolumeRequest(name=request.name, home_id=request.home_id, epoch=request.epoch, undo=True)
         )
+        await self._set_aside_if_given_up(request)
         async with self._copy_locked(request.name):
             await self._prepare(request)
             await self._release(name, request.recorded_serial)
@@ -189,6 +190,14 @@ class Copies:
                 finally:
                     del self._receivers[request.name]
                     self.volumes.receiving.discard(name)
+
+    async def _set_aside_if_given_up(self, request: ReceiveVolumeRequest) -> None:
+        """Rename a former home's volume that was missing when the managers asked, as during the repair of its disk."""
+        volume = await asyncio.to_thread(self.volumes.get, request.name)
+        if volume is not None and volume.created == request.created and volume.epoch < request.chosen_epoch:
+            # A volume that is in use must not keep its node from holding a copy.
+            with suppress(FailedPrecondition):
+                await self.set_aside(request.name, volume.epoch)
 
     async def _release(self, name: str, serial: int) -> bool:
         return await to_the_end(asyncio.to_thread(journal.release, self.volumes.directory / name, serial))

@@ -542,6 +542,21 @@ async def test_a_transfer_first_undoes_an_adoption_and_releases_the_recorded_pas
     assert records(copies) == {"data.copy": ("home", 1, 5)}
 
 
+@pytest.mark.parametrize(
+    ("created", "chosen_epoch", "name"),
+    [(CREATED, 2, "data.diverged-1"), (CREATED, 1, "data"), ("2026-02-02T00:00:00+00:00", 2, "data")],
+    ids=["given up", "not given up", "other volume"],
+)
+async def test_a_transfer_renames_only_a_volume_that_a_failover_gave_up(
+    copies, monkeypatch, created, chosen_epoch, name
+):
+    monkeypatch.setattr(sessions, "receiving", lambda *_: nullcontext())
+    put(copies, "data", epoch=1, serial=4)
+    request = ReceiveVolumeRequest(name="data", home_id="home", epoch=2, created=created, chosen_epoch=chosen_epoch)
+    async with copies.receiving(None, "", request):
+        assert contents(copies) == {name: "data"}
+
+
 async def test_a_path_is_refused_as_a_volume_name(copies):
     put(copies, "data")
     name = "../volumes/data"
