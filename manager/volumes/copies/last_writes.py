@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 
@@ -10,7 +10,7 @@ import structlog
 
 from flota.manager.clock import Clock, timestamp
 from flota.manager.store import ReadTables, Store, Transaction
-from flota.manager.volumes.copies import plan
+from flota.manager.volumes.copies import plan, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.promotion import Promotion, current, why_no_start
 from flota.manager.volumes.handover.receive_requests import receive_request
@@ -28,8 +28,6 @@ _log = structlog.get_logger("copies")
 _ATTEMPTS, _RETRY_DELAY = 3, 2.0
 # Before the first report of progress, the target reads its whole copy. It may be this slow, per second.
 _MIN_BYTES, _MIN_FILES = 20 << 20, 200
-# Seconds for a node to say whether it has the last pass of a move.
-_SEARCH_TIMEOUT = 3.0
 
 
 async def take_along(chosen: Promotion, store: Store, clock: Clock, nodes: CopyNodes) -> Promotion:
@@ -122,14 +120,12 @@ async def _pass_of_failed_move(chosen: Promotion, tables: ReadTables, nodes: Cop
     first, names = chosen.homes[0], [home.name for home in chosen.homes]
     if lineages.is_abandoned(first):
         return None
-    holders = {node.id: node for name in (first.name, f"{first.name}.copy") for node in tables.nodes.by("volume", name)}
-    asked = [node for id, node in sorted(holders.items()) if id != first.node_id and plan.is_ready(node)]
-    found = await asyncio.gather(*(_states(nodes, node.id, names) for node in asked))
-    answers = {node.id: answer for node, answer in zip(asked, found, strict=True)}
+    holders = surveys.other_holders(first, tables)
+    answers = await surveys.ask(nodes, holders, names)
     if (newest := answers.get(chosen.copy.node_id)) is None:
         return None
     best = None
-    for node in asked:
+    for node in (holder for holder in holders if holder.id in answers):
         passes = {home.name: _newer_pass(home, answers[node.id], newest) for home in chosen.homes}
         serial, *others = {use.serial for use in passes.values()}
         # The time of the pass is not recorded, but it has all that the chosen copy has.
@@ -139,13 +135,6 @@ async def _pass_of_failed_move(chosen: Promotion, tables: ReadTables, nodes: Cop
         if serial and not others and is_allowed:
             best, newest = state, MeasureVolumesResponse(copies=passes)
     return best
-
-
-async def _states(nodes: CopyNodes, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
-    with suppress(FlotaError, TimeoutError):
-        async with asyncio.timeout(_SEARCH_TIMEOUT):
-            return await nodes.states(node_id, names)
-    return MeasureVolumesResponse()
 
 
 def _newer_pass(
