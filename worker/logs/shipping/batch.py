@@ -13,14 +13,18 @@ from flota.worker.logs.shipping.transports import Refused, Skipped, TooLarge
 _Request = list[tuple[Source, Line]]
 # Limits the search for the refused lines of one log in a batch: a collector may refuse every line.
 _MAX_SPLITS = 32
+# Requests are sent one at a time. Many files set loki-batch-size=400, with which a busy node would never catch up.
+_MAX_REQUESTS = 8
 
 
 class Batch:
     """Send `parts`, then call `confirm` or `refuse`, until `parts` is empty."""
 
     def __init__(self, lines: Iterable[tuple[Source, Line]], max_bytes: float) -> None:
-        """A request has at most `max_bytes` of text, or a single line."""
-        self._requests = deque(_requests(lines, max_bytes))
+        """A request has at most `max_bytes` of text, or a single line. The limit grows if many lines wait."""
+        entries = list(lines)
+        size = sum(len(line.text) for _, line in entries)
+        self._requests = deque(_requests(entries, max(max_bytes, size / _MAX_REQUESTS)))
         self._splits = Counter[Source]()
         # The first request. Collectors recognize a retry by the identity of this list.
         self.parts: list[tuple[Order, list[Line]]] = []

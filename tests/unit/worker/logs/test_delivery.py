@@ -98,12 +98,13 @@ async def test_a_request_that_is_too_large_is_split(node, loki, seen, answer):
     assert (texts(loki), seen.counts(), seen.problems()) == (TEXTS, (100, 0), [])
 
 
-async def test_the_batch_size_limits_each_request(node, loki):
+@pytest.mark.parametrize(("lines", "expected"), [(TEXTS, [400] * 2), (TEXTS * 50, [5000] * 8)])
+async def test_the_batch_size_limits_each_request_unless_many_lines_wait(node, loki, lines, expected):
     sizes = []
     loki.answer = lambda lines: sizes.append(len("".join(lines))) or (204, "")
-    await removed(node, "one", to(loki, **{"loki-batch-size": "400"}))
+    await removed(node, "one", to(loki, **{"loki-batch-size": "400"}), lines)
     await node.until_nothing_waits()
-    assert sizes == [400, 400]
+    assert sizes == expected
 
 
 # The timeout can only be raised, and values that earlier releases accepted keep working.
