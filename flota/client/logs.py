@@ -88,9 +88,7 @@ async def follow(
                 yield answer
 
     try:
-        async with aclosing(
-            resumed(subscribe, lambda error: cursor.can_resume and fail_over(session, error))
-        ) as answers:
+        async with aclosing(resumed(subscribe, lambda error: fail_over(session, error))) as answers:
             async for answer in answers:
                 for warning in answer.warnings:
                     writer.warn(warning)

@@ -5,6 +5,7 @@ The timestamp is not compared with other timestamps, because a node's clock may 
 """
 
 import copy
+from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -40,11 +41,9 @@ class LogCursor:
         self._positions = {(one.node_id, one.task_id): position_of(one) for one in positions}
         self._opened_at: dict[tuple[str, str], Position] = {}
         self._forgotten_until = 0
-
-    @property
-    def can_resume(self) -> bool:
-        """Whether a broken stream can continue. A tail without follow cannot: its end has moved meanwhile."""
-        return self._requested.follow or not self._requested.HasField("tail")
+        # Without follow, each stream asks for the tail again. Workers apply it to the tasks that have no position.
+        self._is_fixed_tail = options.HasField("tail") and not options.follow
+        self._tail_lines = Counter[tuple[str, str]]()
 
     def new_lines(self, answer: SubscribeLogsMessage) -> list[LogMessage]:
         """Record the positions in a message from the leader, and return its lines without duplicates."""
@@ -55,12 +54,18 @@ class LogCursor:
     def advance(self, message: LogMessage) -> bool:
         """Record a line.
 
-        Return False for a duplicate, which workers before 0.3.0 send because they ignore positions.
+        Return False for a duplicate, which workers before 0.3.0 send because they ignore positions, and for a line
+        beyond the requested tail.
         """
         context, position = message.context, position_of(message)
         key = (context.node_id, context.task_id)
         if position <= self._opened_at.get(key, (-1, 0)) and not context.resumed:
             return False
+        if self._is_fixed_tail and not (self._requested.search.before or self._requested.search.after):
+            # A resumed log continues to its current end, which may lie beyond the tail.
+            if context.resumed and self._tail_lines[key] >= self._requested.tail:
+                return False
+            self._tail_lines[key] += message.data.endswith(b"\n")
         self._since, self._is_past_tail = min(self._since, position.time), True
         self._positions.pop(key, None)
         self._positions[key] = position
@@ -82,7 +87,7 @@ class LogCursor:
         options = copy.deepcopy(self._requested)
         self._opened_at = dict(self._positions)
         options.resumable = options.follow
-        if self._is_past_tail:
+        if self._is_past_tail and not self._is_fixed_tail:
             since = self._since if options.HasField("tail") else 0
             options.since.FromNanoseconds(max(since, options.since.ToNanoseconds(), self._forgotten_until))
             options.ClearField("tail")

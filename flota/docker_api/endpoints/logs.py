@@ -16,7 +16,7 @@ from flota.docker_api.failures import failure_of
 from flota.docker_api.http import Call, Route
 from flota.docker_api.streams import MULTIPLEXED, RAW, STDERR, STDOUT, SYSTEM_ERROR, Streaming, frame
 from flota.rpc.errors import InvalidArgument
-from flota.rpc.resuming import is_stream_lost, resumed
+from flota.rpc.resuming import resumed
 from flota.specs.docker_api.values import iso_time, parse_time
 from flota.specs.line_breaks import LineBreaks, Previews
 from flota.specs.log_cursor import LogCursor
@@ -92,7 +92,7 @@ async def _subscribed(call: Call, selector: LogSelector, tty: bool, *, is_one_lo
     def subscribe() -> Subscription:
         return call.backend.logs.SubscribeLogs(SubscribeLogsRequest(selector=selector, options=cursor.options()))
 
-    batches = resumed(subscribe, lambda error: cursor.can_resume and is_stream_lost(error), retry_first=True)
+    batches = resumed(subscribe, retry_first=True)
     async with Streaming(call, encoder.content_type) as out, aclosing(batches):
         try:
             async for batch in batches:

@@ -79,9 +79,10 @@ async def test_events_between_two_leaders_arrive_once(daemon, docker):
             assert json.loads(await response.content.readline())["Actor"]["Attributes"]["name"] == name
 
 
-async def test_a_complete_log_gets_no_other_text(daemon, docker):
+@pytest.mark.parametrize("tail", ["all", "5"])
+async def test_a_complete_log_gets_no_other_text(daemon, docker, tail):
     daemon.logs.answers = [[line(1), LOST], [LOST], [SubscribeLogsMessage(warnings=["brief"]), line(1), line(2)]]
-    response = await docker.get("/services/web/logs?stdout=1")
+    response = await docker.get(f"/services/web/logs?stdout=1&tail={tail}")
     assert await response.read() == frame(1, b"1\n") + frame(1, b"2\n")
     assert daemon.logs.requests[-1].options.resume.positions[0].timestamp.seconds == 1
 
@@ -93,10 +94,10 @@ async def test_a_missing_node_is_named_on_standard_error(daemon, docker):
     assert await response.read() == frame(2, b"w1 is down\n") + frame(1, b"1\n")
 
 
-# No leader takes over in time, or the stream is a tail whose end has moved.
-@pytest.mark.parametrize(("query", "seconds"), [("follow=1", 0), ("tail=5", 30)])
-async def test_a_log_that_cannot_continue_ends_with_an_error(daemon, docker, monkeypatch, query, seconds):
-    monkeypatch.setattr(resuming, "RECONNECT_SECONDS", seconds)
+# No leader takes over in time.
+@pytest.mark.parametrize("query", ["follow=1", "tail=5"])
+async def test_a_log_that_cannot_continue_ends_with_an_error(daemon, docker, monkeypatch, query):
+    monkeypatch.setattr(resuming, "RECONNECT_SECONDS", 0)
     daemon.logs.answers = [[line(1), LOST]]
     response = await docker.get(f"/services/web/logs?stdout=1&{query}")
     assert await response.read() == frame(1, b"1\n") + frame(3, b"Error grabbing logs: no leader\n")

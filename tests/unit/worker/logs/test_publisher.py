@@ -282,6 +282,24 @@ async def test_a_subscriber_resumes_among_lines_with_the_same_timestamp(scene: P
     assert received == expected
 
 
+async def test_a_resumed_tail_has_the_requested_lines_of_each_task(scene: PublishingWorker) -> None:
+    quiet, busy = await scene.task("t1"), await scene.task("t2")
+    quiet.write("q1", "q2", "q3")
+    busy.lines = 100
+    busy.write("b1", "b2", "b3")
+    cursor = LogCursor(LogOptions(tail=2), BEGIN + 10**15)
+
+    async def read():
+        request = SubscribeLogsRequest(selector={"service_ids": ["web"]}, options=cursor.options())
+        await (subscriber := Subscriber(scene.person, request, True)).end()
+        return [message for batch in subscriber.messages for message in batch.messages]
+
+    # Only one line arrives before the stream breaks.
+    assert cursor.advance(next(message for message in await read() if message.data == b"b2\n"))
+    busy.write("b4")
+    assert [message.data for message in await read() if cursor.advance(message)] == [b"q2\n", b"q3\n", b"b3\n"]
+
+
 async def test_a_tail_of_zero_gets_the_lines_written_during_a_reconnect(scene: PublishingWorker, monkeypatch) -> None:
     monkeypatch.setattr("flota.manager.logbroker.subscription.wall_time_ns", lambda: BEGIN + 1)
     one = await scene.task("t1")
