@@ -515,7 +515,14 @@ async def test_invalid_and_oversized_searches_are_refused(scene: LoggingService)
 
 
 # Any node learns a collector's address, but only a node with a task of the service learns its credentials.
-@pytest.mark.parametrize(("url", "told"), [("http://loki", {"w1", "w2"}), ("http://me:password@loki", {"w1"})])
+@pytest.mark.parametrize(
+    ("url", "told"),
+    [
+        ("http://loki/loki/api/v1/push", {"w1", "w2"}),
+        ("http://me:password@loki", {"w1"}),
+        ("http://loki/token/loki/api/v1/push", {"w1"}),
+    ],
+)
 async def test_nodes_learn_the_current_collector(scene: LoggingService, url: str, told: set[str]) -> None:
     service = Service(id="app", spec={"annotations": {"name": "app"}})
     service.spec.task.log_driver.name = "loki"
