@@ -45,7 +45,7 @@ from flota.worker.runtime import (
 )
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.cgroups import Cgroups
-from flota.worker.runtime.container import BadContainer, BadProgram, Container, Log
+from flota.worker.runtime.container import BadContainer, BadProgram, Container
 from flota.worker.runtime.image_lookups import ImageLookups
 from flota.worker.runtime.machine import Machine
 from flota.worker.runtime.monitor import Record
@@ -297,10 +297,13 @@ def _prepare_log(container: Container, paths: ContainerPaths) -> None:
     log = container.log
     if container.again:
         chain.begin(paths.log, log.size, log.files - 1)
-    if (rule := rotation_of(log)) is not None:
+    if (rule := rotation_of(container)) is not None:
         rule.write(paths.bundle)
 
 
-def rotation_of(log: Log) -> Rule | None:
-    """Return the log's rotation settings, or None if the log has at most one file."""
-    return Rule(log.size, log.files, log.compress) if log.kept and log.files > 1 else None
+def rotation_of(container: Container) -> Rule | None:
+    """Return the log's rotation settings, or None if conmon can manage the log alone."""
+    log = container.log
+    # The shipper recognizes deleted files by their numbers, so it needs them even if only one file is kept.
+    needs_numbers = log.files > 1 or (log.size > 0 and container.order is not None)
+    return Rule(log.size, log.files, log.compress) if log.kept and needs_numbers else None

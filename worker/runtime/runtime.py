@@ -340,7 +340,7 @@ class Runtime:
                 if isinstance(error, OSError):
                     raise ContainerError(f"the container could not be created: {error}") from None
                 raise
-            self._follow(container.id, record, rotation_of(container.log))
+            self._follow(container.id, record, rotation_of(container))
         return has_new_volume
 
     def warm_up(self) -> None:

@@ -15,6 +15,8 @@ from flota.v1.logs_pb2 import LogCollector
 from flota.worker.logs import chain
 from flota.worker.logs.shipping import problems, shipper
 from flota.worker.logs.shipping.reading import Spool
+from flota.worker.runtime.container import Log
+from flota.worker.runtime.create import rotation_of
 from tests.unit.worker.logs import collectors
 from tests.unit.worker.logs.conmon import BEGIN, Conmon
 from tests.unit.worker.logs.shipping_node import order, until
@@ -186,6 +188,24 @@ def test_files_that_rotation_deletes_unsent_are_a_gap(tmp_path, is_open, rotatio
         while (more := spool.lines(ended=False)) is not None:
             lines += more
         assert spool.lost == (len(lines) < conmon.lines) == lost
+
+
+@pytest.mark.parametrize(("rotations", "lost"), [(1, False), (2, True)])
+def test_a_gap_is_noticed_with_a_single_file(tmp_path, rotations, lost):
+    assert rotation_of(SimpleNamespace(log=Log(1000), order=None)) is None
+    rule = rotation_of(SimpleNamespace(log=Log(1000), order=order("fluentd")))
+    with closing(Conmon(tmp_path / "log")) as conmon, closing(Spool(conmon.path, tmp_path)) as spool:
+        conmon.write("first")
+        lines = spool.lines(ended=False)
+        chain.arrange(conmon.path, rule.files - 1)
+        for _ in range(rotations):
+            conmon.rotate()
+            conmon.write("next")
+            chain.arrange(conmon.path, rule.files - 1)
+        while (more := spool.lines(ended=False)) is not None:
+            lines += more
+        assert spool.lost == (len(lines) < conmon.lines) == lost
+        assert not chain.full(conmon.path)
 
 
 async def test_a_damaged_log_file_is_a_problem(node, seen):
