@@ -162,7 +162,10 @@ class Reader:
                 # The first read has located the tail, so a busy task has written it after the request.
                 self._asked_at = wall_time_ns()
             self._is_open = True
-            is_over = not self._accept(entries if entries is not None else self._unfinished() if ended else [])
+            is_over = not self._accept(entries or [], self._asked_at)
+            if (ended and entries is None) or (is_over and self._is_live_snapshot):
+                # A slow line began before the request, so it is shown even if it has grown since.
+                self._accept(self._unfinished(), TO_THE_END if self._is_live_snapshot else self._asked_at)
             if entries is not None:
                 self.changed.set()
             elif self._resumes:
@@ -181,7 +184,9 @@ class Reader:
         lines = self._file.unfinished()
         if not self._is_live_snapshot:
             return lines
-        return [line for line in lines if self._is_slow(line, self._asked_at)]
+        now = wall_time_ns()
+        earlier = (line for line in lines if not self._asked_at < self._lines.began[line.stream] <= now)
+        return [line for line in earlier if self._is_slow(line, self._asked_at)]
 
     def _is_slow(self, line: LogEntry, now: int) -> bool:
         return abs(now - self._lines.began[line.stream]) > _SLOW_LINE
@@ -209,7 +214,7 @@ class Reader:
                 self._previewed[line.stream] = line.data
                 self._previewed_at = now
 
-    def _accept(self, entries: list[LogEntry]) -> bool:
+    def _accept(self, entries: list[LogEntry], asked_at: int) -> bool:
         """Buffer the wanted entries. Returns False at the first entry past the requested time range."""
         now = wall_time_ns() if entries else 0
         keep = self._enqueue if self._matches is None else self._matches.add
@@ -217,7 +222,7 @@ class Reader:
             self._matches.skip(self._file.earlier.pop(0))
         for entry in entries:
             # A timestamp after `now` does not count as written after the request: the clock has been set back.
-            if entry.time > self._until or self._asked_at < entry.time <= now:
+            if entry.time > self._until or asked_at < entry.time <= now:
                 return False
             if self._tail_left is not None and entry.ends:
                 if not self._tail_left:

@@ -57,6 +57,20 @@ def test_a_running_tasks_unfinished_line_is_shown_unless_it_has_just_begun(conmo
     assert data(conmon, ended=False) == LINES[:-1]
 
 
+# Dots that began before the request are shown although the log grows while it is read. Later ones are not.
+@pytest.mark.parametrize(("began_ms", "expected"), [(0, [b".."]), (8000, [])])
+@pytest.mark.parametrize("errors", [[], ["later"]])
+def test_a_slow_line_that_grows_during_the_request(tmp_path, monkeypatch, began_ms, expected, errors):
+    request_time = iter([BEGIN + 5 * 10**9])
+    monkeypatch.setattr(merging, "wall_time_ns", lambda: next(request_time, BEGIN + 10 * 10**9))
+    with closing(Conmon(tmp_path / "log")) as conmon:
+        for milliseconds in (began_ms, 9000):
+            conmon.lines = milliseconds
+            conmon.write(".", mark="P")
+        conmon.write(*errors, stream="stderr")
+        assert data(conmon, ended=False) == expected
+
+
 @pytest.mark.parametrize(("ended", "next_task", "added"), [(False, "u", b"\n"), (False, "t", b""), (True, "u", b"")])
 def test_only_another_tasks_output_ends_a_running_tasks_line(conmon, ended, next_task, added):
     following, *_, unfinished = read(conmon, ended=ended)
