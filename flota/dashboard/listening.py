@@ -48,11 +48,11 @@ async def serve_users(
     `tls` is the directory of the server's cert.pem and key.pem. Raises ClientError.
     """
     host, _, port = listen.rpartition(":")
-    peers = (await session.local.Info(InfoRequest())).managers
-    address = next((peer.address for peer in peers if peer.node_id == identity.node_id), "")
+    info = await session.local.Info(InfoRequest())
+    address = next((peer.address for peer in info.managers if peer.node_id == identity.node_id), "")
     if not address:
         raise ClientError("this machine is no manager, or does not know yet where it can be reached")
-    connect = functools.partial(PersonSession, session.host, identity, address)
+    connect = functools.partial(PersonSession, session.host, identity, info.local_manager or address)
     try:
         app = make_app(session, int(port), names_of(tls / "cert.pem"), connect, tls / "usage")
         context = server_context(tls, identity, app[CLUSTER])

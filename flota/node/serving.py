@@ -9,6 +9,7 @@ import grpc.aio
 from flota.base.format_versions import release
 from flota.base.socket_files import share
 from flota.node.address_changes import faults
+from flota.node.addresses import local_target
 from flota.node.join import init, join
 from flota.node.leave import leave
 from flota.node.node import Node
@@ -97,6 +98,7 @@ class Local(local_pb2_grpc.LocalServicer):
             answer.node_id, answer.cluster_id, answer.role = identity.node_id, identity.cluster_id, identity.role
             answer.node_address = record.advertise_address.rpartition(":")[0].strip("[]")
             answer.managers.extend(record.managers)
+            answer.local_manager = local_target(record.listen_address) if node.is_manager else ""
             answer.docker_address = node.docker_address
         answer.address_faults.extend(faults(node))
         answer.is_clone = node.clone is not None

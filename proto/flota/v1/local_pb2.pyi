@@ -444,6 +444,7 @@ class InfoResponse(_message.Message):
     ADDRESS_FAULTS_FIELD_NUMBER: _builtins.int
     IS_CLONE_FIELD_NUMBER: _builtins.int
     LACKS_SESSION_FIELD_NUMBER: _builtins.int
+    LOCAL_MANAGER_FIELD_NUMBER: _builtins.int
     state: Global___InfoResponse.State.ValueType
     node_id: _builtins.str
     cluster_id: _builtins.str
@@ -463,6 +464,8 @@ class InfoResponse(_message.Message):
     """This machine runs from a copy of another node's disk, and is excluded from the swarm. `error` has the details."""
     lacks_session: _builtins.bool
     """In STATE_ACTIVE: `error` says why the worker has no session with a manager. Daemons before 0.6.0 never set it."""
+    local_manager: _builtins.str
+    """The host:port at which this machine reaches its own manager without a network; empty on a worker."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Peer]: ...
     @_builtins.property
@@ -495,10 +498,11 @@ class InfoResponse(_message.Message):
         address_faults: _abc.Iterable[Global___InfoResponse.AddressFault] | None = ...,
         is_clone: _builtins.bool = ...,
         lacks_session: _builtins.bool = ...,
+        local_manager: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_faults", b"address_faults", "cluster_id", b"cluster_id", "containers_running", b"containers_running", "description", b"description", "docker_address", b"docker_address", "error", b"error", "images", b"images", "is_clone", b"is_clone", "lacks_session", b"lacks_session", "managers", b"managers", "metrics_addresses", b"metrics_addresses", "node_address", b"node_address", "node_id", b"node_id", "role", b"role", "runtime", b"runtime", "runtime_version", b"runtime_version", "state", b"state", "state_directory", b"state_directory", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_faults", b"address_faults", "cluster_id", b"cluster_id", "containers_running", b"containers_running", "description", b"description", "docker_address", b"docker_address", "error", b"error", "images", b"images", "is_clone", b"is_clone", "lacks_session", b"lacks_session", "local_manager", b"local_manager", "managers", b"managers", "metrics_addresses", b"metrics_addresses", "node_address", b"node_address", "node_id", b"node_id", "role", b"role", "runtime", b"runtime", "runtime_version", b"runtime_version", "state", b"state", "state_directory", b"state_directory", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
