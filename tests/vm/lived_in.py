@@ -80,6 +80,9 @@ class Story:
             (self.machine.tree / name).parent.mkdir(parents=True, exist_ok=True)
             (self.machine.tree / name).write_text(text)
         self.machine.inside("sh", "-ec", INSTALL)
+        # Some of ufw's sysctls reach existing interfaces only at a boot, and must not count as flota's changes.
+        self.machine.off()
+        self.machine.boot()
         self.check_neighbours()
 
     def settings(self) -> list[str]:

@@ -53,12 +53,15 @@ class SceneInProcess(ProblemLab):
         self._daemon.begin_soon(RoleManager(cluster.store, SimpleNamespace(remove_member=remove_member), "").run())
 
     def add_node_with_route(self, name, route):
-        node = copy.deepcopy(self._daemon.run(self._daemon.cluster.add_node(name)))
-        node.description.address_ranges.append(route)
-        self._daemon.run(self._daemon.cluster.put(node))
-        for node in map(copy.deepcopy, list(self._daemon.cluster.store.nodes)):
-            node.description.renumbers_networks = True
-            self._daemon.run(self._daemon.cluster.put(node))
+        def describe(tx):
+            for node in map(copy.deepcopy, list(tx.nodes)):
+                node.description.renumbers_networks = True
+                if node.description.hostname == name:
+                    node.description.address_ranges.append(route)
+                tx.update(node)
+
+        self._daemon.run(self._daemon.cluster.add_node(name))
+        self._daemon.run(self._daemon.cluster.store.update(describe))
 
     def add_node_with_conflicting_log(self, name):
         store, node = self._daemon.cluster.store, self._daemon.run(self._daemon.cluster.add_node(name))
