@@ -2,13 +2,14 @@
 
 Each entry consists of a length, a CRC-32 and the data. An entry that a power loss has truncated is dropped, with all
 later entries. The file is fsynced only on request (`sync`), because a killed worker loses no written data, and a power
-loss also ends the containers that the journal describes. Secrets and configs are never written. The file is compacted
-when most of its entries are obsolete.
+loss also ends the containers that the journal describes. Secrets, configs and registry logins are never written: an
+unprepared task waits for the managers anyway. The file is compacted when most of its entries are obsolete.
 
 One thread does all writing, in order, because the worker's event loop also sends heartbeats and answers DNS queries.
 """
 
 import asyncio
+import copy
 import errno
 import os
 import struct
@@ -193,6 +194,9 @@ def _records(known: Remembered) -> Iterator[TaskRecord]:
 
 
 def _entry(record: TaskRecord) -> bytes:
+    if record.task.spec.container.registry_auth:
+        record = copy.deepcopy(record)
+        record.task.spec.container.registry_auth = ""
     data = message_bytes(record)
     return _HEAD.pack(len(data), zlib.crc32(data)) + data
 

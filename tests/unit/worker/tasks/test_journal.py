@@ -163,3 +163,14 @@ def test_a_small_or_mostly_current_journal_is_only_appended_to(tmp_path, monkeyp
         for _ in range(20):
             journal.observed("a", TaskStatus(message="repeated"))
     assert (tmp_path / "journal").read_bytes().count(b"repeated") == 20
+
+
+def test_a_registry_login_is_not_written(tmp_path) -> None:
+    assigned = Task(id="a", spec={"container": {"image": "web", "registry_auth": "the login"}})
+    with closing(Journal(tmp_path / "journal")) as journal:
+        journal.open()
+        journal.assigned(assigned)
+    assert b"the login" not in (tmp_path / "journal").read_bytes()
+    assert assigned.spec.container.registry_auth == "the login"
+    with closing(Journal(tmp_path / "journal")) as journal:
+        assert journal.open()["a"].task.spec.container.image == "web"
