@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Cluster, Node
 
 _TOO_LARGE = 1 << 20
+_NEW_BACKUP = "make a new backup (flota backup create): nodes do not trust a swarm that is restored from an older one"
 
 
 @click.command(
@@ -81,11 +82,13 @@ async def ca(
             )
         await _begin(session, certificate, key, cert_expiry)
         if detach:
+            session.warn(f"when the rotation has ended, {_NEW_BACKUP}")
             return
         from flota.cli.interrupts import wait_limit
 
         async with wait_limit(limit, "the rotation", "flota node ls --format '{{.Hostname}} {{.TLSStatus}}'"):
             await _until_done(session, quiet)
+        session.warn(_NEW_BACKUP)
         if session.remote:
             await session.renew()
     elif ca_cert or ca_key or cert_expiry or detach:

@@ -68,3 +68,18 @@ async def unlock_key(session: Session, rotate: bool, quiet: bool, form: str | No
         print_data({"UnlockKey": key}, form)
     else:
         echo(key if quiet else unlock_words(key))
+    if rotate:
+        await _warn_of_absent_managers(session)
+
+
+async def _warn_of_absent_managers(session: Session) -> None:
+    from flota.specs.node_names import node_name
+    from flota.v1.control_pb2 import ListNodesRequest
+
+    nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+    managers = (node for node in nodes if node.HasField("manager_status"))
+    absent = (
+        node for node in managers if node.manager_status.reachability != node.manager_status.REACHABILITY_REACHABLE
+    )
+    if names := ", ".join(sorted(map(node_name, absent))):
+        session.warn(f"keep the old key: these managers are unreachable, and need it until they have rejoined: {names}")

@@ -331,7 +331,8 @@ def test_a_rotation_does_not_lock_its_admin_out(flota: Flota, port: Port, monkey
     monkeypatch.setenv("FLOTA_CREDENTIALS", value)
     done = flota("swarm", "ca", "--rotate", "--detach")
     assert (done.status, "would lock you out" in done.err, port.cluster.spec.ca.force_rotate) == (1, True, 0)
-    assert flota("-c", "ann", "swarm", "ca", "--rotate", "--detach") == Ran(0, "", "")
+    done = flota("-c", "ann", "swarm", "ca", "--rotate", "--detach")
+    assert (done.status, done.out, "make a new backup" in done.err) == (0, "", True)
     assert port.cluster.spec.ca.force_rotate == 1
 
 

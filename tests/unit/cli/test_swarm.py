@@ -1,12 +1,13 @@
 """`flota swarm`: requests to the daemon, and Docker-compatible output."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from flota.rpc.errors import FailedPrecondition
-from flota.v1.types_pb2 import NodeAvailability
+from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NodeAvailability
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -195,6 +196,14 @@ def test_allow_registry_replaces_the_list_of_allowed_registries(swarm: Daemon, f
     assert (done.status, done.err) == (1, f"flota: Error response from daemon: {said}\n")
     allow("")
     assert shown() == "Allowed Registries: all"
+
+
+def test_a_new_unlock_key_comes_with_the_managers_that_need_the_old_one(swarm: Daemon, flota: Flota) -> None:
+    flota("swarm", "update", "--autolock")
+    swarm.run(swarm.cluster.add_node("m2", NODE_ROLE_MANAGER))
+    assert flota("swarm", "unlock-key", "--rotate").err == ""
+    swarm.cluster.members[-1] = replace(swarm.cluster.members[-1], reachable=False)
+    assert flota("swarm", "unlock-key", "--rotate", "-q").err.endswith("have rejoined: m2\n")
 
 
 def test_the_unlock_key_is_shown_rotated_and_removed(swarm: Daemon, flota: Flota) -> None:
