@@ -10,6 +10,7 @@ import grpc
 
 from flota.base.git import GitError, Remote
 from flota.checkout.builds import COMMIT, build_all
+from flota.checkout.exposed_values import exposed_values
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
 from flota.client.errors import ClientError
@@ -197,6 +198,8 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
             # Viewers and notifications get the message, which may quote a value.
             hidden = "the decrypted text is invalid here; `flota stack config` on a decrypted copy says why"
             raise ComposeError(hidden, error.file, error.line, error.key) from None
+    confidential = {name: value for name, value in variables.items() if name not in request.spec.variables}
+    warnings += exposed_values(stack, confidential)
     stack.warnings = [Finding.of(text).edited(public) for text in (*warnings, *stack.warnings)]
     for location in stack.locations.values():
         location.file = public(location.file)

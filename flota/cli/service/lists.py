@@ -16,7 +16,7 @@ from flota.cli.service import values
 from flota.cli.service.options import LISTS
 from flota.cli.service.scalars import read_flag
 from flota.specs import capabilities
-from flota.specs.errors import BadValue
+from flota.specs.errors import BadValue, did_you_mean
 from flota.specs.networks.policy import inherit_allow
 from flota.specs.services.secret_variables import reference
 from flota.specs.settings.row import Setting
@@ -142,7 +142,7 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
         lambda mount: mount.target,
         missing="--mount-rm",
     )
-    _change_files(spec, flags)
+    _change_files(spec, flags, warn)
     _change_capabilities(spec, flags)
     _change_placement(spec, flags, warn)
     _change_networks(spec, flags, network_ids, warn)
@@ -191,7 +191,18 @@ def _change_backups(spec: ServiceSpec, flags: Flags) -> None:
     _change_list(spec.backups, _read(flags, "backup_add", parse_backup), gone, key, missing="--backup-rm")
 
 
-def _change_files(spec: ServiceSpec, flags: Flags) -> None:
+def _absent_files(spec: ServiceSpec, flags: Flags, kind: str) -> Iterable[str]:
+    """Yield a warning for each --secret-rm, or --config-rm, that removes nothing."""
+    references = getattr(spec.task.container, f"{kind}s")
+    names = [getattr(each, f"{kind}_name") for each in references]
+    known = {*names, *(getattr(each, f"{kind}_id") for each in references)}
+    for name in sorted(set(flags.get(f"{kind}_rm") or ()) - known):
+        yield f"--{kind}-rm {name!r}: the service does not have it{did_you_mean(name, names)}"
+
+
+def _change_files(spec: ServiceSpec, flags: Flags, warn: Warn) -> None:
+    for warning in (*_absent_files(spec, flags, "secret"), *_absent_files(spec, flags, "config")):
+        warn(warning)
     container = spec.task.container
     added = _read(flags, "secret_add", values.secret_reference)
     secrets = [SecretReference(secret_name=name, file=file) for name, file, _ in added]

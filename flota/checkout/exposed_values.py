@@ -1,0 +1,34 @@
+"""Finds the values of `--env-secret` that interpolation has copied into a spec, where viewers can read them. Pure."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from google.protobuf.json_format import MessageToDict
+
+from flota.stacks.model import Stack
+
+# A shorter value, such as a port or `true`, is in most specs by chance.
+_MIN_LENGTH = 6
+
+
+def exposed_values(stack: Stack, values: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each variable whose value is in a service or config. No warning quotes a value."""
+    searched = {name: value for name, value in values.items() if len(value) >= _MIN_LENGTH}
+    if not searched:
+        return
+    texts = {f"service {spec.annotations.name}": "\0".join(_strings(MessageToDict(spec))) for spec in stack.services}
+    texts |= {f"config {spec.annotations.name}": spec.data.decode(errors="replace") for spec in stack.configs}
+    for name, value in sorted(searched.items()):
+        if places := [place for place, text in texts.items() if value in text]:
+            yield (
+                f"the value of {name} from --env-secret is in clear text in {', '.join(places)}, where viewers can "
+                f"read it: use a secret with `environment: {name}`"
+            )
+
+
+def _strings(tree: Any) -> Iterator[str]:
+    if isinstance(tree, str):
+        yield tree
+    elif isinstance(tree, dict | list):
+        for child in tree.values() if isinstance(tree, dict) else tree:
+            yield from _strings(child)
