@@ -84,6 +84,7 @@ nav:
           - reference/contexts.md
       - Workloads:
           - reference/services.md
+          - reference/secret-versions.md
           - reference/lifecycle.md
           - reference/placement.md
           - reference/memory.md

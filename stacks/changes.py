@@ -48,6 +48,8 @@ def deploy_changes(
     revision = StackRevision(stack=plan.stack, source=source, deployed_by=deployed_by, networks=stack.networks)
     revision.services.extend(without_credentials(step.declared for step in services if step.declared is not None))
     revision.objects.extend(plan.objects)
+    revision.versions.extend(plan.versions)
+    revision.pinned_versions.extend(plan.pinned_versions)
     revision.warnings.extend(storable(stack.warnings))
     revision.lists_warnings = True
     record = StackChange(action=StackChange.ACTION_RECORD_REVISION, revision=pack(revision))

@@ -94,6 +94,8 @@ class Baseline:
     prunes_all: bool = False
     # Whether the plan restores `services` instead of deploying a commit.
     restores: bool = False
+    # StackRevision.objects of the last commit.
+    objects: Collection[str] = ()
 
     def update_of(self, new: ServiceSpec, live: ServiceSpec | None) -> Update | None:
         """Return the update for a service in the files, or None to leave it alone. `live` comes from `by_names`."""

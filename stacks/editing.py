@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from flota.specs.services.hooks import HOOKS
+from flota.specs.versions import current, family, full_name
 from flota.stacks.compose.files import without_files
 from flota.stacks.compose.interpolation import unset_except, variables_in
 from flota.stacks.compose.loading import PROJECT_NAME, Source, documents_of, load
@@ -22,7 +23,6 @@ from flota.stacks.model import Stack, StackState
 from flota.stacks.source import HIDDEN, source_of
 from flota.stacks.translation.names import IMAGE, check_stack_name, scoped
 from flota.stacks.translation.stack import translate
-from flota.stacks.versions import family
 from flota.v1.image_references import ImageReference
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackRevision, StackSource
@@ -252,11 +252,11 @@ class _Completer:
             return
         name = str(entry.get("name") or scoped(self._name, key)).replace(f"${{{PROJECT_NAME}}}", self._name)
         existing, word = self._deployed.existing, section.removesuffix("s")
-        versions = [each.spec.annotations.name for each in family(name, getattr(existing, section).values())]
+        versions = family(name, existing.files(word).values())
         if not versions:
             location.fail(f"its content is not stored, and no {word} is called {name}: use flota stack deploy")
-        references = (one for each in existing.services.values() for one in getattr(each.spec.task.container, section))
-        used = {getattr(one, f"{word}_name") for one in references}
+        mounted = existing.mounted(word)
+        used = [version for version in versions if full_name(version) in mounted]
         entry.clear()
         entry.put("external", True)
-        entry.put("name", next((one for one in versions if one in used), versions[0]))
+        entry.put("name", full_name(current(used or versions)))

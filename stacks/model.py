@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from flota.specs.findings import Finding, Severity, at_least, by_severity
+from flota.specs.versions import File, mounted_by
 from flota.stacks.errors import one_line
 from flota.v1.findings_pb2 import FileLocation
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
-from flota.v1.stack_pb2 import StackSource, StackSpec
+from flota.v1.stack_pb2 import StackRevision, StackSource, StackSpec
 
 if TYPE_CHECKING:
     from flota.stacks.project_files import Shipment
@@ -62,6 +63,8 @@ class Stack:
     # As in StackSpec.
     locations: dict[str, FileLocation] = field(default_factory=dict)
     explicit_restarts: list[str] = field(default_factory=list)
+    # The revision that a rollback restores. Its names are those of exact versions.
+    restored: StackRevision | None = None
 
     @property
     def specs(self) -> list[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]:
@@ -135,11 +138,21 @@ class StackState:
     failed_jobs: Collection[str] = ()
     # Whether the deploy can turn an existing service into a job.
     converts_to_jobs: bool = False
+    # By (kind, name): the version that the leader has resolved for a name whose content the files do not give.
+    resolved: Mapping[tuple[str, str], str] = field(default_factory=dict)
+
+    def files(self, kind: str) -> Mapping[str, File]:
+        """The stack's secrets, or its configs."""
+        return self.secrets if kind == "secret" else self.configs
+
+    def mounted(self, kind: str) -> set[str]:
+        """The names of the secrets, or of the configs, that the stack's services mount."""
+        return mounted_by((service.spec for service in self.services.values()), kind)
 
     @property
     def used_secrets(self) -> set[str]:
         """The names of the secrets that the stack's services refer to."""
-        return {each.secret_name for one in self.services.values() for each in one.spec.task.container.secrets}
+        return self.mounted("secret")
 
     def __bool__(self) -> bool:
         """Whether the stack has any object."""

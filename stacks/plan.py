@@ -10,67 +10,63 @@ from __future__ import annotations
 import copy
 import hashlib
 import json
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, cast
-
-from google.protobuf.json_format import MessageToDict
 
 from flota.specs.defaults import with_defaults
 from flota.specs.schedules import asks_for_runs
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import becomes_job, comparable, has_job_mode, is_another
+from flota.specs.versions import (
+    KINDS,
+    OBJECT,
+    File,
+    activation,
+    age_order,
+    current,
+    family,
+    full_name,
+    is_activated,
+    name_of,
+    number_of,
+)
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.difference import Baseline, Update, by_names, differing_fields
+from flota.stacks.key_changes import Change as Change
+from flota.stacks.key_changes import compared, compose_keys, fields_compared
 from flota.stacks.model import Stack, StackState
 from flota.stacks.one_shots import as_job, may_be_converted, run_once
 from flota.stacks.pruning import deployed, entry
+from flota.stacks.records import used_versions
 from flota.stacks.translation.existing_objects import adapted, network_differences
 from flota.stacks.translation.to_compose import (
-    mounts_of,
     network_tree,
     service_tree,
     short_name,
-    unsupported,
-    volume_tree,
 )
 from flota.stacks.versions import (
     GENERATED,
-    OBJECT,
     Chosen,
     choose_config,
     choose_generated,
     choose_secret,
-    family,
     is_generated,
     labels_wanted,
+    restriction_of,
     unwanted,
     with_versions,
 )
 from flota.v1.objects_pb2 import Config, Secret, Service
 from flota.v1.port_ranges import first_ports
+from flota.v1.reverse_proxy import PURPOSE
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackPlan, StoredRevision
-from flota.v1.types_pb2 import Annotations, EndpointSpec, Mount
+from flota.v1.types_pb2 import Annotations, EndpointSpec
 
 # refuse: the deploy would fail. keep: the object stays although the file differs. same: nothing to do.
 Action = Literal["create", "change", "remove", "refuse", "keep", "same"]
-# The key prefix for differences that have no Compose key and appear only in the service's spec.
-_SPEC = "spec"
 RUNS_AGAIN = "a rollback would run the job again"
-
-
-@dataclass(frozen=True)
-class Change:
-    """A changed key. `old` is None if the key was added, and `new` is None if it was removed."""
-
-    key: str
-    old: str | None
-    new: str | None
-
-    @property
-    def is_of_compose(self) -> bool:
-        return not self.key.startswith(f"{_SPEC}.")
 
 
 @dataclass(frozen=True)
@@ -106,8 +102,10 @@ class DeployPlan:
 
     stack: str
     steps: tuple[Step, ...]
-    # For StackRevision.objects.
+    # As in StackRevision.
     objects: tuple[str, ...] = field(default=(), compare=False)
+    versions: tuple[str, ...] = field(default=(), compare=False)
+    pinned_versions: tuple[str, ...] = field(default=(), compare=False)
 
     @property
     def changes(self) -> list[Step]:
@@ -187,88 +185,209 @@ def plan(
     difference from that baseline is applied. With `leaves_jobs`, unscheduled jobs and one-shot services are not
     written, because a write would run them again.
     """
-    steps: list[Step] = []
-    secrets: dict[str, str] = {}
-    configs: dict[str, str] = {}
-    external = {name for _, name in stack.external}
-    network_names = {id: network.spec.annotations.name for id, network in stack_state.all_networks.items()}
-    for network in stack.networks:
-        steps.append(_network(network.annotations.name, stack_state, stack, network))
-    for secret in stack.secrets:
-        if secret.generate_length:
-            chosen = choose_generated(secret.annotations.name, stack_state.secrets, stack_state.used_secrets)
-        else:
-            chosen = choose_secret(secret, stack_state.secrets, same_secret)
-        secrets[secret.annotations.name] = chosen.name
-        steps.append(_file("secret", secret, stack_state.secrets, chosen))
-    for config in stack.configs:
-        chosen = choose_config(config, stack_state.configs)
-        configs[config.annotations.name] = chosen.name
-        steps.append(
-            _file("config", config, stack_state.configs, chosen, _content(config, stack_state.configs, chosen))
-        )
-    jobs = run_once(stack.services)
+    steps = [_network(network.annotations.name, stack_state, stack, network) for network in stack.networks]
+    files = _FilePlanner(stack, stack_state, since)
+    steps += files.declared_steps(same_secret)
+    steps += files.restoring_steps()
+    services = _ServicePlanner(stack, stack_state, since, resolve_image, leaves_jobs)
     for service in sorted(stack.services, key=lambda spec: spec.annotations.name):
-        spec = with_versions(service, secrets, configs)
-        name, existing = spec.annotations.name, stack_state.services.get(spec.annotations.name)
-        is_job = name in jobs if existing is None else has_job_mode(existing.spec)
-        if is_job and (name in jobs or (existing is not None and may_be_converted(existing.spec))):
-            spec = as_job(spec)
-        declared, fields = spec if existing is None else adapted(spec, existing.spec, resolve_image), None
-        if since is None:
+        steps.append(services.step(with_versions(service, files.versions["secret"], files.versions["config"])))
+    leftovers = _leftovers(stack, stack_state)
+    own = deployed(stack_state, leftovers, revisions)
+
+    def is_removable(kind: str, name: str) -> bool:
+        if kind == "service":
+            return (undoes_additions or entry(kind, name) in own) and (since is None or since.may_remove(name))
+        return entry(kind, name) in own and not keep_objects and (kind != "secret" or name not in keep_secrets)
+
+    steps += [_left(kind, name, prune, stack_state) for kind, name in leftovers if is_removable(kind, name)]
+    return DeployPlan(stack.name, tuple(steps), tuple(sorted(own | files.declared)), files.used())
+
+
+class _FilePlanner:
+    """Plans a stack's secrets and configs, and collects the version that each name stands for."""
+
+    def __init__(self, stack: Stack, state: StackState, since: Baseline | None) -> None:
+        self._stack = stack
+        self._state = state
+        self._since = since
+        self._mounted = {kind: state.mounted(kind) for kind in KINDS}
+        # By kind and name.
+        self.versions: dict[str, dict[str, str]] = {kind: {} for kind in KINDS}
+        for (kind, name), version in state.resolved.items():
+            self.versions[kind][name] = version
+        # The entries of the versions whose content the files give.
+        self.declared: set[str] = set()
+
+    def used(self) -> tuple[str, ...]:
+        """Return the entries for StackRevision.versions."""
+        return tuple(sorted({entry(kind, name) for kind in KINDS for name in self.versions[kind].values()}))
+
+    def declared_steps(self, same_secret: Callable[[Secret, SecretSpec], bool]) -> Iterator[Step]:
+        """Yield a step for each secret and config whose content the files give."""
+        state = self._state
+        for secret in self._stack.secrets:
+            if secret.generate_length:
+                chosen = choose_generated(secret.annotations.name, state.secrets, self._mounted["secret"])
+            else:
+                chosen = choose_secret(secret, state.secrets, same_secret)
+            yield self._step("secret", secret, chosen)
+        for config in self._stack.configs:
+            chosen = choose_config(config, state.configs)
+            yield self._step("config", config, chosen, _content(config, state.configs, chosen))
+
+    def restoring_steps(self) -> Iterator[Step]:
+        """Yield the steps of a rollback that make the revision's versions current again. A rotation is no drift."""
+        if self._stack.restored is None:
+            return
+        for kind in KINDS:
+            objects = self._state.files(kind)
+            used = sorted(used_versions(self._stack.restored, kind) & objects.keys())
+            oldest_first = sorted((objects[name] for name in used), key=age_order)
+            for name, version in {name_of(each): each for each in oldest_first}.items():
+                self.versions[kind].setdefault(full_name(version), full_name(version))
+                if self._since is None and (label := self._activation(kind, version)):
+                    spec = type(version.spec)(annotations=version.spec.annotations)
+                    spec.annotations.labels.update(label)
+                    yield Step(kind, name, "change", note=_becomes_current(version), spec=spec, object_id=version.id)
+
+    def _step(self, kind: str, spec: SecretSpec | ConfigSpec, chosen: Chosen, content: tuple[Change, ...] = ()) -> Step:
+        name = spec.annotations.name
+        objects = self._state.files(kind)
+        self.versions[kind][name] = chosen.name
+        self.declared.add(entry(kind, chosen.name))
+        if chosen.exists:
+            return self._relabel(kind, spec, objects[chosen.name])
+        if not chosen.rotates:
+            return Step(kind, name, "create", spec=spec)
+        earlier = family(name, objects.values())
+        version = copy.deepcopy(spec)
+        version.annotations.name = chosen.name
+        version.annotations.labels.update({OBJECT: name} | activation(earlier) | restriction_of(earlier))
+        return Step(
+            kind, name, "change", content, note=f"its content differs: {chosen.name} is made of it", spec=version
+        )
+
+    def _relabel(self, kind: str, spec: SecretSpec | ConfigSpec, existing: File) -> Step:
+        name = spec.annotations.name
+        labels = labels_wanted(spec, existing)
+        changes = compared({"labels": dict(existing.spec.annotations.labels)}, {"labels": labels})
+        activating = self._activation(kind, existing) if name == name_of(existing) else {}
+        relabelled = type(spec)(annotations=Annotations(name=full_name(existing), labels=labels | activating))
+        note = _becomes_current(existing) if activating else ""
+        if GENERATED in spec.annotations.labels and GENERATED not in existing.spec.annotations.labels:
+            note = "it exists, so it keeps its value and none is generated"
+        action: Action = "change" if changes or activating else "same"
+        return Step(kind, name, action, changes, note=note, spec=relabelled, object_id=existing.id)
+
+    def _activation(self, kind: str, version: File) -> dict[str, str]:
+        """Return the label that puts `version` into effect; nothing if that is not needed."""
+        versions = family(name_of(version), self._state.files(kind).values())
+        if len(versions) < 2:
+            return {}
+        if is_activated(versions):
+            # A commit applies only what it changes, so a rotation or rollback by a user stays.
+            since = self._since
+            if since is not None and not since.undoes_drift and entry(kind, full_name(version)) in since.objects:
+                return {}
+        elif PURPOSE in version.spec.annotations.labels or full_name(version) not in self._mounted[kind]:
+            # An earlier release has left the consumers other than mounts on the first version.
+            return activation(versions)
+        return {} if current(versions, self._mounted[kind]) is version else activation(versions)
+
+
+def _becomes_current(version: File) -> str:
+    return f"version {number_of(version)} becomes the current one"
+
+
+class _ServicePlanner:
+    """Plans a stack's services. `plan` explains the arguments."""
+
+    def __init__(
+        self, stack: Stack, state: StackState, since: Baseline | None, resolve_image: str, leaves_jobs: bool
+    ) -> None:
+        self._stack_name = stack.name
+        self._state = state
+        self._since = since
+        self._resolve_image = resolve_image
+        self._leaves_jobs = leaves_jobs
+        self._one_shots = run_once(stack.services)
+        self._network_names = {id: network.spec.annotations.name for id, network in state.all_networks.items()}
+
+    def step(self, spec: ServiceSpec) -> Step:
+        name = spec.annotations.name
+        existing = self._state.services.get(name)
+        is_one_shot = name in self._one_shots
+        is_job = is_one_shot if existing is None else has_job_mode(existing.spec)
+        declared = self._declared(spec, existing, is_job)
+        if self._since is None:
+            step = self._write(declared, declared, None)
             spec = declared
+        elif (update := self._difference(self._since, declared, existing)) is not None:
+            step = self._write(update.spec, declared, update.fields)
+            spec = update.spec
         else:
+            return Step("service", name, "same", declared=declared)
+        if self._leaves_jobs and (is_one_shot or (is_job and not asks_for_runs(spec))):
+            return _unwritten(step)
+        return self._converted(step, spec, declared) if is_one_shot and not is_job else step
+
+    def _declared(self, spec: ServiceSpec, existing: Service | None, is_job: bool) -> ServiceSpec:
+        """Return the spec that the revision records."""
+        if existing is None:
+            return as_job(spec) if is_job else spec
+        if is_job and (spec.annotations.name in self._one_shots or may_be_converted(existing.spec)):
+            spec = as_job(spec)
+        declared = adapted(spec, existing.spec, self._resolve_image)
+        if self._since is not None:
             # Record this file's image name, against which the next commit is compared.
             declared.annotations.labels.update(spec.annotations.labels)
-            live = None if existing is None else by_names(existing.spec, network_names)
-            update = since.update_of(declared, live)
-            if update is None and live is not None and name in stack_state.failed_jobs and not since.restores:
-                # Writing a failed job runs it again.
-                update = Update(live, frozenset())
-            if update is None:
-                steps.append(Step("service", name, "same", declared=declared))
-                continue
-            spec, fields = update
-        step = _service(spec, stack_state, stack.name, network_names)
-        if leaves_jobs and (name in jobs or (is_job and not asks_for_runs(spec))):
-            kept = step if step.action == "same" else Step("service", name, "keep", note=RUNS_AGAIN)
-            steps.append(replace(kept, declared=declared))
-            continue
-        if (
-            name in jobs
-            and not is_job
-            and stack_state.converts_to_jobs
-            and (step.restarts or name in stack_state.failed_jobs)
-        ):
-            # The conversion starts a run, so an existing service is converted only when it has to run anyway.
-            fields = None if fields is None else fields | differing_fields(spec, as_job(spec))
-            spec, declared = as_job(spec), as_job(declared)
-            step = _service(spec, stack_state, stack.name, network_names)
-        object_id = "" if existing is None else existing.id
-        steps.append(replace(step, spec=spec, object_id=object_id, declared=declared, fields=fields))
+        return declared
+
+    def _difference(self, since: Baseline, declared: ServiceSpec, existing: Service | None) -> Update | None:
+        """Return what a commit changes in the service, or None to leave it alone."""
+        live = None if existing is None else by_names(existing.spec, self._network_names)
+        update = since.update_of(declared, live)
+        has_failed = declared.annotations.name in self._state.failed_jobs
+        if update is None and live is not None and has_failed and not since.restores:
+            # Writing a failed job runs it again.
+            return Update(live, frozenset())
+        return update
+
+    def _converted(self, step: Step, spec: ServiceSpec, declared: ServiceSpec) -> Step:
+        """Turn an existing one-shot service into a job. That starts a run, so it waits until one is due anyway."""
+        if not self._state.converts_to_jobs or not (step.restarts or step.name in self._state.failed_jobs):
+            return step
+        fields = None if step.fields is None else step.fields | differing_fields(spec, as_job(spec))
+        return self._write(as_job(spec), as_job(declared), fields)
+
+    def _write(self, spec: ServiceSpec, declared: ServiceSpec, fields: frozenset[str] | None) -> Step:
+        step = _service(spec, self._state, self._stack_name, self._network_names)
+        existing = self._state.services.get(step.name, Service())
+        return replace(step, spec=spec, object_id=existing.id, declared=declared, fields=fields)
+
+
+def _unwritten(job: Step) -> Step:
+    """Return the step of a job that a rollback leaves as it is."""
+    if job.action == "same":
+        return Step("service", job.name, "same", declared=job.declared)
+    return Step("service", job.name, "keep", note=RUNS_AGAIN, declared=job.declared)
+
+
+def _leftovers(stack: Stack, state: StackState) -> list[tuple[str, str]]:
+    """Return the kind and name of each existing object that the files lack."""
+    external = {name for _, name in stack.external}
 
     def wanted(specs: Iterable[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]) -> set[str]:
         return external | {spec.annotations.name for spec in specs}
 
     left = {
-        "service": set(stack_state.services) - wanted(stack.services),
-        "network": set(stack_state.networks) - wanted(stack.networks),
-        "secret": set(unwanted(stack_state.secrets, wanted(stack.secrets))),
-        "config": set(unwanted(stack_state.configs, wanted(stack.configs))),
+        "service": set(state.services) - wanted(stack.services),
+        "network": set(state.networks) - wanted(stack.networks),
+        "secret": set(unwanted(state.secrets, wanted(stack.secrets))),
+        "config": set(unwanted(state.configs, wanted(stack.configs))),
     }
-    pairs = [(kind, name) for kind, names in left.items() for name in sorted(names)]
-    own = deployed(stack_state, pairs, revisions)
-    for kind, name in pairs:
-        if kind == "service":
-            is_removable = (undoes_additions or entry(kind, name) in own) and (since is None or since.may_remove(name))
-        else:
-            is_removable = (
-                entry(kind, name) in own and not keep_objects and (kind != "secret" or name not in keep_secrets)
-            )
-        if is_removable:
-            steps.append(_left(kind, name, prune, stack_state))
-    own |= {entry("secret", name) for name in secrets.values()} | {entry("config", name) for name in configs.values()}
-    return DeployPlan(stack.name, tuple(steps), tuple(sorted(own)))
+    return [(kind, name) for kind, names in left.items() for name in sorted(names)]
 
 
 def plan_update(service: Service, spec: ServiceSpec, networks: Mapping[str, str], tasks: int) -> Step:
@@ -284,7 +403,7 @@ def differences(old: ServiceSpec, new: ServiceSpec, networks: Mapping[str, str])
         more: dict[str, Any] = {"force update": spec.task.force_update} if spec.task.force_update else {}
         return more | service_tree(spec, "", networks, {})
 
-    return _compared(keys(with_defaults(old)), keys(with_defaults(new)))
+    return compared(keys(with_defaults(old)), keys(with_defaults(new)))
 
 
 def _left(kind: str, name: str, prune: bool, deployed: StackState) -> Step:
@@ -299,7 +418,7 @@ def _left(kind: str, name: str, prune: bool, deployed: StackState) -> Step:
 def _network(name: str, deployed: StackState, stack: Stack, spec: Any) -> Step:
     if name not in deployed.networks:
         tree = network_tree(spec, short_name(stack.name, name), stack.name)
-        return Step("network", name, "create", _compared({}, tree), spec=spec)
+        return Step("network", name, "create", compared({}, tree), spec=spec)
     differing = network_differences(deployed.networks[name].spec, spec)
     if differing:
         note = f"it stays as it is, although the file says something else about {', '.join(differing)}"
@@ -307,38 +426,13 @@ def _network(name: str, deployed: StackState, stack: Stack, spec: Any) -> Step:
     return Step("network", name, "same")
 
 
-def _file(
-    kind: str,
-    spec: SecretSpec | ConfigSpec,
-    deployed: Mapping[str, Secret] | Mapping[str, Config],
-    chosen: Chosen,
-    content: tuple[Change, ...] = (),
-) -> Step:
-    name = spec.annotations.name
-    if chosen.exists:
-        existing = deployed[chosen.name]
-        labels = labels_wanted(spec, existing)
-        changes = _compared({"labels": dict(existing.spec.annotations.labels)}, {"labels": labels})
-        relabelled = type(spec)(annotations=Annotations(name=chosen.name, labels=labels))
-        is_adopted = GENERATED in spec.annotations.labels and GENERATED not in existing.spec.annotations.labels
-        note = "it exists, so it keeps its value and none is generated" if is_adopted else ""
-        action: Action = "change" if changes else "same"
-        return Step(kind, name, action, changes, note=note, spec=relabelled, object_id=existing.id)
-    if not chosen.rotates:
-        return Step(kind, name, "create", spec=spec)
-    version = copy.deepcopy(spec)
-    version.annotations.name = chosen.name
-    version.annotations.labels[OBJECT] = name
-    return Step(kind, name, "change", content, note=f"its content differs: {chosen.name} is made of it", spec=version)
-
-
 def _content(spec: ConfigSpec, deployed: Mapping[str, Config], chosen: Chosen) -> tuple[Change, ...]:
-    """A config's newest and requested content, if both are text."""
+    """A config's current and requested content, if both are text."""
     versions = family(spec.annotations.name, deployed.values())
     if not chosen.rotates or not versions:
         return ()
     try:
-        change = Change("content", versions[0].spec.data.decode(), spec.data.decode())
+        change = Change("content", current(versions).spec.data.decode(), spec.data.decode())
     except UnicodeDecodeError:
         return ()
     return (change,) if change.old != change.new else ()
@@ -348,7 +442,7 @@ def _service(asked: ServiceSpec, deployed: StackState, stack: str, names: Mappin
     name = asked.annotations.name
     existing = deployed.services.get(name)
     if existing is None:
-        return Step("service", name, "create", _compared({}, _compose_keys(asked, stack)))
+        return Step("service", name, "create", compared({}, compose_keys(asked, stack)))
     old, new = with_defaults(by_names(existing.spec, names)), with_defaults(asked)
     # Credentials are never shown.
     old.task.container.registry_auth = new.task.container.registry_auth = ""
@@ -362,12 +456,12 @@ def _service(asked: ServiceSpec, deployed: StackState, stack: str, names: Mappin
         shortened = EndpointSpec(mode=new.endpoint.mode, ports=first_ports(new.endpoint))
         old.endpoint.CopyFrom(shortened)
         new.endpoint.CopyFrom(shortened)
-    changes = _compared(_compose_keys(old, stack), _compose_keys(new, stack))
+    changes = compared(compose_keys(old, stack), compose_keys(new, stack))
     if not _restarts(old, new) or asks_for_runs(new) or asks_for_runs(old):
-        return Step("service", name, "change", changes or _fields_compared(old, new))
+        return Step("service", name, "change", changes or fields_compared(old, new))
     before, after = _cause_of_restarts(old, new), _cause_of_restarts(new, new)
-    if _compose_keys(before, stack) == _compose_keys(after, stack):
-        changes += _fields_compared(before, after)
+    if compose_keys(before, stack) == compose_keys(after, stack):
+        changes += fields_compared(before, after)
     tasks = deployed.tasks.get(name, 0)
     # Tasks removed by scaling down are not replaced.
     tasks = min(tasks, max_replicas(new)) if new.HasField("replicated") else tasks
@@ -395,63 +489,3 @@ def _cause_of_restarts(spec: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
     """Return the part of `spec` that `_restarts` compares."""
     name = Annotations(name=spec.annotations.name)
     return ServiceSpec(annotations=name, task=comparable(spec.task, wanted.task), endpoint=spec.endpoint)
-
-
-# --- trees to key: value ----------------------------------------------------------------------------------------------
-
-
-def _compose_keys(spec: ServiceSpec, stack: str) -> dict[str, Any]:
-    """A service as Compose keys, with the fields that Compose lacks."""
-    volumes = {mount.source: tree for mount in mounts_of([spec]) if (tree := _volume(mount, stack))}
-    keys: dict[str, Any] = {"volumes of the stack": volumes} if volumes else {}
-    keys |= service_tree(spec, stack, {}, {})
-    for index, text in enumerate(unsupported(spec)):
-        keys[f"note {index + 1}"] = text
-    return keys
-
-
-def _volume(mount: Mount, stack: str) -> dict[str, Any]:
-    tree = volume_tree(mount, short_name(stack, mount.source), stack)
-    return {key: value for key, value in tree.items() if key in ("driver", "driver_opts", "labels")}
-
-
-def _fields_compared(old: ServiceSpec, new: ServiceSpec) -> tuple[Change, ...]:
-    """Compare the raw specs, for differences without a Compose key: a stack's label and alias, or a list's order."""
-    return _compared(*({_SPEC: MessageToDict(spec, preserving_proto_field_name=True)} for spec in (old, new)))
-
-
-def _compared(old: Mapping[str, Any], new: Mapping[str, Any]) -> tuple[Change, ...]:
-    before, after = dict(_flat(old)), dict(_flat(new))
-    keys = [*before, *(key for key in after if key not in before)]
-    return tuple(
-        Change(key, before.get(key), after.get(key)) for key in sorted(keys) if before.get(key) != after.get(key)
-    )
-
-
-# Items of these lists are identified by a key.
-_ITEM_KEYS: dict[str, Callable[[Mapping[str, Any]], str]] = {
-    "ports": lambda port: f"{port.get('published', '')}:{port['target']}/{port['protocol']}".lstrip(":"),
-    "volumes": lambda mount: str(mount["target"]),
-    "secrets": lambda reference: str(reference.get("target") or reference["source"]),
-    "configs": lambda reference: str(reference.get("target") or reference["source"]),
-    "deploy.resources.reservations.generic_resources": lambda each: str(each["discrete_resource_spec"]["kind"]),
-}
-
-
-def _flat(value: Any, path: str = "") -> Iterable[tuple[str, str]]:
-    if isinstance(value, Mapping):
-        if not value and path:
-            yield path, "{}"
-        for key, each in value.items():
-            yield from _flat(each, f"{path}.{key}" if path else str(key))
-    elif isinstance(value, list) and path in _ITEM_KEYS:
-        for each in value:
-            yield from _flat(each, f"{path}[{_ITEM_KEYS[path](each)}]")
-    elif isinstance(value, list):
-        yield path, _listed(value)
-    else:
-        yield path, "true" if value is True else str(value)
-
-
-def _listed(value: list[Any]) -> str:
-    return json.dumps(value, ensure_ascii=False)

@@ -2,11 +2,12 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from flota.specs.versions import OBJECT
 from flota.stacks.fingerprint import LABEL
 from flota.stacks.model import StackState
 from flota.stacks.records import unpack
 from flota.stacks.translation.names import IMAGE
-from flota.stacks.versions import GENERATED, OBJECT
+from flota.stacks.versions import GENERATED
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.stack_pb2 import StackRevision, StoredRevision
 

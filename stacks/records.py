@@ -10,20 +10,19 @@ import hashlib
 import re
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from flota.specs.versions import KINDS, File, current, family, full_name, name_of, named_by
 from flota.stacks.model import Stack, StackState
 from flota.stacks.translation.names import NAMESPACE
-from flota.stacks.versions import family, is_generated, name_of
-from flota.v1.objects_pb2 import Config, Secret
+from flota.stacks.versions import is_generated
+from flota.v1.objects_pb2 import Config
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackRevision, StoredRevision
 from flota.v1.stack_records import RECORD
-
-T = TypeVar("T", Secret, Config)
 
 REVISION, TURN = "revision", "turn"
 # The label with a revision's outcome: "converged", or the reason why it did not converge.
@@ -76,15 +75,10 @@ def without_credentials(specs: Iterable[ServiceSpec]) -> list[ServiceSpec]:
     return kept
 
 
-def referenced(revisions: Iterable[StackRevision]) -> tuple[set[str], set[str]]:
-    """The names of the secrets and of the configs that revisions need."""
-    secrets: set[str] = set()
-    configs: set[str] = set()
-    for revision in revisions:
-        for spec in revision.services:
-            secrets |= {each.secret_name for each in spec.task.container.secrets}
-            configs |= {each.config_name for each in spec.task.container.configs}
-    return secrets, configs
+def used_versions(revision: StackRevision, kind: str) -> set[str]:
+    """The names of the secrets, or of the configs, that a revision has used."""
+    recorded = (entry.partition(" ") for entry in revision.versions)
+    return named_by(revision.services, kind) | {name for word, _, name in recorded if word == kind}
 
 
 def as_config(stored: StoredRevision) -> Config:
@@ -138,8 +132,12 @@ def next_revision(draft: bytes, past: Sequence[StoredRevision], summary: str, no
     source = copy.deepcopy(revision.compose) if revision.HasField("compose") else None
     revision.ClearField("compose")
     newest = unpack(past[0].content) if past else None
-    if newest is not None and not summary and _content(newest) == _content(revision):
+    if newest is not None and not summary and _is_same(newest, revision):
         same = copy.deepcopy(past[0])
+        if (newest.versions, newest.pinned_versions) != (revision.versions, revision.pinned_versions):
+            newest.versions[:] = revision.versions
+            newest.pinned_versions[:] = revision.pinned_versions
+            same.content = pack(newest)
         if source is not None:
             same.compose.CopyFrom(source)
         return same
@@ -149,6 +147,11 @@ def next_revision(draft: bytes, past: Sequence[StoredRevision], summary: str, no
     return StoredRevision(stack=revision.stack, number=revision.revision, content=pack(revision), compose=source)
 
 
+def _is_same(stored: StackRevision, new: StackRevision) -> bool:
+    # Releases before 0.7.0 recorded no versions.
+    return _content(stored) == _content(new) and (not stored.versions or stored.versions == new.versions)
+
+
 def _content(revision: StackRevision) -> list[bytes]:
     specs: list[ServiceSpec | NetworkSpec] = [*revision.services, *revision.networks]
     return sorted(spec.SerializeToString(deterministic=True) for spec in specs)
@@ -156,9 +159,8 @@ def _content(revision: StackRevision) -> list[bytes]:
 
 def stack_of(name: str, revision: StackRevision) -> Stack:
     """A revision as a stack to deploy. Its secrets and configs must still exist."""
-    secrets, configs = referenced([revision])
-    external = [*(("secret", each) for each in sorted(secrets)), *(("config", each) for each in sorted(configs))]
-    return Stack(name, list(revision.services), list(revision.networks), external=external)
+    external = [(kind, each) for kind in KINDS for each in sorted(named_by(revision.services, kind))]
+    return Stack(name, list(revision.services), list(revision.networks), external=external, restored=revision)
 
 
 class Trimmed(NamedTuple):
@@ -172,21 +174,26 @@ class Trimmed(NamedTuple):
 
 def trim(past: Sequence[StoredRevision], existing: StackState) -> Trimmed:
     """Find the superseded versions that can be removed. `past` lists the newest revision first. Slow."""
-    secrets, configs = referenced(filter(None, (unpack(each.content) for each in past[:KEPT])))
-    old_secrets = _superseded(existing.secrets)
-    unneeded = [("secret", id) for name, id in old_secrets.items() if name not in secrets]
-    unneeded += [("config", id) for name, id in _superseded(existing.configs).items() if name not in configs]
-    used = existing.used_secrets
-    kept = ", ".join(sorted(name for name in old_secrets if name in secrets and name not in used))
+    revisions = list(filter(None, (unpack(each.content) for each in past[:KEPT])))
+    unneeded = []
+    kept_secrets = set()
+    for kind in KINDS:
+        needed = {name for revision in revisions for name in used_versions(revision, kind)}
+        for version in _superseded(existing.files(kind).values()):
+            if full_name(version) not in needed:
+                unneeded.append((kind, version.id))
+            elif kind == "secret":
+                kept_secrets.add(full_name(version))
+    kept = ", ".join(sorted(kept_secrets - existing.used_secrets))
     notice = f"Kept for `flota stack rollback`: secret {kept} (`flota secret rm` removes it for good)" if kept else ""
     return Trimmed(unneeded, notice)
 
 
-def _superseded(objects: Mapping[str, T]) -> dict[str, str]:
-    """The ids, by name, of versions that are superseded by a newer version. Generated ones are excluded."""
-    names = sorted({name_of(obj) for obj in objects.values()})
-    older = (each for name in names for each in family(name, objects.values())[1:])
-    return {each.spec.annotations.name: each.id for each in older if not is_generated(each)}
+def _superseded(objects: Collection[File]) -> Iterator[File]:
+    """Yield the versions that are neither current nor generated. The newest stays, so that no number is used twice."""
+    for name in sorted({name_of(obj) for obj in objects if name_of(obj) != full_name(obj)}):
+        versions = family(name, objects)
+        yield from (each for each in versions[1:] if each is not current(versions) and not is_generated(each))
 
 
 def is_failure(outcome: str) -> bool:

@@ -1,28 +1,21 @@
-"""Versions of secrets and configs, whose content may change under the same name in the file. Pure.
-
-An object's content in the cluster never changes, so each new content of `password` in a file becomes a new object:
-`shop_password`, then `shop_password.2`, … The label OBJECT has the name in the file. Services refer to the object's
-name; the target in the container stays the same.
-"""
+"""Chooses the version (flota/specs/versions.py) for the content that a file gives a secret or config. Pure."""
 
 from __future__ import annotations
 
 import copy
-import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple, TypeVar
 
+from flota.specs.ownership import BACKUP_SECRET
 from flota.specs.ownership import GENERATED as GENERATED
+from flota.specs.versions import current, family, name_fields, name_of, number_of, numbered
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec, ServiceSpec
 
-OBJECT = "flota.stack.object"
 # The label on a secret that holds a variable from an encrypted file. Its value is the variable's name.
 FROM_VARIABLE = "flota.stack.variable"
 # Labels with this prefix are flota's own, not the file's.
 _MARK = "flota.stack."
-_LONGEST = 64
-_NUMBERED = re.compile(r"(.+)\.([1-9][0-9]*)")
 
 T = TypeVar("T", Secret, Config)
 
@@ -37,26 +30,9 @@ class Chosen(NamedTuple):
     rotates: bool
 
 
-def name_of(obj: Secret | Config) -> str:
-    """Return the object's unversioned name, which Compose files use."""
-    annotations = obj.spec.annotations
-    return annotations.labels.get(OBJECT) or annotations.name
-
-
 def is_generated(obj: Secret | Config) -> bool:
     """Whether the object is a generated secret, which outlives its stack as volumes do."""
     return isinstance(obj, Secret) and GENERATED in obj.spec.annotations.labels
-
-
-def family(name: str, objects: Iterable[T]) -> list[T]:
-    """All versions of `name`, the newest first."""
-    return sorted((each for each in objects if name_of(each) == name), key=lambda each: -number_of(each))
-
-
-def number_of(obj: Secret | Config) -> int:
-    """Return an object's version number. The first version has the plain name and the number 1."""
-    match = _NUMBERED.fullmatch(obj.spec.annotations.name)
-    return int(match[2]) if match and OBJECT in obj.spec.annotations.labels else 1
 
 
 def unwanted(objects: Mapping[str, T], wanted: Collection[str]) -> dict[str, T]:
@@ -68,7 +44,7 @@ def unwanted(objects: Mapping[str, T], wanted: Collection[str]) -> dict[str, T]:
 def choose(name: str, objects: Mapping[str, T], same: Callable[[T], bool]) -> Chosen:
     """The version of `name` with the requested content (compared by `same`), or the name of a new one."""
     versions = family(name, objects.values())
-    for each in versions:
+    for each in sorted(versions, key=lambda version: version is not current(versions)):
         if same(each):
             return Chosen(each.spec.annotations.name, True, False)
     if name in objects and same(objects[name]):
@@ -110,16 +86,21 @@ def choose_config(spec: ConfigSpec, objects: Mapping[str, Config]) -> Chosen:
 
 
 def labels_wanted(spec: SecretSpec | ConfigSpec, obj: Secret | Config) -> dict[str, str]:
-    """Return the labels that `obj` should have: those in `spec`, plus its existing `flota.stack.*` labels."""
+    """Return the labels that `obj` should have: those in `spec`, plus those that flota has set."""
     marks = {key: value for key, value in obj.spec.annotations.labels.items() if key.startswith(_MARK)}
-    return marks | dict(spec.annotations.labels)
+    return marks | restriction_of([obj]) | dict(spec.annotations.labels)
+
+
+def restriction_of(versions: Iterable[Secret | Config]) -> dict[str, str]:
+    """Return the label that hides a backup target's secret from operators, if one of the versions has it."""
+    is_restricted = any(BACKUP_SECRET in version.spec.annotations.labels for version in versions)
+    return {BACKUP_SECRET: "true"} if is_restricted else {}
 
 
 def _next_name(name: str, versions: Iterable[Secret | Config], taken: Collection[str]) -> str:
     number = max((number_of(each) for each in versions), default=1) + 1
     while True:
-        ending = f".{number}"
-        made = name[: _LONGEST - len(ending)] + ending
+        made = numbered(name, number)
         if made not in taken:
             return made
         number += 1
@@ -129,10 +110,10 @@ def with_versions(spec: ServiceSpec, secrets: Mapping[str, str], configs: Mappin
     """Return a copy of `spec` in which secret and config names are replaced by their versioned object names."""
     made = copy.deepcopy(spec)
     container = made.task.container
-    for secret in container.secrets:
-        secret.secret_name = secrets.get(secret.secret_name, secret.secret_name)
-    for config in container.configs:
-        config.config_name = configs.get(config.config_name, config.config_name)
+    for kind, versions in (("secret", secrets), ("config", configs)):
+        for message, field in name_fields(made, kind):
+            name = getattr(message, field)
+            setattr(message, field, versions.get(name, name))
     container.secrets.sort(key=lambda reference: (reference.secret_name, reference.file.name))
     container.configs.sort(key=lambda reference: (reference.config_name, reference.file.name))
     return made

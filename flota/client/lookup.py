@@ -92,19 +92,19 @@ async def network(session: Session, wanted: str) -> Network:
     return (await _asked(session, "network", wanted, session.control.GetNetwork(request))).network
 
 
-async def secret(session: Session, wanted: str) -> Secret:
-    """Find a secret. Raises Missing."""
+async def secret(session: Session, wanted: str, *, current: bool = False) -> Secret:
+    """Find a secret. With `current`, a plain name means its current version. Raises Missing."""
     from flota.v1.control_pb2 import GetSecretRequest
 
-    request = GetSecretRequest(secret_id=wanted)
+    request = GetSecretRequest(secret_id=wanted, current=current)
     return (await _asked(session, "secret", wanted, session.control.GetSecret(request))).secret
 
 
-async def config(session: Session, wanted: str) -> Config:
-    """Find a config. Raises Missing."""
+async def config(session: Session, wanted: str, *, current: bool = False) -> Config:
+    """Find a config. With `current`, a plain name means its current version. Raises Missing."""
     from flota.v1.control_pb2 import GetConfigRequest
 
-    request = GetConfigRequest(config_id=wanted)
+    request = GetConfigRequest(config_id=wanted, current=current)
     return (await _asked(session, "config", wanted, session.control.GetConfig(request))).config
 
 

@@ -14,10 +14,11 @@ from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, browser_session_of, session_of, show
 from flota.dashboard.problems import problems_of
 from flota.dashboard.uses import Uses, UsesById
+from flota.specs import versions
 from flota.specs.ownership import BACKUP_SECRET, SHARED
 from flota.specs.syntax.traefik import sections, traefik_labels
-from flota.stacks import versions
 from flota.stacks.translation.names import NAMESPACE
+from flota.v1 import features
 from flota.v1.control_pb2 import GetConfigRequest, ListUsesResponse
 from flota.v1.objects_pb2 import Network, Service
 from flota.v1.reverse_proxy import PAGE, PURPOSE, USERS
@@ -160,10 +161,14 @@ def _files(kind: str, cluster: Watched, uses: UsesById) -> list[Resource]:
     for file in files:
         row = _row(file, uses)
         rows[file.id] = row._replace(users=sorted({*users[row.id], *users[row.name]}))
-    # Only the current version of an object can be rotated. That is the newest version in use, or the newest version if
-    # none is in use.
+    # Only the current version of an object can be rotated. Where none was activated, that is the newest version in use,
+    # or the newest version if none is in use.
     ranked = sorted(files, key=lambda one: (bool(rows[one.id].users), versions.number_of(one)))
     current = {(rows[one.id].stack, versions.name_of(one)): rows[one.id] for one in ranked}
+    for one in versions.without_replaced(each for each in files if versions.is_activated([each])):
+        name = versions.name_of(one)
+        current[versions.owner_of(one), name] = rows[versions.current(versions.family(name, files) or [one]).id]
+    leader_resolves = features.supports(cluster.cluster, features.CURRENT_VERSIONS)
     found = []
     for one in files:
         row, labels = rows[one.id], one.spec.annotations.labels
@@ -171,10 +176,16 @@ def _files(kind: str, cluster: Watched, uses: UsesById) -> list[Resource]:
         other_use = "used by the managers or the reverse proxy" if is_managers else named.get(row.name, "")
         successor = current[row.stack, versions.name_of(one)]
         replaced = f"replaced by {successor.name}" if successor is not row and not row.users else ""
+        is_user_list = leader_resolves and not is_managers and labels.get(PURPOSE) == USERS
+        if is_user_list:
+            # The leader reports which version a Traefik label uses.
+            other_use = ""
+        following = {"followed stack"} if leader_resolves else set()
+        following |= {"service"} if is_user_list else set()
         found.append(
             row._replace(
                 note=other_use or replaced,
-                fixed_by=other_use or replaced or _use_beyond_rotation(row),
+                fixed_by=other_use or replaced or _use_beyond_rotation(row, following),
                 can_remove=not (other_use or row.users or row.uses),
                 is_reserved=is_managers or SHARED in labels,
             )
@@ -182,16 +193,16 @@ def _files(kind: str, cluster: Watched, uses: UsesById) -> list[Resource]:
     return found
 
 
-def _use_beyond_rotation(row: Resource) -> str:
-    """Describe a user of the object that a rotation would not update; empty if there is none."""
+def _use_beyond_rotation(row: Resource, following: set[str]) -> str:
+    """Describe a user of the object that a rotation would not reach. The kinds in `following` need no update."""
     for use in row.uses or ():
-        if use.kind != "service" or use.name not in row.users:
+        if use.kind not in following and (use.kind != "service" or use.name not in row.users):
             return f"used by {use.kind} {use.name}".strip()
     return ""
 
 
 def _named_in_labels(cluster: Watched) -> dict[str, str]:
-    """Describe the secrets that Traefik labels name. A rotation would not update a label."""
+    """Describe the secrets that Traefik labels name."""
     named = {}
     for service in cluster.tables.services.values():
         annotations = service.spec.annotations

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -13,9 +14,10 @@ from flota.client.retry import retry_on_conflict
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.pages import CLUSTER, session_of
 from flota.dashboard.resources import resource_rows
-from flota.dashboard.uses import Uses
+from flota.dashboard.uses import Uses, UsesById
+from flota.specs import versions
 from flota.specs.ownership import FINGERPRINT, STACK
-from flota.stacks import versions
+from flota.stacks.versions import choose
 from flota.v1.control_pb2 import (
     CheckChangesRequest,
     CreateConfigRequest,
@@ -89,9 +91,11 @@ async def rotate(request: web.Request) -> web.StreamResponse:
     spec = type(old.spec)()
     spec.CopyFrom(old.spec)
     by_name = {one.spec.annotations.name: one for one in getattr(tables, kind).values()}
-    name = spec.annotations.name = versions.choose(versions.name_of(old), by_name, lambda _: False).name
+    name = spec.annotations.name = choose(versions.name_of(old), by_name, lambda _: False).name
     spec.annotations.labels.pop(FINGERPRINT, None)
     spec.annotations.labels[versions.OBJECT] = versions.name_of(old)
+    earlier = versions.family(versions.name_of(old), by_name.values())
+    spec.annotations.labels.update(versions.activation(earlier))
     spec.data = await _content(request)
     users = [one for one in tables.services.values() if one.spec.annotations.name in row.users]
 
@@ -107,9 +111,27 @@ async def rotate(request: web.Request) -> web.StreamResponse:
         except ClientError as error:
             left = ", ".join(one.spec.annotations.name for one in users[users.index(service) :])
             raise ClientError(f"{name} is created, but {former} is still used by {left}: {error}") from None
-    updated = ", ".join(sorted(one.spec.annotations.name for one in users))
-    message = f"{name} is created, and the update of {updated} has begun"
-    return await done(request, message if users else f"{name} is created; no service uses it", f"/resources/{kind}")
+    others = await Uses(request, kind).of([new_id, *(one.id for one in earlier if one.id != old.id)])
+    return await done(request, _outcome(name, new_id, row.users, others), f"/resources/{kind}")
+
+
+def _outcome(name: str, new_id: str, updated: Sequence[str], uses: UsesById) -> str:
+    """Say which consumers have the new version, and which have an earlier one."""
+
+    def named(ids: Iterable[str]) -> str:
+        others = (use for id in ids for use in uses[id] if use.kind != "service" or use.name not in updated)
+        return ", ".join(sorted({f"{use.kind} {use.name}".strip() for use in others}))
+
+    message = f"{name} is created"
+    if updated:
+        message += f", and the update of {', '.join(updated)} has begun"
+    if following := named(uses.keys() & {new_id}):
+        message += f"; {following} will read it at the next use"
+    elif not updated:
+        message += "; no service uses it"
+    if behind := named(uses.keys() - {new_id}):
+        message += f"; an earlier version is still used by {behind}"
+    return message
 
 
 def _trial(spec: SecretSpec | ConfigSpec, former: str, users: list[Service]) -> CheckChangesRequest:
@@ -132,12 +154,10 @@ def _replace(kind: str, former: str, name: str, new_id: str, spec: ServiceSpec) 
     for reference in getattr(spec.task.container, kind):
         if getattr(reference, f"{word}_name") == former:
             reference.file.name = reference.file.name or former
-            setattr(reference, f"{word}_name", name)
             setattr(reference, f"{word}_id", new_id)
-    field = "users_secret" if kind == "secrets" else "error_page"
-    for route in spec.routes:
-        if getattr(route, field) == former:
-            setattr(route, field, name)
+    for message, field in versions.name_fields(spec, word):
+        if getattr(message, field) == former:
+            setattr(message, field, name)
 
 
 @routes.post(_KIND + "/{id}/remove")

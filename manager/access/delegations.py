@@ -10,6 +10,7 @@ from flota.manager.access.service_rights import check_service_change
 from flota.manager.access.webhooks import is_webhook
 from flota.manager.store import Store, Transaction
 from flota.manager.store.references import INDEX, USER
+from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, PermissionDenied
 from flota.specs.delegations import FOLLOWED_IMAGE, FOLLOWED_STACK, SCHEDULE, WEBHOOK, described
@@ -77,7 +78,7 @@ def _check_rights(tx: Transaction, delegation: Delegation, caller: Caller) -> No
     if isinstance(target, FollowedStack):
         check_stack(caller, target.name)
         for name in (target.spec.git_secret, target.spec.age_secret, target.spec.registry_secret):
-            if (secret := tx.secrets.by_name(name)) is not None and not may_read_secret(caller, secret):
+            if (secret := secret_in_effect(tx, name)) is not None and not may_read_secret(caller, secret):
                 raise PermissionDenied(f"user {caller.user} may not use the secret {name}")
         return
     check_stack(caller, stack_of(target.spec.annotations), f"the service {delegation.name}")

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 from flota.manager.access.permissions import may_change, may_use, not_own, sharing_advice, stack_of
 from flota.manager.store import Transaction
+from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import Caller
 from flota.specs.routing.catalog import can_be_asked
 from flota.specs.routing.middlewares import list_items
@@ -164,7 +165,7 @@ def _guards(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 
 def _user_list(tx: Transaction, stack: str, name: str) -> list[Annotations]:
-    secret = tx.secrets.by_name(f"{stack}_{name}") or tx.secrets.by_name(name)
+    secret = secret_in_effect(tx, f"{stack}_{name}") or secret_in_effect(tx, name)
     return [secret.spec.annotations] if secret is not None else []
 
 

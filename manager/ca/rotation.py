@@ -12,6 +12,7 @@ step 2 restarts.
 
 import copy
 import datetime
+from collections.abc import Iterable
 
 import structlog
 
@@ -95,7 +96,7 @@ def _advance(tx: Transaction) -> None:
     if cluster is None or not cluster.root_ca.HasField("rotation"):
         return
     coming = cluster.root_ca.rotation.certificate
-    behind = [node for node in tx.nodes if not _has_rotated(node, coming)]
+    behind = nodes_behind(tx.nodes, cluster.root_ca)
     for node in behind:
         # Skip a node that was issued a new certificate but has not reported it yet.
         if node.certificate.state != Certificate.STATE_ROTATE and not _was_issued(node, coming):
@@ -107,6 +108,11 @@ def _advance(tx: Transaction) -> None:
         finish(changed.root_ca)
         tx.update(changed)
         _log.info("another root certificate is trusted from now on", digest=changed.root_ca.digest)
+
+
+def nodes_behind(nodes: Iterable[Node], root: RootCa) -> list[Node]:
+    """Return the nodes for which the rotation in `root` waits."""
+    return [node for node in nodes if not _has_rotated(node, root.rotation.certificate)]
 
 
 def _has_rotated(node: Node, coming: bytes) -> bool:

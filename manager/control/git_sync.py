@@ -12,6 +12,7 @@ from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.git_sync.repository import queue_of
 from flota.manager.controllers.stacks.planning import check_name
 from flota.manager.operations import git_sync
+from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unsupported
 from flota.specs.errors import SpecError
@@ -76,7 +77,7 @@ class GitSync(ControlBase):
     async def StackWebhook(self, request: api.StackWebhookRequest, context: Any) -> api.StackWebhookResponse:
         """Raises NotFound."""
         stack = self._store.followed_stacks.by_name(request.name)
-        secret = self._store.secrets.by_name(stack.spec.webhook_secret) if stack is not None else None
+        secret = secret_in_effect(self._store, stack.spec.webhook_secret) if stack is not None else None
         if (
             stack is None
             or secret is None

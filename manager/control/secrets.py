@@ -7,6 +7,7 @@ from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.controllers.stacks import history
 from flota.manager.operations.lookup import candidates, find, matching
 from flota.manager.operations.secrets_and_configs import CONFIG, SECRET, Kind, create_file, relabel_file, remove_file
+from flota.manager.store.versions import current_version
 from flota.rpc.errors import NotFound
 from flota.v1 import control_pb2 as api
 from flota.v1.objects_pb2 import Config, Secret
@@ -19,12 +20,12 @@ class Secrets(ControlBase):
 
     async def GetSecret(self, request: api.GetSecretRequest, context: Any) -> api.GetSecretResponse:
         """One secret by id or name."""
-        found = find((await self._fresh()).secrets, "secret", request.secret_id)
+        found = await self._get(SECRET, request.secret_id, request.current)
         return api.GetSecretResponse(secret=shown_secret(found))
 
     async def GetConfig(self, request: api.GetConfigRequest, context: Any) -> api.GetConfigResponse:
         """One config by id or name."""
-        return api.GetConfigResponse(config=find((await self._fresh()).configs, "config", request.config_id))
+        return api.GetConfigResponse(config=await self._get(CONFIG, request.config_id, request.current))
 
     async def ListSecrets(self, request: api.ListSecretsRequest, context: Any) -> api.ListSecretsResponse:
         """All secrets that fulfil the filters."""
@@ -70,6 +71,13 @@ class Secrets(ControlBase):
         else:
             await self._remove(CONFIG, request.config_id, request.force)
         return api.RemoveConfigResponse()
+
+    async def _get(self, kind: Kind[M], reference: str, current: bool) -> M:
+        store = await self._fresh()
+        table = kind.table(store)
+        if current and table.get(reference) is None and (version := current_version(store, kind.word, reference)):
+            reference = version.id
+        return find(table, kind.word, reference)
 
     async def _create(self, kind: Kind[M], request: Any) -> M:
         spec, id = spec_of(kind.word, request), self._id_for(request)

@@ -5,13 +5,14 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from flota.manager.access.permissions import is_admin
-from flota.manager.findings import data, interruptions, placement, settings, task_files
+from flota.manager.findings import data, interruptions, placement, secrets, settings, task_files
 from flota.manager.findings.change import Change
 from flota.manager.findings.failures import checking
 from flota.manager.operations import Operation
 from flota.manager.store import Transaction
 from flota.manager.volumes.preflight import bind_sources, forecast
 from flota.specs.findings import Finding, Severity, by_severity
+from flota.v1.objects_pb2 import Service
 
 
 class Forecast(NamedTuple):
@@ -65,6 +66,9 @@ def _of_change(tx: Transaction, change: Change, specs: forecast.Changes, is_depl
     if after is None:
         return
     yield from settings.of_service(tx, after)
+    yield from secrets.carriage_returns(tx, after.spec)
+    if not is_deploy:
+        yield from secrets.replaced_versions(tx, (before or Service()).spec, after.spec)
     yield from settings.of_new_sockets(before, after)
     if before is not None:
         yield from data.unmounted(tx, before, after.spec)

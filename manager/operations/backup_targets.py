@@ -42,6 +42,11 @@ def repository_of(tables: ReadTables, target: BackupTarget, volume: str) -> Back
     )
 
 
+def retired_passwords(tables: ReadTables, target: BackupTarget) -> list[Secret]:
+    """Return the secrets whose keys an unfinished password change has yet to remove."""
+    return list(filter(None, map(tables.secrets.get, target.retired_secret_ids)))
+
+
 def _secret(tables: ReadTables, name: str) -> Secret:
     if (secret := tables.secrets.by_name(name)) is None:
         raise NotFound(f"secret {name} not found")

@@ -7,6 +7,7 @@ from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack, may_read_secret
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Store, Transaction
+from flota.manager.store.versions import secret_in_effect
 from flota.rpc.errors import FailedPrecondition, NotFound, PermissionDenied
 from flota.specs.findings import Finding, Severity
 from flota.specs.git_sync import secrets_of
@@ -34,7 +35,7 @@ def secret_data(tx: Transaction, op: Operation, name: str) -> bytes:
     """
     if not name:
         return b""
-    secret = tx.secrets.by_name(name)
+    secret = secret_in_effect(tx, name)
     if secret is None:
         raise NotFound(f"secret {name} not found")
     if not may_read_secret(op.caller_in(tx), secret):
@@ -53,7 +54,7 @@ def check_may_follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec
         tx.check_feature(features.ORDERED_RELEASES)
     for secret in secrets_of(spec):
         secret_data(tx, op, secret)
-        if (found := tx.secrets.by_name(secret)) is not None:
+        if (found := secret_in_effect(tx, secret)) is not None:
             tx.require(found)
 
 

@@ -14,6 +14,7 @@ from flota.manager.store.references import (
     CONFIG,
     CONFIG_NAME,
     FIELDS,
+    FOLLOWING,
     HOST,
     IMAGE,
     INDEX,
@@ -22,12 +23,19 @@ from flota.manager.store.references import (
     SECRET_NAME,
 )
 from flota.manager.store.schema import KINDS
+from flota.manager.store.versions import secret_in_effect, secrets_for
 from flota.rpc.auth.site_certificates import summary, wildcard_of
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.dashboard import host_of
 from flota.specs.image_ownership import image_key
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve
+from flota.specs.versions import (
+    File,
+    full_name,
+    kind_of,
+    name_of,
+)
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.reverse_proxy import CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.v1.task_states import is_replica, is_wanted
@@ -54,10 +62,22 @@ def uses_of(tx: Transaction, obj: Secret | Config | Network) -> list[Use]:
     if isinstance(obj, Network):
         found = [*_referring(tx, NETWORK, obj.id), *(_of_ingress(tx) if obj.spec.ingress else ())]
     else:
-        word, by_name = (SECRET, SECRET_NAME) if isinstance(obj, Secret) else (CONFIG, CONFIG_NAME)
-        found = [*_referring(tx, word, obj.id), *_referring(tx, by_name, obj.spec.annotations.name)]
-        found += [*of_services(_held_at_gate(tx, word, obj.id)), *_by_purpose(tx, obj)]
+        found = [*holders_of(tx, obj), *_following(tx, obj)]
+        found += [*of_services(_held_at_gate(tx, kind_of(obj), obj.id)), *_by_purpose(tx, obj)]
     return sorted(set(found))
+
+
+def holders_of(tx: Transaction, obj: File) -> set[Use]:
+    """Return the users that keep this version of a secret or config until they are updated."""
+    by_id, by_name = (SECRET, SECRET_NAME) if isinstance(obj, Secret) else (CONFIG, CONFIG_NAME)
+    words = FIELDS.keys() - FOLLOWING
+    return {*_referring(tx, by_id, obj.id, words), *_referring(tx, by_name, full_name(obj), words)}
+
+
+def _following(tx: Transaction, obj: File) -> Iterator[Use]:
+    for name in {full_name(obj), name_of(obj)}:
+        if (secret := secret_in_effect(tx, name)) is not None and secret.id == obj.id:
+            yield from _referring(tx, SECRET_NAME, name, FOLLOWING)
 
 
 def uses_of_image(tx: Transaction, references: Iterable[str]) -> list[Use]:
@@ -95,8 +115,8 @@ def described(uses: Iterable[Use]) -> str:
     return " and ".join(parts)
 
 
-def _referring(tx: Transaction, target: str, key: str) -> Iterator[Use]:
-    for word in FIELDS:
+def _referring(tx: Transaction, target: str, key: str, words: Iterable[str] = FIELDS) -> Iterator[Use]:
+    for word in words:
         kind = KINDS[word]
         for obj in tx.table(kind.message).by(INDEX, (target, key)):
             assert kind.name is not None
@@ -125,6 +145,8 @@ def _by_purpose(tx: Transaction, obj: Secret | Config) -> list[Use]:
     purpose = labels.get(PURPOSE)
     if purpose in (USERS, MIDDLEWARES):
         return _of_middlewares(tx, obj)
+    if not purpose or all(one.id != obj.id for one in secrets_for(tx, purpose)):
+        return []
     # The managers automatically replace a certificate that they obtained themselves.
     if isinstance(obj, Secret) and purpose == CERTIFICATE and ISSUER not in labels:
         return _of_certificate(tx, obj)
@@ -157,7 +179,7 @@ def _of_certificate(tx: Transaction, secret: Secret) -> list[Use]:
 
 def _others(tx: Transaction, secret: Secret) -> list[Secret]:
     purpose = secret.spec.annotations.labels[PURPOSE]
-    return [one for one in tx.secrets if one.spec.annotations.labels.get(PURPOSE) == purpose and one.id != secret.id]
+    return [one for one in secrets_for(tx, purpose) if one.id != secret.id]
 
 
 def _host_names(secret: Secret) -> Sequence[str]:

@@ -21,14 +21,21 @@ from flota.manager.controllers.acme.settings import read_binding
 from flota.manager.operations.in_use import check_unused, uses_of
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation, check_version
+from flota.manager.operations.removed_values import remember
 from flota.manager.operations.rules import check_annotations, check_file_head, check_file_spec
 from flota.manager.operations.stack_revisions import check_revision
 from flota.manager.store import Reader, Transaction, View
+from flota.manager.store.versions import family_of
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, InvalidArgument
 from flota.specs.errors import SpecError
 from flota.specs.ownership import BACKUP_SECRET, HOOK_SERVICE
 from flota.specs.routing.definitions import read_file
+from flota.specs.versions import (
+    File,
+    kind_of,
+    name_of,
+)
 from flota.v1 import features
 from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Config, Secret
@@ -100,6 +107,7 @@ def create_file(
         _check_proxy_config(spec.annotations, spec.data)
     if (holder := kind.view(tx).by_name(name)) is not None:
         raise AlreadyExists(f"{kind.word} name {name!r} is taken by {kind.word} {holder.id}", reason=Reason.NAME_TAKEN)
+    _check_family(tx, op.caller_in(tx), made)
     if isinstance(made, Config):
         check_revision(tx, op, made)
     tx.create(made)
@@ -141,6 +149,8 @@ def relabel_file(
         _check_purpose(annotations, changed.spec.data)
     if kind.word == CONFIG.word and annotations.labels.get(PURPOSE) != stored.spec.annotations.labels.get(PURPOSE):
         _check_proxy_config(annotations, changed.spec.data)
+    if name_of(changed) != name_of(stored):
+        _check_family(tx, caller, changed)
     if isinstance(changed, Config):
         check_revision(tx, op, changed, stored)
     if changed != stored:
@@ -158,6 +168,8 @@ def remove_file(tx: Transaction, op: Operation, kind: Kind[M], reference: str, f
     op.record(f"Remove{kind.word.title()}", name)
     _check_owner(tx, op.caller_in(tx), kind.word, found.spec.annotations)
     check_unused(kind.word, name, found.id, uses_of(tx, found), op.claims, force=force)
+    if isinstance(found, Secret):
+        remember(tx, found)
     tx.remove(found)
 
 
@@ -168,6 +180,12 @@ def _check_owner(tx: Transaction, caller: Caller, word: str, annotations: Annota
     else:
         check_stack(caller, stack_of(annotations), f"the {word} {annotations.name}")
     _check_not_for_managers(caller, word, annotations)
+
+
+def _check_family(tx: Transaction, caller: Caller, obj: File) -> None:
+    """Raise PermissionDenied if `obj` would become a version of an object that the caller may not change."""
+    for newest in family_of(tx, kind_of(obj), name_of(obj))[:1]:
+        _check_owner(tx, caller, kind_of(obj), newest.spec.annotations)
 
 
 def _admit(

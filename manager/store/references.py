@@ -2,6 +2,12 @@
 
 Each kind in FIELDS has the store's index INDEX, whose keys are (what is referred to, its id or name). A field that
 refers to one of these needs a row here; tests/unit/manager/store/test_references.py finds those that lack one.
+
+A consumer of a secret or config gets a rotated value in one of three ways:
+
+* The kinds in FOLLOWING resolve their name at each use (versions.py).
+* The other kinds in FIELDS hold one version until they are updated. Variables and templates read a service's mounts.
+* The reverse proxy finds certificates, middleware files and their user lists by label, and takes the current version.
 """
 
 from collections.abc import Callable, Hashable, Iterator, Mapping
@@ -16,7 +22,7 @@ from flota.v1.stack_records import RECORD
 
 INDEX = "reference"
 SECRET, CONFIG, NETWORK, IMAGE, USER = "secret", "config", "network", "image", "user"
-# Secrets and configs that are looked up by name at each use. A name may look like another object's id.
+# Secrets and configs that are referred to by name. A name may look like another object's id.
 SECRET_NAME, CONFIG_NAME = "secret name", "config name"
 # A route's host. It counts as a reference to every certificate that is valid for that host.
 HOST = "host"
@@ -48,6 +54,7 @@ FIELDS: Mapping[str, Mapping[str, str]] = {
     "cluster": {"spec.acme.eab_secret": SECRET_NAME},
     "config": {},
 }
+FOLLOWING = ("followed_stack", "cluster")
 
 
 def keys_of(word: str) -> Callable[[Any], set[Hashable]]:

@@ -15,6 +15,7 @@ from flota.specs.ownership import SHARED, STACK
 from flota.specs.schedules import is_swarm_cronjob
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.syntax.traefik import traefik_labels
+from flota.specs.versions import OBJECT
 from flota.specs.volumes.copies import is_copied, is_leased
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1 import features
@@ -313,7 +314,7 @@ KINDS: dict[str, Kind] = {
             "secret",
             Secret,
             _spec_name,
-            {"stack": _label(STACK), "purpose": _label(PURPOSE)},
+            {"stack": _label(STACK), "purpose": _label(PURPOSE), "version_of": _label(OBJECT)},
             labels=_spec_labels,
             summary=summaries.of_named,
             watchable=True,
@@ -322,7 +323,7 @@ KINDS: dict[str, Kind] = {
             "config",
             Config,
             _spec_name,
-            {"stack": _label(STACK), **_referring("config")},
+            {"stack": _label(STACK), "version_of": _label(OBJECT), **_referring("config")},
             labels=_spec_labels,
             summary=summaries.of_named,
             watchable=True,

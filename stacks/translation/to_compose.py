@@ -18,11 +18,11 @@ from flota.specs.syntax.devices import format_device
 from flota.specs.syntax.mounts import format_short_tmpfs
 from flota.specs.syntax.ports import ALLOW, INTERFACE, PROXY_PROTOCOL
 from flota.specs.syntax.security_options import written
+from flota.specs.versions import ACTIVATED, OBJECT
 from flota.stacks.extension import extension_tree
 from flota.stacks.fields import EXTENSION, keys_of, merged
 from flota.stacks.translation.names import IMAGE, NAMESPACE
 from flota.stacks.translation.ordering import CONDITIONS
-from flota.stacks.versions import OBJECT
 from flota.v1.specs_pb2 import ContainerSpec, Hook, NetworkSpec, ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import (
     FileTarget,
@@ -43,7 +43,7 @@ def some(**values: Any) -> Tree:
 
 def own_labels(labels: Mapping[str, str]) -> dict[str, str]:
     """Labels set by the user."""
-    return {key: value for key, value in labels.items() if key not in (NAMESPACE, IMAGE, OBJECT)}
+    return {key: value for key, value in labels.items() if key not in (NAMESPACE, IMAGE, OBJECT, ACTIVATED)}
 
 
 def short_name(stack: str, name: str) -> str:

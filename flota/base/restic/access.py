@@ -96,7 +96,7 @@ def s3_environment(credentials: bytes) -> dict[str, str]:
     return found
 
 
-def _memory_file(stack: ExitStack, content: bytes) -> str:
+def memory_file(stack: ExitStack, content: bytes) -> str:
     descriptor = os.memfd_create("restic", os.MFD_CLOEXEC)
     stack.callback(os.close, descriptor)
     os.fchmod(descriptor, 0o600)
@@ -107,8 +107,8 @@ def _memory_file(stack: ExitStack, content: bytes) -> str:
 
 def ssh_options(repository: BackupRepository, stack: ExitStack) -> list[str]:
     """The options of ssh and sftp for an SFTP target, valid until `stack` is closed."""
-    key = _memory_file(stack, repository.credentials.replace(b"\r\n", b"\n").strip() + b"\n")
-    known = f"UserKnownHostsFile={_memory_file(stack, _known_hosts(repository.server_keys).encode())}"
+    key = memory_file(stack, repository.credentials.replace(b"\r\n", b"\n").strip() + b"\n")
+    known = f"UserKnownHostsFile={memory_file(stack, _known_hosts(repository.server_keys).encode())}"
     return ["-F", "none", "-i", key, *(word for option in (known, *_SSH_OPTIONS) for word in ("-o", option))]
 
 
@@ -116,7 +116,7 @@ def ssh_options(repository: BackupRepository, stack: ExitStack) -> list[str]:
 def _ssh_log() -> Iterator[str]:
     """Yield a log file for ssh, and use it to explain a failure. restic may exit before it relays ssh's messages."""
     with ExitStack() as stack:
-        path = _memory_file(stack, b"")
+        path = memory_file(stack, b"")
         try:
             yield path
         except ResticError as error:
@@ -134,7 +134,7 @@ def restic_settings(repository: BackupRepository) -> Iterator[tuple[list[str], d
     below = "images" if repository.images else f"volumes/{repository.volume}" if repository.volume else "swarm"
     environment = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED}
     with ExitStack() as stack:
-        file = partial(_memory_file, stack)
+        file = partial(memory_file, stack)
         options = ["--password-file", file(repository.password)]
         if address.kind == "directory":
             options += ["--repo", f"local:{address.path}/{below}"]

@@ -7,7 +7,7 @@ import os
 import re
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from flota.base.disk_reserve import beyond_reserve, while_space_remains
 from flota.base.restic import program
-from flota.base.restic.access import ResticError, parse_url, restic_settings
+from flota.base.restic.access import ResticError, memory_file, parse_url, restic_settings
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import VolumeHistory
@@ -33,6 +33,7 @@ _LOCK_TIMEOUT = timedelta(minutes=6)
 SPACE_POLL_INTERVAL = 0.05
 _PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 _MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECASE)
+WRONG_PASSWORD = "wrong password"
 _SWARM_FILE, _IMAGE_FILE = "swarm.backup", "image.tar"
 # All tags are one argument of restic, which Linux limits to 128 KiB.
 _MAX_TAG = 48 << 10
@@ -104,6 +105,26 @@ class Repository:
             return False
         others = {lock.get("hostname") for lock in locks} - set(lost_hosts)
         return not others or others <= {one.node for one in await self.snapshots()}
+
+    async def key_id(self) -> str:
+        """Return the id of the key that the password opens; empty if it opens none."""
+        try:
+            return next(str(key["id"]) for key in _parsed(await self._read("key", "list", "--json")) if key["current"])
+        except ResticError as error:
+            if WRONG_PASSWORD in str(error):
+                return ""
+            raise
+
+    async def add_key(self, password: bytes) -> None:
+        """Let `password` open the repository, too."""
+        await self._unlock()
+        with ExitStack() as stack:
+            await self._run(["key", "add", "--new-password-file", memory_file(stack, password)], _OPEN_TIMEOUT)
+
+    async def remove_key(self, id: str) -> None:
+        """Remove another password's key. restic refuses to remove the key that it has opened the repository with."""
+        await self._unlock()
+        await self._run(["key", "remove", id], _OPEN_TIMEOUT)
 
     async def is_in_use(self) -> bool:
         """Whether the repository has a lock that its owner still renews."""

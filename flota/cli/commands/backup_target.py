@@ -95,7 +95,7 @@ async def create(session: Session, /, name: str, **flags: Any) -> None:
 @click.argument("name", shell_complete=completion.backup_targets)
 @with_session
 async def update(session: Session, /, name: str, **flags: Any) -> None:
-    """Change a target. Existing backups keep the password that they were made with."""
+    """Change a target. A new password replaces the old one, also for the existing backups."""
     from flota.client.formatting import suggestion
 
     targets = await _targets(session)
@@ -114,7 +114,7 @@ async def _store(
 
     for field, text in texts.items():
         if text is not None:
-            setattr(changed, field, text)
+            setattr(changed, field, await _current(session, text) if text and field.endswith("_secret") else text)
     if server_keys is not None:
         changed.server_keys = read_limited(server_keys, _MAX_KEYS)
     changed.swarm_by_default &= swarm_backup is None
@@ -125,6 +125,17 @@ async def _store(
     echo((await session.backups.SetBackupTarget(SetBackupTargetRequest(target=changed))).name)
     if server_keys is not None or any(texts.values()):
         await _check(session, changed.name)
+
+
+async def _current(session: Session, secret: str) -> str:
+    """Return the name of a secret's current version. The leader reports a missing secret."""
+    from flota.client import lookup
+    from flota.client.errors import Missing
+
+    try:
+        return (await lookup.secret(session, secret, current=True)).spec.annotations.name
+    except Missing:
+        return secret
 
 
 async def _check(session: Session, name: str) -> None:

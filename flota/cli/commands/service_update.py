@@ -70,7 +70,7 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     spec = changed_spec(found.spec, flags, network_ids, warnings.append)
     if found.spec.autoscale.max_replicas and not spec.autoscale.max_replicas and flags["replicas"] is None:
         spec.replicated.replicas = replicas_of(found)
-    await fill_in(session, spec)
+    await fill_in(session, spec, found.spec)
     if any(flags.get(f"{where}label_{how}") for where in ("", "container_") for how in ("add", "rm")):
         from flota.client.routes import follow_labels
 

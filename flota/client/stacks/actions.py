@@ -9,6 +9,7 @@ import asyncio
 import copy
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from flota.client import lookup, route_hosts
@@ -242,8 +243,8 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
 async def _check_external(session: Session, stack: Stack, why: str) -> None:
     finders: dict[str, Callable[[Session, str], Awaitable[object]]] = {
         "network": lookup.network,
-        "secret": lookup.secret,
-        "config": lookup.config,
+        "secret": partial(lookup.secret, current=stack.restored is None),
+        "config": partial(lookup.config, current=stack.restored is None),
     }
     for kind, name in stack.external:
         if kind == "network" and name in PREDEFINED:

@@ -17,6 +17,10 @@ from flota.specs.ownership import SHARED, STACK
 from flota.specs.routing.definitions import read_file
 from flota.specs.sort_keys import creation_order
 from flota.specs.syntax.traefik import Sections, is_enabled, is_traefik, sections, takes_labels, traefik_labels
+from flota.specs.versions import (
+    in_effect,
+    without_replaced,
+)
 from flota.v1.objects_pb2 import Cluster, Config, Secret, Service
 from flota.v1.reverse_proxy import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
 from flota.v1.routes_pb2 import HttpRoute
@@ -107,7 +111,8 @@ class Catalog:
         self._teams: set[frozenset[str]] = set()
         self._labels: dict[str, _Definitions] = {}
         self._files: dict[str, _Definitions] = {}
-        self._users: dict[str, Source] = {}
+        self._file_versions: dict[str, Config] = {}
+        self._users: dict[str, Secret] = {}
         self._reachable: dict[str, _Reachable] = {}
         self._names: dict[str, str] = {}
         # By service id: its name, and whether it runs Traefik.
@@ -163,15 +168,14 @@ class Catalog:
     def set_object(self, obj: Secret | Config, removed: bool) -> bool:
         """Update a user list (a secret) or a middleware file (a config)."""
         purpose = "" if removed else obj.spec.annotations.labels.get(PURPOSE)
-        source = Source.of(obj.id, obj.spec.annotations) if purpose else None
         if isinstance(obj, Secret):
-            return _put(self._users, obj.id, source if purpose == USERS else None)
-        defined = None
-        if source is not None and purpose == MIDDLEWARES:
-            # The file was validated when it got the label, unless the leader ran an earlier release.
-            with suppress(SpecError):
-                defined = _Definitions(source, read_file(obj.spec.data).kinds, creation_order(obj.meta))
-        return _put(self._files, obj.id, defined)
+            return _put(self._users, obj.id, obj if purpose == USERS else None)
+        if not _put(self._file_versions, obj.id, obj if purpose == MIDDLEWARES else None):
+            return False
+        self._files.pop(obj.id, None)
+        configs = without_replaced(self._file_versions.values())
+        self._files = {config.id: self._files.get(config.id) or _read(config) for config in configs}
+        return True
 
     @property
     def proxy(self) -> str:
@@ -232,11 +236,11 @@ class Catalog:
 
     def users_secret(self, user: Source, name: str, scope: Scope) -> str:
         """Return the name of the secret that a middleware's usersFile refers to. Raises BadValue."""
-        candidates = (one for one in self._users.values() if scope.reaches("secret", name, one))
-        usable = {one.name for one in candidates if self._may_use(user, one)}
         for candidate in (f"{scope.stack}_{name}", name):
-            if candidate in usable:
-                return candidate
+            if (secret := in_effect(candidate, self._users.values())) is not None:
+                source = Source.of(secret.id, secret.spec.annotations)
+                if scope.reaches("secret", name, source) and self._may_use(user, source):
+                    return source.name
         raise BadValue(name, f"usersFile needs a secret of this name with the label {PURPOSE}={USERS}")
 
     def _may_ask(self, user: Source, name: str, scope: Scope, one: _Reachable) -> bool:
@@ -277,6 +281,14 @@ class Catalog:
         defined = self.in_file(user, "service", name) if provider in ("", "file") else None
         url = _URL.match(defined.options.get("loadbalancer.servers", "")) if defined is not None else None
         return url is not None and url[1].lower() in (one.source.name.lower(), *one.aliases, *one.routes)
+
+
+def _read(config: Config) -> _Definitions:
+    kinds: Mapping[str, Sections] = {}
+    # The file was validated when it got the label, unless the leader ran an earlier release.
+    with suppress(SpecError):
+        kinds = read_file(config.spec.data).kinds
+    return _Definitions(Source.of(config.id, config.spec.annotations), kinds, creation_order(config.meta))
 
 
 def can_be_asked(spec: ServiceSpec) -> bool:

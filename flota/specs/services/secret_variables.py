@@ -9,6 +9,7 @@ from functools import lru_cache
 from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec
 
 SECRETS_DIRECTORY = "/run/secrets/"
+_VERSION = re.compile(r"\.[0-9]+$")
 _REFERENCE = re.compile(r"\{\{-?\s*secret\s")
 
 
@@ -55,13 +56,15 @@ def find_file(wanted: str, references: Sequence[tuple[str, str]], directory: str
     """Return the index of the (target, name) pair that a template refers to.
 
     Matches the exact target first, as Docker does, then the object's name, then the target's absolute path. The last is
-    needed because a stack gives the config `site` the target `/site`.
+    needed because a stack gives the config `site` the target `/site`. Finally, a plain name matches its numbered
+    version, so that a template survives a rotation.
     """
     targets = [target or name for target, name in references]
     for key, keys in (
         (wanted, targets),
         (wanted, [name for _, name in references]),
         (posixpath.join(directory, wanted), [posixpath.join(directory, target) for target in targets]),
+        (wanted, [_VERSION.sub("", name) for _, name in references]),
     ):
         if key in keys:
             return keys.index(key)

@@ -13,6 +13,7 @@ from flota.base import programs
 from flota.manager.controllers.acme import dns_command, records
 from flota.manager.controllers.acme.settings import Settings
 from flota.manager.store import Store
+from flota.manager.store.versions import secrets_for
 from flota.specs.constraints import node_fits
 from flota.v1.objects_pb2 import Secret
 from flota.v1.reverse_proxy import ACCOUNT, CHALLENGE, CHALLENGED_HOST, EAB, PURPOSE
@@ -44,7 +45,7 @@ def account_of(store: Store, settings: Settings) -> Secret | None:
 
     An ACME account's binding cannot be changed, so each external account needs its own ACME account.
     """
-    accounts = records.secrets_for(store, ACCOUNT)
+    accounts = secrets_for(store, ACCOUNT)
     key_id = settings.eab_key_id
     return next((one for one in accounts if one.spec.annotations.labels.get(records.KEY_ID, "") == key_id), None)
 

@@ -4,8 +4,9 @@ import asyncio
 from dataclasses import dataclass, field
 
 from flota.manager.controllers.acme.plan import route_hosts
-from flota.manager.controllers.acme.records import is_managed, routing_services, secrets_for
+from flota.manager.controllers.acme.records import is_managed, routing_services
 from flota.manager.store import Store
+from flota.manager.store.versions import secrets_for
 from flota.rpc.auth.site_certificates import ByHost, summary, wildcard_of
 from flota.v1.reverse_proxy import CERTIFICATE
 

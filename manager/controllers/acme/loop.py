@@ -20,11 +20,12 @@ from flota.manager.controllers.acme.certificate_info import Facts, read
 from flota.manager.controllers.acme.client_process import Refused
 from flota.manager.controllers.acme.internal_ca import Authority, is_internal
 from flota.manager.controllers.acme.plan import Failure, due_times, hosts_of, is_hasty, next_check, plan, time_in_window
-from flota.manager.controllers.acme.records import Stored, routing_services, secrets_for
+from flota.manager.controllers.acme.records import Stored, routing_services
 from flota.manager.controllers.acme.settings import Settings, settings_of
 from flota.manager.operations import Operations
 from flota.manager.store import WatchClosed
 from flota.manager.store.references import INDEX, SECRET
+from flota.manager.store.versions import secrets_for
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.site_certificates import ByHost, is_valid
 from flota.rpc.errors import InvalidArgument

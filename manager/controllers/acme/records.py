@@ -68,11 +68,6 @@ def is_managed(secret: Secret) -> bool:
     return ISSUER in secret.spec.annotations.labels
 
 
-def secrets_for(store: Store, purpose: str) -> list[Secret]:
-    """Return the secrets whose `flota.front-door` label has this value."""
-    return store.secrets.by("purpose", purpose)
-
-
 def routing_services(store: Store) -> list[Service]:
     """Return the services that determine the routed hosts: those with routes or HTTP ports, and the dashboard."""
     return [*store.services.by("routed", True), *on_proxy_ports(store), as_service(store.cluster)]

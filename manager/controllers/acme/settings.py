@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from flota.manager.controllers.acme.dns_command import variables
 from flota.manager.store import Store
+from flota.manager.store.versions import secret_in_effect, secrets_for
 from flota.rpc.errors import InvalidArgument
 from flota.specs.sort_keys import creation_order
 from flota.v1.reverse_proxy import DNS, EAB, PURPOSE
@@ -54,11 +55,11 @@ def settings_of(store: Store) -> Settings | None:
     """Return the ACME settings, or None if ACME is not configured."""
     if store.cluster is None or not ((config := store.cluster.spec.acme).email or config.server):
         return None
-    used = [one for one in store.secrets if one.spec.annotations.labels.get(PURPOSE) == DNS and config.dns_command]
+    used = secrets_for(store, DNS) if config.dns_command else []
     used.sort(key=lambda one: (creation_order(one.meta), one.id))
     environment = {k: v for one in used for k, v in variables(one.spec.data.decode(errors="replace")).items()}
     key_id = key = ""
-    eab = store.secrets.by_name(config.eab_secret) if config.eab_secret else None
+    eab = secret_in_effect(store, config.eab_secret)
     if eab is not None and eab.spec.annotations.labels.get(PURPOSE) == EAB:
         key_id, key = read_binding(eab.spec.data)
         used.append(eab)

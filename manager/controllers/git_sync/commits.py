@@ -18,7 +18,7 @@ from flota.v1.following_pb2 import (
 )
 from flota.v1.objects_pb2 import Cluster, Node, Secret, Service
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.stack_pb2 import StoredRevision
+from flota.v1.stack_pb2 import StackRevision, StoredRevision
 
 
 def content_of(read: ReadCommitResponse) -> str:
@@ -63,6 +63,7 @@ def after_reading(status: FollowStatus, read: ReadCommitResponse) -> FollowStatu
     """
     changed = copy.deepcopy(status)
     changed.checks_variables = True
+    changed.variables_version = read.variables_version
     changed.ClearField("unset_variables")
     changed.unset_variables.update(read.unset_variables)
     changed.ClearField("notes")
@@ -103,6 +104,8 @@ def baseline(
                 unfinished.setdefault(name, set()).update(fields)
     if status.applies_all and not restores:
         return Baseline(specs, unfinished, undoes_drift=True)
+    # A commit that failed has rotated its secrets nevertheless.
+    attempts = (one for one in past if one is base or one.incomplete or one.outcome not in ("", CONVERGED))
     return Baseline(
         specs,
         unfinished,
@@ -111,6 +114,7 @@ def baseline(
         paused={one.spec.annotations.name for one in services if one.update_status.paused_by_user},
         prunes_all=status.outdated,
         restores=restores,
+        objects=set(_revision(next(attempts, base)).objects),
     )
 
 
@@ -129,5 +133,8 @@ def still_different(since: Baseline, live: Mapping[str, ServiceSpec], fields: Fi
 
 
 def _specs(stored: StoredRevision | None) -> dict[str, ServiceSpec]:
-    revision = unpack(stored.content) if stored is not None else None
-    return {spec.annotations.name: spec for spec in revision.services} if revision is not None else {}
+    return {spec.annotations.name: spec for spec in _revision(stored).services}
+
+
+def _revision(stored: StoredRevision | None) -> StackRevision:
+    return (stored and unpack(stored.content)) or StackRevision()

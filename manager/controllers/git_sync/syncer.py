@@ -28,8 +28,12 @@ from flota.manager.operations import Operation, Operations
 from flota.manager.operations.git_sync import declared_form, secret_data
 from flota.manager.operations.registries import is_allowed
 from flota.manager.store import StoreError, Transaction
+from flota.manager.store.versions import secret_in_effect
 from flota.rpc.errors import DeadlineExceeded, FlotaError, NotFound, OutOfSequence, ResourceExhausted, Unavailable
 from flota.specs.git_sync import short
+from flota.specs.versions import (
+    full_name,
+)
 from flota.stacks.difference import Baseline
 from flota.v1 import features
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest, ReadCommitResponse
@@ -207,6 +211,7 @@ class StackSyncer:
         request.age_identities = secret_data(tx, op, spec.age_secret)
         request.registry_logins = secret_data(tx, op, spec.registry_secret)
         request.variables_file = secret_data(tx, op, spec.variables_secret)
+        variables = secret_in_effect(tx, spec.variables_secret)
         request.env_file_values = status.env_file_values
         request.pulls = status.applies_all
         request.is_admin = is_admin(op.caller_in(tx))
@@ -248,6 +253,7 @@ class StackSyncer:
         read, self._ended_builds = reading.result(), 0
         if read.may_pass:
             raise GitError(read.error)
+        read.variables_version = full_name(variables) if variables is not None else ""
         return read
 
     async def _record_env_file_values(self, stack: FollowedStack) -> None:

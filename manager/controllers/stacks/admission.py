@@ -114,7 +114,7 @@ class Submission:
             return made
 
         changes = await asyncio.to_thread(work)
-        findings, empty_copies = await of_deploy(await self._try(planned.state, changes), self.op, planned)
+        findings, empty_copies = await of_deploy(self.store, await self._try(planned.state, changes), self.op, planned)
         if run.unattended and not goes_back and features.supports(self.store.cluster, features.HELD_COMMITS):
             # Nobody reads the warnings of a deploy from git. If a service would start on empty volumes, hold the
             # release until a user promotes it.

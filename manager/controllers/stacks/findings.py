@@ -4,10 +4,11 @@ import hashlib
 from collections.abc import Iterable
 
 from flota.manager.controllers.stacks.planning import Planned
+from flota.manager.controllers.stacks.rotations import of_versions
 from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.services import Forecast, of_changes
 from flota.manager.operations import Operation
-from flota.manager.store import Transaction
+from flota.manager.store import Store, Transaction
 from flota.specs.findings import Finding, Severity, by_severity
 from flota.v1.stack_pb2 import Stack
 
@@ -16,14 +17,15 @@ _MAX_REMEMBERED = 500
 _MAX_FINDINGS = 100
 
 
-async def of_deploy(tx: Transaction, op: Operation, planned: Planned) -> Forecast:
+async def of_deploy(store: Store, tx: Transaction, op: Operation, planned: Planned) -> Forecast:
     """Check a plan that has been applied to the trial `tx`."""
     changes = {name: Change(service, service) for name, service in planned.state.services.items()}
     changes |= {change.name: change for change in changes_in(tx)}
     forecast = await of_changes(tx, op, list(changes.values()), is_deploy=True)
     stack = planned.stack
     shown = set((tx.stacks.by_name(stack.name) or Stack()).shown_notes)
-    findings = by_severity([*planned.warnings, *map(stack.located, forecast.findings), *stack.notes])
+    rotated = of_versions(store, tx, planned.plan, planned.state)
+    findings = by_severity([*planned.warnings, *rotated, *map(stack.located, forecast.findings), *stack.notes])
     new = [finding for finding in findings if finding.severity > Severity.NOTE or _digest(finding) not in shown]
     return forecast._replace(findings=limited(new))
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TypeVar
 
 from flota.manager.access.permissions import is_admin, may_read_secret
-from flota.manager.controllers.stacks import network_modes
+from flota.manager.controllers.stacks import network_modes, rotations
 from flota.manager.controllers.stacks.added_names import withhold_names
 from flota.manager.controllers.stacks.data_guard import check_data_kept
 from flota.manager.controllers.stacks.history import revisions
@@ -24,6 +24,10 @@ from flota.specs.errors import BadValue
 from flota.specs.findings import Finding, Severity
 from flota.specs.rollout.slots import has_failed_for_good
 from flota.specs.services.service_tasks import is_scheduled
+from flota.specs.versions import (
+    full_name,
+    name_of,
+)
 from flota.stacks.additions import apply_additions, withhold_host_network
 from flota.stacks.changes import WRITES, with_hint
 from flota.stacks.difference import Baseline
@@ -148,7 +152,13 @@ async def make_plan(
 
     # Never prune the secrets that a followed stack uses as credentials. No Compose file declares them, and their
     # content cannot be read back.
-    in_use = {secret for secret in state.secrets if store.followed_stacks.count(INDEX, (SECRET_NAME, secret))}
+    in_use = {key for key, secret in state.secrets.items() if _is_followed_with(store, secret)}
+    if rollback:
+        resolution = rotations.resolve_restored(store, stack, state, undoes_drift=since is not None)
+    else:
+        resolution = rotations.resolve_external(store, op.caller_in(tx), stack, state)
+    seen.resolved = resolution.versions
+    warnings += resolution.warnings
     past = store.stack_revisions.by("stack", name)
     seen.converts_to_jobs = not rollback and features.supports(store.cluster, features.SERVICES_TO_JOBS)
     # Undoing drift does not count as a rollback, because it restores the current commit.
@@ -174,11 +184,15 @@ async def make_plan(
             since=since,
         )
 
-    made = await asyncio.to_thread(work)
+    made = replace(await asyncio.to_thread(work), pinned_versions=tuple(resolution.pinned))
     switched = await check_data_kept(store, made, state, is_rollback=rollback)
     warnings += [Finding(text, Severity.DATA_LOSS) for text in switched]
     has_run = leaves_jobs and given.revision in completed
     return Planned(stack, state, made, warnings, has_run)
+
+
+def _is_followed_with(store: Store, secret: Secret) -> bool:
+    return any(store.followed_stacks.count(INDEX, (SECRET_NAME, name)) for name in (full_name(secret), name_of(secret)))
 
 
 async def _from_revision(

@@ -1,6 +1,6 @@
 """Rolls back each service of a release to its last successfully deployed spec, unless that is unsafe."""
 
-from flota.manager.controllers.stacks import members
+from flota.manager.controllers.stacks import members, rotations
 from flota.manager.controllers.stacks.running_jobs import interrupted_by, runs_once
 from flota.manager.operations import Operation, services
 from flota.manager.operations.signatures import Unproven
@@ -87,7 +87,8 @@ def _restore(tx: Transaction, op: Operation, member: Release.Member, service: Se
         services.restore_service(tx, op, service.id, target, None)
     else:
         services.restore_service(tx, op, service.id, before, Version(index=member.before))
-    return f"Rolling back service {member.name}"
+    restored = rotations.reactivate(tx, service.spec, target)
+    return ", with ".join(filter(None, (f"Rolling back service {member.name}", ", ".join(restored))))
 
 
 def _remove(tx: Transaction, op: Operation, release: Release, service: Service) -> str:

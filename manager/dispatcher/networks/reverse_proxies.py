@@ -12,9 +12,14 @@ from flota.specs.constraints import node_fits
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.earlier_releases import is_misread
 from flota.specs.routing.resolving import asks_a_service, resolve
+from flota.specs.versions import (
+    File,
+    name_of,
+    without_replaced,
+)
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkService
 from flota.v1.objects_pb2 import Config, Node, Secret, Service
-from flota.v1.reverse_proxy import LATCH, PURPOSE, SHOWN
+from flota.v1.reverse_proxy import CERTIFICATE, LATCH, PURPOSE, SHOWN
 from flota.v1.route_order import backend_port
 
 Key = tuple[str, ...]
@@ -29,6 +34,9 @@ class ReverseProxies:
         self._constraints: tuple[str, ...] = ()
         self._open: set[str] = set()
         self._needed: set[Key] = set()
+        # The versions of each certificate, by plain name and id, and each version's plain name.
+        self._certificates: dict[str, dict[str, File]] = {}
+        self._certificate_names: dict[str, str] = {}
         # Services that have routes.
         self.routed: set[str] = set()
         self.catalog = Catalog()
@@ -88,7 +96,30 @@ class ReverseProxies:
 
     def set_object(self, key: Key, obj: Secret | Config, removed: bool) -> None:
         """Handle a secret or config that was created, relabelled or removed."""
-        is_needed = not removed and obj.spec.annotations.labels.get(PURPOSE) in SHOWN
+        purpose = "" if removed else obj.spec.annotations.labels.get(PURPOSE)
+        changed = set()
+        if former := self._certificate_names.pop(obj.id, ""):
+            del self._certificates[former][obj.id]
+            changed.add(former)
+        if purpose == CERTIFICATE and isinstance(obj, Secret):
+            name = self._certificate_names[obj.id] = name_of(obj)
+            self._certificates.setdefault(name, {})[obj.id] = obj
+            changed.add(name)
+        else:
+            self._set_needed(key, purpose in SHOWN)
+        for name in sorted(changed):
+            self._choose_certificate(name)
+
+    def _choose_certificate(self, name: str) -> None:
+        """Send only a certificate's current version. A node would serve the one that expires last."""
+        versions = self._certificates[name]
+        served = {version.id for version in without_replaced(versions.values())}
+        for id in versions:
+            self._set_needed(("secret", id), id in served)
+        if not versions:
+            del self._certificates[name]
+
+    def _set_needed(self, key: Key, is_needed: bool) -> None:
         if is_needed and key not in self._needed:
             self._needed.add(key)
             self._give(self._open, (key,))

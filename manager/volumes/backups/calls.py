@@ -12,12 +12,13 @@ from google.protobuf.empty_pb2 import Empty
 from flota.base.restic.repository import choose
 from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
 from flota.manager.operations import Operations
-from flota.manager.operations.backup_targets import find_target, remove_target, repository_of, set_target
+from flota.manager.operations.backup_targets import find_target, remove_target, repository_of
 from flota.manager.scheduler.eligibility import next_task
 from flota.manager.store import ReadTables, Transaction, WatchClosed
 from flota.manager.volumes.backups import in_place, ownership
 from flota.manager.volumes.backups.finder import Finder, not_found, restore_request, services_of
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs, Cause
+from flota.manager.volumes.backups.passwords import store_target
 from flota.manager.volumes.backups.restore_tests import RestoreTests, copied_group
 from flota.manager.volumes.backups.series import on_request, planned, running_task
 from flota.manager.volumes.copies.plan import is_ready, why_no_failover
@@ -67,9 +68,9 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         self._finder, self._tests = Finder(jobs), tests or RestoreTests(jobs)
 
     async def SetBackupTarget(self, request: SetBackupTargetRequest, context: Any) -> BackupTarget:
-        """Raises the errors of `set_target`."""
+        """Raises the errors of `store_target`."""
         with self._operations.begin(current_caller()) as op:
-            await op.commit(lambda tx: set_target(tx, op, request.target))
+            await store_target(self._jobs, op, request.target)
         return find_target(self._store, request.target.name)
 
     async def CheckBackupTarget(self, request: CheckBackupTargetRequest, context: Any) -> CheckBackupTargetResponse:

@@ -42,6 +42,7 @@ class BackupTarget(_message.Message):
     SERVER_KEYS_FIELD_NUMBER: _builtins.int
     SWARM_FIELD_NUMBER: _builtins.int
     SWARM_BY_DEFAULT_FIELD_NUMBER: _builtins.int
+    RETIRED_SECRET_IDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     url: _builtins.str
@@ -60,6 +61,10 @@ class BackupTarget(_message.Message):
     def swarm(self) -> _specs_pb2.BackupPlan:
         """Schedule and retention for backups of the swarm's own state to this target. Unset = no such backups."""
 
+    @_builtins.property
+    def retired_secret_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Set by the leader during a password change: the ids of the secrets whose keys remain to be removed."""
+
     def __init__(
         self,
         *,
@@ -72,10 +77,11 @@ class BackupTarget(_message.Message):
         server_keys: _builtins.str = ...,
         swarm: _specs_pb2.BackupPlan | None = ...,
         swarm_by_default: _builtins.bool = ...,
+        retired_secret_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "swarm", b"swarm"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials_secret", b"credentials_secret", "id", b"id", "meta", b"meta", "name", b"name", "password_secret", b"password_secret", "server_keys", b"server_keys", "swarm", b"swarm", "swarm_by_default", b"swarm_by_default", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials_secret", b"credentials_secret", "id", b"id", "meta", b"meta", "name", b"name", "password_secret", b"password_secret", "retired_secret_ids", b"retired_secret_ids", "server_keys", b"server_keys", "swarm", b"swarm", "swarm_by_default", b"swarm_by_default", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1308,6 +1314,114 @@ class SaveVolumeRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SaveVolumeRequest: _TypeAlias = SaveVolumeRequest  # noqa: Y015
+
+@_typing.final
+class ChangeKeysRequest(_message.Message):
+    """ChangeKeysRequest is one step of a password change, for all repositories that a node finds at a target."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Step:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ChangeKeysRequest._Step.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STEP_INSPECT: ChangeKeysRequest._Step.ValueType  # 0
+        """Write nothing."""
+        STEP_ADD: ChangeKeysRequest._Step.ValueType  # 1
+        """Add a key for the new password."""
+        STEP_REPLACE: ChangeKeysRequest._Step.ValueType  # 2
+        """Also remove the keys of the old passwords."""
+
+    class Step(_Step, metaclass=_StepEnumTypeWrapper): ...
+    STEP_INSPECT: ChangeKeysRequest.Step.ValueType  # 0
+    """Write nothing."""
+    STEP_ADD: ChangeKeysRequest.Step.ValueType  # 1
+    """Add a key for the new password."""
+    STEP_REPLACE: ChangeKeysRequest.Step.ValueType  # 2
+    """Also remove the keys of the old passwords."""
+
+    STEP_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    OLD_PASSWORDS_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
+    step: Global___ChangeKeysRequest.Step.ValueType
+    @_builtins.property
+    def target(self) -> Global___BackupRepository:
+        """Has the new password."""
+
+    @_builtins.property
+    def old_passwords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def done(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The `storage` of the other nodes' responses in this step. A node that sees the same storage does nothing."""
+
+    def __init__(
+        self,
+        *,
+        step: Global___ChangeKeysRequest.Step.ValueType = ...,
+        target: Global___BackupRepository | None = ...,
+        old_passwords: _abc.Iterable[_builtins.bytes] | None = ...,
+        done: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "old_passwords", b"old_passwords", "step", b"step", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeKeysRequest: _TypeAlias = ChangeKeysRequest  # noqa: Y015
+
+@_typing.final
+class ChangeKeysResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class RepositoryIdsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    REPOSITORY_IDS_FIELD_NUMBER: _builtins.int
+    LACKED_KEY_FIELD_NUMBER: _builtins.int
+    STORAGE_FIELD_NUMBER: _builtins.int
+    lacked_key: _builtins.bool
+    """Some repository opened only with an old password."""
+    storage: _builtins.str
+    """Identifies the storage that the node sees at the target's URL."""
+    @_builtins.property
+    def repository_ids(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The volumes whose repositories one of the passwords opens, and restic's id of each. "" is the swarm."""
+
+    def __init__(
+        self,
+        *,
+        repository_ids: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        lacked_key: _builtins.bool = ...,
+        storage: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lacked_key", b"lacked_key", "repository_ids", b"repository_ids", "storage", b"storage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeKeysResponse: _TypeAlias = ChangeKeysResponse  # noqa: Y015
 
 @_typing.final
 class ForgetSnapshotsRequest(_message.Message):

@@ -863,6 +863,11 @@ class NodeBackupsStub:
                 request_serializer=flota_dot_v1_dot_backups__pb2.ForgetSnapshotsRequest.SerializeToString,
                 response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
                 _registered_method=True)
+        self.ChangeKeys = channel.unary_unary(
+                '/flota.v1.NodeBackups/ChangeKeys',
+                request_serializer=flota_dot_v1_dot_backups__pb2.ChangeKeysRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_backups__pb2.ChangeKeysResponse.FromString,
+                _registered_method=True)
         self.RestoreSnapshot = channel.unary_unary(
                 '/flota.v1.NodeBackups/RestoreSnapshot',
                 request_serializer=flota_dot_v1_dot_backups__pb2.RestoreSnapshotRequest.SerializeToString,
@@ -899,6 +904,13 @@ class NodeBackupsServicer:
 
     def ForgetSnapshots(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ChangeKeys(self, request, context):
+        """Idempotent. Feature level 9.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -940,6 +952,11 @@ def add_NodeBackupsServicer_to_server(servicer, server):
                     servicer.ForgetSnapshots,
                     request_deserializer=flota_dot_v1_dot_backups__pb2.ForgetSnapshotsRequest.FromString,
                     response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+            ),
+            'ChangeKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeKeys,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.ChangeKeysRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_backups__pb2.ChangeKeysResponse.SerializeToString,
             ),
             'RestoreSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.RestoreSnapshot,
@@ -1040,6 +1057,33 @@ class NodeBackups:
             '/flota.v1.NodeBackups/ForgetSnapshots',
             flota_dot_v1_dot_backups__pb2.ForgetSnapshotsRequest.SerializeToString,
             google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ChangeKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.NodeBackups/ChangeKeys',
+            flota_dot_v1_dot_backups__pb2.ChangeKeysRequest.SerializeToString,
+            flota_dot_v1_dot_backups__pb2.ChangeKeysResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -274,6 +274,8 @@ class NodeBackupsStub:
     SaveVolume: _grpc.UnaryUnaryMultiCallable[_backups_pb2.SaveVolumeRequest, _backups_pb2.BackUpResponse]
     ListSnapshots: _grpc.UnaryUnaryMultiCallable[_backups_pb2.BackupRepository, _backups_pb2.ListBackupsResponse]
     ForgetSnapshots: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ForgetSnapshotsRequest, _empty_pb2.Empty]
+    ChangeKeys: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ChangeKeysRequest, _backups_pb2.ChangeKeysResponse]
+    """Idempotent. Feature level 9."""
     RestoreSnapshot: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestoreSnapshotRequest, _empty_pb2.Empty]
     SwapVolumes: _grpc.UnaryUnaryMultiCallable[_objects_pb2.VolumeRestore, _empty_pb2.Empty]
     """Idempotent. If the call fails with FAILED_PRECONDITION, no volume has changed."""
@@ -290,6 +292,8 @@ class NodeBackupsAsyncStub(NodeBackupsStub):
     SaveVolume: _aio.UnaryUnaryMultiCallable[_backups_pb2.SaveVolumeRequest, _backups_pb2.BackUpResponse]  # type: ignore[assignment]
     ListSnapshots: _aio.UnaryUnaryMultiCallable[_backups_pb2.BackupRepository, _backups_pb2.ListBackupsResponse]  # type: ignore[assignment]
     ForgetSnapshots: _aio.UnaryUnaryMultiCallable[_backups_pb2.ForgetSnapshotsRequest, _empty_pb2.Empty]  # type: ignore[assignment]
+    ChangeKeys: _aio.UnaryUnaryMultiCallable[_backups_pb2.ChangeKeysRequest, _backups_pb2.ChangeKeysResponse]  # type: ignore[assignment]
+    """Idempotent. Feature level 9."""
     RestoreSnapshot: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestoreSnapshotRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     SwapVolumes: _aio.UnaryUnaryMultiCallable[_objects_pb2.VolumeRestore, _empty_pb2.Empty]  # type: ignore[assignment]
     """Idempotent. If the call fails with FAILED_PRECONDITION, no volume has changed."""
@@ -321,6 +325,14 @@ class NodeBackupsServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.ForgetSnapshotsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]: ...
+
+    @_abc_1.abstractmethod
+    def ChangeKeys(
+        self,
+        request: _backups_pb2.ChangeKeysRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.ChangeKeysResponse, _abc.Awaitable[_backups_pb2.ChangeKeysResponse]]:
+        """Idempotent. Feature level 9."""
 
     @_abc_1.abstractmethod
     def RestoreSnapshot(

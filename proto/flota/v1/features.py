@@ -126,6 +126,8 @@ CONTAINER_TAGS = Feature(8, "a log tag with .Hostname, .Command or a .Container 
 RESUMED_HOMES = Feature(9, "starting a restored home that has the newest state")
 RENAMED_COPIES = Feature(9, "renaming a copy whose state was given up")
 PLACEMENT_CAUSES = Feature(8, "the codes of a pending task's error")
+BACKUP_KEYS = Feature(9, "changing the password of its backups")
+CURRENT_VERSIONS = Feature(9, "rotating a secret that a Traefik label or a followed stack names")
 
 
 def supports(subject: Cluster | Node | None, feature: Feature) -> bool:

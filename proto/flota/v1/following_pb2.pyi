@@ -384,6 +384,7 @@ class FollowStatus(_message.Message):
     NOT_ROLLED_BACK_FIELD_NUMBER: _builtins.int
     PREPARATION_FIELD_NUMBER: _builtins.int
     ENV_FILE_VALUES_FIELD_NUMBER: _builtins.int
+    VARIABLES_VERSION_FIELD_NUMBER: _builtins.int
     error: _builtins.str
     """The error of the last poll, which will be retried."""
     commit: _builtins.str
@@ -408,6 +409,8 @@ class FollowStatus(_message.Message):
     """Whether an unset variable fails a commit. False until a stack of an earlier release has been read once."""
     env_file_values: Global___EnvFileValues.ValueType
     """Unspecified until a leader of 0.5.0 or later has seen the stack."""
+    variables_version: _builtins.str
+    """The version of the spec's `variables_secret` with which the last commit was read."""
     @_builtins.property
     def looked_at(self) -> _timestamp_pb2.Timestamp:
         """When the repository was last polled successfully. Stored only every ten minutes; list responses have the current
@@ -504,10 +507,11 @@ class FollowStatus(_message.Message):
         not_rolled_back: _abc.Iterable[_builtins.str] | None = ...,
         preparation: Global___FollowStatus.Preparation | None = ...,
         env_file_values: Global___EnvFileValues.ValueType = ...,
+        variables_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "looked_at", b"looked_at", "preparation", b"preparation", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "env_file_values", b"env_file_values", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "mixed", b"mixed", "not_rolled_back", b"not_rolled_back", "notes", b"notes", "outdated", b"outdated", "preparation", b"preparation", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "env_file_values", b"env_file_values", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "mixed", b"mixed", "not_rolled_back", b"not_rolled_back", "notes", b"notes", "outdated", b"outdated", "preparation", b"preparation", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "variables_version", b"variables_version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1027,6 +1031,7 @@ class ReadCommitResponse(_message.Message):
     NEEDS_BUILD_FIELD_NUMBER: _builtins.int
     BASE_IMAGES_FIELD_NUMBER: _builtins.int
     REUSABLE_BYTES_FIELD_NUMBER: _builtins.int
+    VARIABLES_VERSION_FIELD_NUMBER: _builtins.int
     commit: _builtins.str
     """Empty if nothing could be fetched."""
     error: _builtins.str
@@ -1036,6 +1041,8 @@ class ReadCommitResponse(_message.Message):
     """There is no stack, because an image has to be built and the request has no socket."""
     reusable_bytes: _builtins.int
     """The estimated disk usage of the request's `folder`. 0 = a later request must not reuse the folder."""
+    variables_version: _builtins.str
+    """As in FollowStatus. The leader sets it."""
     @_builtins.property
     def stack(self) -> _stack_pb2.StackSpec: ...
     @_builtins.property
@@ -1065,10 +1072,11 @@ class ReadCommitResponse(_message.Message):
         needs_build: _builtins.bool = ...,
         base_images: _abc.Iterable[_builtins.str] | None = ...,
         reusable_bytes: _builtins.int = ...,
+        variables_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stack", b"stack"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_images", b"base_images", "build_output", b"build_output", "built", b"built", "commit", b"commit", "error", b"error", "may_pass", b"may_pass", "needs_build", b"needs_build", "reusable_bytes", b"reusable_bytes", "stack", b"stack", "unset_variables", b"unset_variables"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_images", b"base_images", "build_output", b"build_output", "built", b"built", "commit", b"commit", "error", b"error", "may_pass", b"may_pass", "needs_build", b"needs_build", "reusable_bytes", b"reusable_bytes", "stack", b"stack", "unset_variables", b"unset_variables", "variables_version", b"variables_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,7 @@ import asyncio
 import re
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aiohttp
@@ -120,6 +121,12 @@ class Site:
 
 @pytest.fixture
 async def site(daemon: Daemon) -> AsyncIterator[Site]:
+    async with open_site(daemon) as opened:
+        yield opened
+
+
+@asynccontextmanager
+async def open_site(daemon: Daemon) -> AsyncIterator[Site]:
     session = Session(daemon.host)
     port = int(free_address().rpartition(":")[2])
     server = TestServer(make_app(session, port), host="127.0.0.1", port=port)

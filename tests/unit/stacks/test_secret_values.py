@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.specs.versions import OBJECT
 from flota.stacks.changes import REMOVE, add_fingerprints, deploy_changes, removal_changes
 from flota.stacks.compose.files import read_text, reading_through
 from flota.stacks.compose.loading import Source, load
@@ -15,7 +16,7 @@ from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import plan
 from flota.stacks.records import trim
 from flota.stacks.translation.stack import translate
-from flota.stacks.versions import GENERATED, OBJECT
+from flota.stacks.versions import GENERATED
 from flota.v1.objects_pb2 import Secret
 from tests.unit.stacks.helpers import project, refusal, stack
 from tests.unit.stacks.plans import between, state_after

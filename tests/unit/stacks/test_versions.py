@@ -2,7 +2,8 @@
 
 import pytest
 
-from flota.stacks.versions import OBJECT, choose_config, choose_secret, family, name_of, with_versions
+from flota.specs.versions import OBJECT, family, name_of
+from flota.stacks.versions import choose_config, choose_secret, with_versions
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec, ServiceSpec
 

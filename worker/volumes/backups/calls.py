@@ -23,6 +23,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from flota.base.background import in_thread, to_the_end
 from flota.base.restic.access import ResticError
+from flota.base.restic.keys import change_keys
 from flota.base.restic.repository import Repository
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.specs.volumes.backup_states import outlasts_retention, set_history
@@ -31,6 +32,8 @@ from flota.v1.backups_pb2 import (
     BackupRepository,
     BackUpResponse,
     BackupSnapshot,
+    ChangeKeysRequest,
+    ChangeKeysResponse,
     ForgetSnapshotsRequest,
     ListBackupsResponse,
     RestoreSnapshotRequest,
@@ -212,6 +215,11 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             repository = await self._open(request.repository)
             await repository.forget(request.ids)
         return Empty()
+
+    async def ChangeKeys(self, request: ChangeKeysRequest, context: Any) -> ChangeKeysResponse:
+        """Run one step of a target's password change."""
+        with self._explained():
+            return await change_keys(request)
 
     async def RestoreSnapshot(self, request: RestoreSnapshotRequest, context: Any) -> Empty:
         """Restore into a new volume, which appears only when all its data is on disk. Also raises AlreadyExists."""
