@@ -148,8 +148,9 @@ def next_revision(draft: bytes, past: Sequence[StoredRevision], summary: str, no
 
 
 def _is_same(stored: StackRevision, new: StackRevision) -> bool:
+    same_versions = all(used_versions(stored, kind) == used_versions(new, kind) for kind in KINDS)
     # Releases before 0.7.0 recorded no versions.
-    return _content(stored) == _content(new) and (not stored.versions or stored.versions == new.versions)
+    return _content(stored) == _content(new) and (not stored.versions or same_versions)
 
 
 def _content(revision: StackRevision) -> list[bytes]:
