@@ -2316,6 +2316,7 @@ class Secret(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
+    REMOVED_VALUES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
@@ -2323,16 +2324,21 @@ class Secret(_message.Message):
     def spec(self) -> _specs_pb2.SecretSpec:
         """data is withheld from everybody but the nodes whose tasks need it."""
 
+    @_builtins.property
+    def removed_values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Keyed digests of the values of removed earlier versions. Withheld from clients."""
+
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         meta: _types_pb2.Meta | None = ...,
         spec: _specs_pb2.SecretSpec | None = ...,
+        removed_values: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "removed_values", b"removed_values", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
