@@ -1,5 +1,6 @@
 """The state of release 0.6.0 loads completely, also on a manager that is downgraded to that release."""
 
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -62,6 +63,31 @@ def test_the_home_goes_back_to_the_release_and_forward_again(upgraded, tmp_path)
     write_and_await_copy(upgraded, "downgraded")
     roll(upgraded, ["m2"], Path(sys.prefix))
     write_and_await_copy(upgraded, "upgraded")
+
+
+def test_a_udp_flow_in_a_port_range_follows_its_service_on_a_node_that_went_back(upgraded, tmp_path):
+    flota = upgraded.nodes["m1"].flota
+    options = "--name=udp", "--init", "--update-monitor=0s", "--publish=20000-20199:20000-20199/udp"
+    flota("service", "create", *options, "--constraint=node.hostname==m1", "busybox", "sleep", "1000")
+
+    def received():
+        """Return the task's counter NoPorts, since nothing listens in it."""
+        return int(flota("exec", "udp", "grep", "^Udp: [0-9]", "/proc/net/snmp").split()[2])
+
+    with socket.socket(type=socket.SOCK_DGRAM) as flow:
+
+        def arrives():
+            before = received()
+            flow.sendto(b"x", (upgraded.nodes["w1"].address, 20100))
+            return received() > before
+
+        wait_until(arrives, "the flow reaches the task", step=0.5)
+        old = disks.release(tmp_path, "0.6.0")
+        disks.give_own_version(tmp_path)
+        roll(upgraded, ["w1"], old)
+        wait_until(arrives, "the flow still reaches the task", step=0.5)
+        flota("service", "update", "--force", "udp")
+        wait_until(arrives, "the flow reaches the new task", step=0.5)
 
 
 def test_the_swarms_backup_is_restored(upgraded):
