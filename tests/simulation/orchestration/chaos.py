@@ -168,11 +168,22 @@ class Chaos:
             await world.update(service.id, again)
 
 
+def _is_incomplete(world: World, name: str) -> bool:
+    """Whether a service is missing or lacks tasks, so that those which depend on it may wait."""
+    service = next((service for service in world.store.services if service.spec.annotations.name == name), None)
+    if service is None or service.waits_for or not world.up(service.id):
+        return True
+    return any(
+        task.status.state < TaskState.TASK_STATE_RUNNING and task.desired_state <= TaskState.TASK_STATE_RUNNING
+        for task in world.tasks(service.id)
+    )
+
+
 def converged(world: World, service: Service) -> bool:
     """Whether a service's tasks match its spec, as far as the nodes allow."""
     up = world.up(service.id)
     if service.waits_for:
-        return True
+        return any(_is_incomplete(world, dependency.service) for dependency in service.spec.depends_on)
     eligible = {
         node.id
         for node in world.store.nodes

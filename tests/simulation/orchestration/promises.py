@@ -14,8 +14,7 @@
 
 6. No decision waits for an event that never arrives.
 
-Guarantee 1 excludes autoscaling, sleeping services and volume moves. 2 and 3 exclude start-first services and moved
-tasks. Draining an unreachable node waives `lost-after`.
+The exceptions are those that the manual lists under "Guarantees".
 
 Methods named `check_…` run after every transaction, and `watch_…` twice a second. `started` and `stopped` are called
 for every program. rules.py checks resources and addresses, and update_rules.py checks updates.
@@ -32,9 +31,10 @@ from typing import TYPE_CHECKING
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.slots import World
-from flota.specs.services.service_tasks import is_job, place_of
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import is_job, is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_canary
+from flota.v1.task_states import is_canary, is_replica
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateConfig
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.update_rules import UpdateRules
@@ -61,9 +61,8 @@ class Promises:
         self._world = world
         self.programs: list[Program] = []
         self._in_slot: defaultdict[tuple, list[Program]] = defaultdict(list)
-        # Tasks that may be stopped, and when each node was last seen drained.
+        # Tasks that may be stopped.
         self._dispensable: set[str] = set()
-        self._drained_at: dict[str, float] = {}
         # A drain that begins while its node is not READY declares the node dead. `_given_up_at` has the time each node
         # was last seen in such a drain. `_confirms_death` tells whether a node's current drain is one.
         self._given_up_at: dict[str, float] = {}
@@ -108,7 +107,7 @@ class Promises:
         self.programs.append(program)
 
     def _check_beside(self, service: Service, new: Program, old: Program) -> None:
-        if UpdateConfig.ORDER_START_FIRST in (service.spec.update.order, service.spec.rollback.order) or new.task.moves:
+        if _starts_first(service, new.task, old.task):
             return
         if old.machine is new.machine:
             what = "a job that succeeded runs again" if old.succeeded else "two programs of a slot on one machine"
@@ -124,11 +123,8 @@ class Promises:
             self._break("a task is replaced while its daemon restarts", new.task)
 
     def stopped(self, program: Program) -> None:
-        if program.task.id not in self._dispensable and not (self._was_drained(program) or _moves_with_volume(program)):
+        if program.task.id not in self._dispensable and not _moves_with_volume(program):
             self._break("a healthy program is stopped, and nothing serves in its place", program.task)
-
-    def _was_drained(self, program: Program) -> bool:
-        return self._drained_at.get(program.machine.id, -math.inf) >= program.task.meta.created_at.seconds
 
     # After every transaction.
 
@@ -138,7 +134,6 @@ class Promises:
             if node.spec.availability != NodeAvailability.NODE_AVAILABILITY_DRAIN:
                 self._confirms_death.pop(node.id, None)
                 continue
-            self._drained_at[node.id] = self._world.clock.now()
             if self._confirms_death.setdefault(node.id, node.status.state != NodeState.NODE_STATE_READY):
                 self._given_up_at[node.id] = self._world.clock.now()
         for task in store.tasks:
@@ -148,17 +143,32 @@ class Promises:
                 self._dispensable.add(task.id)
 
     def _is_dispensable(self, task: Task) -> bool:
-        service = self._world.store.services.get(task.service_id)
-        if service is not None and service.scale.changes and task.desired_state == TaskState.TASK_STATE_REMOVE:
+        store = self._world.store
+        service = store.services.get(task.service_id)
+        if service is None or service.spec.stopped or service.HasField("asleep_since"):
             return True
-        if service is not None and service.HasField("asleep_since"):
+        if not is_replica(task):
+            # A canary or a release command ends with its step of the update.
             return True
-        if service is None or service.spec_version != task.spec_version or service.HasField("update_status"):
+        if task.desired_state == TaskState.TASK_STATE_REMOVE and self._has_enough_other_slots(service, task):
             return True
-        return any(
-            other.status.state == _COMPLETE or (other.status.state == _RUNNING and other.desired_state <= _COMPLETE)
-            for other in self._world.store.tasks.by("slot", (task.service_id, place_of(task)))
-        )
+        slot = store.tasks.by("slot", (task.service_id, place_of(task)))
+        successors = [other for other in slot if other.desired_state <= _COMPLETE]
+        if any(other.status.state == _RUNNING for other in successors):
+            return True
+        if is_job(service) and any(other.status.state == _COMPLETE for other in slot):
+            return True
+        node = store.nodes.get(task.node_id)
+        if node is None or node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
+            return True
+        if node.description.shutting_down or any(other.moves for other in successors):
+            return True
+        return bool(successors) and is_outdated(service, task, node)
+
+    def _has_enough_other_slots(self, service: Service, task: Task) -> bool:
+        tasks = self._world.store.tasks.by("service", service.id)
+        kept = {other.slot for other in tasks if is_replica(other) and other.desired_state <= _COMPLETE}
+        return task.slot not in kept and len(kept) >= replicas_of(service)
 
     def check_resources(self) -> None:
         rules = self._world.rules
@@ -206,9 +216,11 @@ class Promises:
         for machine in world.machines:
             if machine.silence <= _AVOIDED_WITHIN:
                 continue
+            node = world.store.nodes.get(machine.id)
+            is_unknown = node is not None and node.status.state == NodeState.NODE_STATE_UNKNOWN
             for task in world.store.tasks.by("node", machine.id):
                 if not _is_announced(machine):
-                    unreachable = machine.announced_at < machine.heard_at and not recovers
+                    unreachable = machine.announced_at < machine.heard_at and not (recovers and is_unknown)
                     if unreachable and any(self._should_avoid(one, task, machine) for one in informed):
                         self._break("traffic goes to a silent node", task)
                 elif _serves(task) and not is_canary(task) and any(task.id not in one.balanced for one in informed):
@@ -237,6 +249,12 @@ def lost_after(service: Service) -> float:
         return service.spec.lost_after.duration.ToNanoseconds() / 1e9
     versions = [spec for spec in (service.spec, service.previous_spec) if spec.ByteSize()]
     return 15.0 if is_job(service) or all(spec.replicated.replicas == 1 for spec in versions) else 3.0
+
+
+def _starts_first(service: Service, new: Task, old: Task) -> bool:
+    """Whether the two tasks overlap in a start-first update or move, and not because a node is unreachable."""
+    is_planned = new.spec_version != old.spec_version or any(task.moves or task.on_trial for task in (new, old))
+    return is_planned and UpdateConfig.ORDER_START_FIRST in (service.spec.update.order, service.spec.rollback.order)
 
 
 def _is_late_original(service: Service, new: Program, old: Program) -> bool:

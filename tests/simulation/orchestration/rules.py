@@ -1,6 +1,6 @@
 """The invariants that are checked after every transaction of a simulation.
 
-1. A slot of a stop-first service has at most one container, except during a move.
+1. A slot of a stop-first service has at most one container, also during a move.
 
 2. Every container on a live node has a task in the store.
 
@@ -97,7 +97,7 @@ class Rules:
                 if task is None:
                     raise self._broken(f"{task_id} runs and was deleted")
                 service = self._world.store.services.get(task.service_id)
-                if service is None or _starts_first(service) or self._takes_over(task):
+                if service is None or _starts_first(service):
                     continue
                 slot = task.service_id, task.slot or task.node_id
                 containers[slot] += 1
@@ -105,10 +105,6 @@ class Rules:
                     raise self._broken(f"two running in slot {slot[1]}")
         for service_id, running in Counter(service_id for service_id, _ in containers).items():
             self.max_running[service_id] = max(self.max_running[service_id], running)
-
-    def _takes_over(self, task: Task) -> bool:
-        """Whether the task is a move's new task, which may run alongside the task that it replaces."""
-        return task.moves and any(task.replaces in other.running for other in self._world.agents.values())
 
     def _check_place(self, node: Node, task: Task) -> None:
         wanted = task.desired_state <= TaskState.TASK_STATE_COMPLETE

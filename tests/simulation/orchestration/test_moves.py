@@ -255,7 +255,6 @@ async def test_the_next_leader_finishes_a_move(world, disks, db, home, case) -> 
 @with_database
 async def test_a_volume_stays_when_its_node_will_be_back(world, disks, db, home, case) -> None:
     if case == "shutdown":
-        world.promises._drained_at[home.id] = world.clock.now()
         await world.change_node(home.id, lambda node: setattr(node.description, "shutting_down", True))
         await asyncio.sleep(30)
         await world.change_node(home.id, lambda node: setattr(node.description, "shutting_down", False))

@@ -1,6 +1,7 @@
 """The invariants of updates, moves and restarts. Like rules.py, they are checked after every transaction.
 
 1. When an update completes, the new version has run, and no running task on a reachable node has the old version.
+   The update of a global service skips nodes that take no tasks.
 
 2. A running task is stopped only for a replacement that has a node, or is certain to get the old task's node.
 
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING
 from flota.specs.constraints import node_fits
 from flota.specs.services.service_tasks import is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.types_pb2 import NodeState, TaskState, UpdateStatus
+from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateStatus
 
 if TYPE_CHECKING:
     from tests.simulation.orchestration.world import World
@@ -63,7 +64,10 @@ class UpdateRules:
         for task in up:
             node = store.nodes.get(task.node_id)
             answers = node is not None and node.status.state == NodeState.NODE_STATE_READY
-            if answers and task.slot and task.spec.container.image != service.spec.task.container.image:
+            is_skipped = (
+                answers and not task.slot and node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE
+            )
+            if answers and not is_skipped and task.spec.container.image != service.spec.task.container.image:
                 yield f"the update is completed, and {task.id} has the old version"
         tried = any(task.replaces and not is_outdated(service, task, None) for task in self._world.tasks(service.id))
         if tried and (service.id, service.spec.task.container.image) not in self._ran:

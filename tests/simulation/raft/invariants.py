@@ -51,7 +51,7 @@ class Invariants(Generic[M]):
         self._applied: dict[int, tuple[int, bytes]] = {}
         # The term in which an entry was first seen committed, which may be later than the entry's own term.
         self._committed_in: dict[int, int] = {}
-        self._applied_by: dict[int, int] = {}
+        self._applied_by: dict[tuple[int, int], int] = {}
         self._highest: dict[int, tuple[int, int, int]] = {}
         self._votes: dict[tuple[int, int], int] = {}
         # For each current leader: (term, life) and its last commit index.
@@ -139,9 +139,10 @@ class Invariants(Generic[M]):
 
     def note_applied(self, member: M, entry: Entry) -> None:
         """Check an entry that a member applies."""
-        follows = entry.index == self._applied_by.get(member.id, 1) + 1
-        assert follows or member.life > 1, f"{member.id} skips an entry"
-        self._applied_by[member.id] = entry.index
+        # After each start, a member continues from its newest snapshot.
+        previous = self._applied_by.get((member.id, member.life), member.core.log.snapshot.index)
+        assert entry.index == previous + 1, f"{member.id} applies entry {entry.index} after {previous}"
+        self._applied_by[member.id, member.life] = entry.index
         seen = (entry.term, entry.data)
         self._committed_in.setdefault(entry.index, member.core.term)
         known = self._applied.setdefault(entry.index, seen)
@@ -149,7 +150,7 @@ class Invariants(Generic[M]):
 
     def note_restored(self, member: M, meta: SnapshotMeta) -> None:
         """Check a snapshot that a member installs."""
-        self._applied_by[member.id] = meta.index
+        self._applied_by[member.id, member.life] = meta.index
         known = self._applied.get(meta.index)
         assert known is None or known[0] == meta.term, f"{member.id} takes a snapshot of another history"
 
