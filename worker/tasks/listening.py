@@ -49,6 +49,8 @@ _MIN_PAUSE, _MAX_PAUSE = 0.02, 0.5
 _FIRST_POLL, _MIN_RUNNING_PAUSE = 0.5, 1.0
 # Replaces both until a task with published or routed ports listens, because an update may follow its first answer.
 _SERVER_PAUSE = 0.1
+# The longest pause for a passive replica, because an update may wait for it to take over.
+_PASSIVE_PAUSE = 10.0
 _MAX_PORTS, _MAX_NAMED_PORTS = 100, 4
 _ERRORS = (OverlayError, ContainerError, OSError)
 
@@ -219,6 +221,8 @@ class PortMonitor:
                 pause = min(pause, _MAX_PAUSE)
             elif self.are_served_closed or (age < LONG_TIMEOUT and _is_member(self._task())):
                 pause = min(pause, _MIN_RUNNING_PAUSE)
+            elif self._task().passive and self._exposed.value(self._task()).isdisjoint(self.ports):
+                pause = min(pause, _PASSIVE_PAUSE)
             if pause >= 2 * _MIN_RUNNING_PAUSE:
                 pause = aligned(pause)
             age += pause
