@@ -80,8 +80,10 @@ class Kernel(machines.Kernel):
 
     async def remove(self, container_id, **keep):
         await super().remove(container_id, **keep)
-        with suppress(OSError):
+        try:
             await self._machine.volumes.release(container_id)
+        except OSError:
+            self._machine.unreleased.append(container_id)
 
     def now(self):
         return asyncio.get_running_loop().time()
@@ -109,6 +111,8 @@ class Machine(machines.Machine):
         self.volumes = self.open_volumes()
         self._news = asyncio.Event()
         self._calls = set()
+        # Containers whose removal met a failed disk. A real worker finds their bundles at its next start.
+        self.unreleased = []
 
     def open_volumes(self):
         return FailingVolumes(self)
@@ -134,6 +138,9 @@ class Machine(machines.Machine):
     async def _run(self):
         self.leases, self.volumes = Leases(lambda: self.kernel), self.open_volumes()
         self.volumes.changed = self._news.set
+        for container_id in self.unreleased:
+            with suppress(OSError):
+                await self.volumes.release(container_id)
         copies = copy_store.Copies(self.volumes, self._only_reads)
         self.servicers = {
             "VolumeTransfers": transfer_calls.TransferCalls(copies, self.kernel, lambda: (self, "")),
