@@ -10,6 +10,7 @@ from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store, Transaction
 from flota.manager.volumes.copies import plan, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
+from flota.manager.volumes.placement.users import is_written_alone
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.kept_names import original_of
@@ -17,6 +18,7 @@ from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import lacks, needs_choice
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
+from flota.v1.types_pb2 import OnLoss
 from flota.v1.volume_moves import recorded_serial
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
@@ -107,10 +109,7 @@ def _strays(
         return
     volume = answer.volumes.get(home.name)
     if volume is not None and volume.serial and not volume.users:
-        # Without copies, another volume of this name may be a cache that its service returns to.
-        is_given_up = (
-            volume.epoch < chosen_epoch if volume.created == own.created else plan.is_wanted_copied(home, store)
-        )
+        is_given_up = volume.epoch < chosen_epoch if volume.created == own.created else _is_bound(home, store)
         if is_given_up:
             yield VolumeCopy(node_id=node.id, epoch=volume.epoch)
     copy = answer.copies.get(home.name)
@@ -119,3 +118,12 @@ def _strays(
     is_obsolete = node.obsolete_copies.get(f"{home.name}.copy") == created_at_of(copy.created)
     if not is_obsolete and (copy.created != own.created or lacks(own, copy)):
         yield VolumeCopy(node_id=node.id, epoch=copy.epoch, serial=copy.serial)
+
+
+def _is_bound(home: VolumeHome, store: Store) -> bool:
+    """Whether the volume's writers never use another node's volume of its name, as replicas and caches do."""
+    writers = list(filter(None, map(store.services.by_name, home.writers)))
+    default = store.cluster.spec.volume_on_loss if store.cluster is not None else None
+    rules = [mount.volume_on_loss or default for writer in writers for mount in writer.spec.task.container.mounts]
+    are_alone = all(is_written_alone(home.name, writer) for writer in writers)
+    return bool(writers) and are_alone and OnLoss.ON_LOSS_EMPTY not in rules

@@ -191,9 +191,35 @@ async def test_no_command_is_offered_that_a_failed_disk_would_refuse(world, home
 
 @with_database(AUTOMATIC)
 async def test_a_former_home_whose_disk_returns_late_renames_its_directory(world, home, other):
+    # The task ends before the disk is unmounted for its repair.
+    await home.volumes.release(*home.volumes.users("db"))
     disk = await home.swap("volumes")
     await asyncio.sleep(40)
     await home.swap("volumes", disk)
     await asyncio.sleep(40)
     assert home.volumes.get("db") is None
     assert await world.kept_states()
+
+
+@with_database("lease=8s")
+async def test_status_names_the_data_that_a_user_has_replaced_with_an_empty_volume(world, home, other):
+    snapshots = world.take_snapshots()
+    await begin_move(world, "db", other.id)
+    await asyncio.sleep(20)
+    await world.restore(snapshots, [], managers=True)
+    await asyncio.sleep(15)
+    moved = rows(other)
+    await must(world, (await world.choices("db"))[-1])
+    await asyncio.sleep(15)
+    assert moved in (await world.kept_states()).values()
+
+
+@with_database("on-loss=empty")
+async def test_a_cache_keeps_its_name_on_a_node_that_it_has_left(world, home, other):
+    await begin_move(world, "db", other.id)
+    await asyncio.sleep(20)
+    await other.lose_power()
+    await world.until(lambda: world.home_of("db") is home, 300)
+    other.boot()
+    await asyncio.sleep(40)
+    assert other.volumes.get("db").serial
