@@ -55,6 +55,7 @@ def diverged_volume(scene):
 
 @row("volume-went-back", IN_PROCESS, "rewound", "volume rewound went back in time")
 def resumed_home(scene):
+    scene.service("rewound", "--replicas", "0", "--mount", "source=rewound,target=/data")
     scene.set_resumed_home("rewound", days_ago=0)
     yield
     scene.set_resumed_home("rewound", days_ago=8)
