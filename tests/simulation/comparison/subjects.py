@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from tests.simulation.lifecycle import enumeration
+from tests.simulation.volumes import enumeration as volume_histories
 
 # What a user would notice, by the name of the measure. Less is better, and a measure that is left out is 0.
 Outcome = Mapping[str, float]
@@ -35,5 +36,15 @@ SUBJECTS = (
         in_ci=enumeration.IN_CI,
         releases=("0.6.0", "0.5.0"),
         tolerances={"seconds without an answer": 4},
+    ),
+    Subject(
+        name="volumes",
+        player="tests.simulation.volumes.outcomes",
+        files=["volumes/outcomes.py", "volumes/snapshots.py"],
+        histories=volume_histories.HISTORIES,
+        in_ci=volume_histories.IN_CI,
+        releases=("0.6.0",),
+        # A pass takes up to 2.5 s, and a task writes two rows a second.
+        tolerances={"seconds down": 4, "rows lost": 5},
     ),
 )
