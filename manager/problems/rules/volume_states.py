@@ -69,7 +69,10 @@ async def other_states(view: View) -> AsyncFindings:
                 f"volume {home.name} went back in time: it has run on a restored state since {utc(resumed_at)}, "
                 "as no node had a later one"
             )
-            fix = "restore a backup if one is later than the snapshot; otherwise acknowledge this problem"
+            fix = (
+                "restore a backup if one is later than the snapshot; "
+                f"otherwise: flota problem ack --for 168h --reason restored {WENT_BACK.name} {home.name}"
+            )
             yield WENT_BACK.problem(volume_subject(view, home), text, fix, episode=str(home.resumed_epoch))
         for former in home.former_homes:
             if former.epoch + 1 == lineages.chosen_epoch(home) and _has_left_writes(home):

@@ -57,7 +57,7 @@ def diverged_volume(scene):
 def resumed_home(scene):
     scene.service("rewound", "--replicas", "0", "--mount", "source=rewound,target=/data")
     scene.set_resumed_home("rewound", days_ago=0)
-    yield
+    scene.paste((yield))
     scene.set_resumed_home("rewound", days_ago=8)
 
 
