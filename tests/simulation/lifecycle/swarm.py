@@ -231,7 +231,8 @@ class ClaimRecorder:
         self._store, self._record = world.store, world.record
 
     async def watch(self):
-        """Do nothing: the record is judged when the history has ended."""
+        """Only wait: the world counts as ended when this returns, and the record is judged afterwards."""
+        await asyncio.Event().wait()
 
     def check(self):
         self._record.last_write = now()
