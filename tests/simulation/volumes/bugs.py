@@ -69,22 +69,22 @@ async def _in_use_or_not(self, name):
 
 
 BUGS = {
-    "LeaseCountsFromItsAnswer": (12, "two writers", [(Leases, "_extend", _extend_from_now)]),
-    "NoMargin": (8, "two writers", [(rules, "margin", lambda lease: 0.0)]),
+    "LeaseCountsFromItsAnswer": (35, "two writers", [(Leases, "_extend", _extend_from_now)]),
+    "NoMargin": (11, "two writers", [(rules, "margin", lambda lease: 0.0)]),
     "NewLeaderDoesNotWait": (1, "two writers", [(rules.Grants, "overdue", _withdraw_what_it_has_not_granted)]),
     "GrantsBesideAHolder": (11, "two writers", [(rules, "is_free_for", lambda task, _: rules.leased_volumes(task))]),
-    "PromotesBesideAWriter": (0, "two writers", [
+    "PromotesBesideAWriter": (1, "two writers", [
         (promotion, "choose", lambda some, tables, node_id="": promotion.Promotion(
             tuple(some), promotion._copy(some, tables, node_id), promotion._writers(some, tables))),
     ]),
     "StatesTooYoungAnAge": (0, "older state", [(plan, "record", _record_its_end)]),
     "PromotesAnOlderCopy": (8, "older copy", [(promotion, "_copy", _the_oldest_copy)]),
-    "AppliesEachVolumeByItself": (15, "different moments", _passes_with(held=False)),
+    "AppliesEachVolumeByItself": (29, "different moments", _passes_with(held=False)),
     "StartsEmptyOnALostDisk": (10, "older state", [
         (homes, "_is_insured", lambda home, tables: False), (homes, "_has_data", lambda home: False),
     ]),
     "DeletesAFormerHome": (4, "on no disk", [(Copies, "_set_aside", _delete)]),
-    "MovesWithoutAStop": (2, "older state", [
+    "MovesWithoutAStop": (7, "older state", [
         (Runner, "_step", _never_waits_for_the_stop), (writes, "decide", _changes_the_home_anyway),
         (Copies, "unused", _in_use_or_not),
     ]),
