@@ -158,6 +158,7 @@ class Story:
         for line in re.findall(r"^    ((?:sudo |tools/)flota .*)", instructions, re.MULTILINE):
             self.ann(line)
         self.machine.inside("sh", "-ec", NGINX)
+        self.ann("flota stack deploy -c /srv/shop.yml shop")
         self.wait_for_rows()
         expect(self.typed(self.machine, "flota status"), "1 of 1 ready")
 

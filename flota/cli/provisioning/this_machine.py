@@ -145,7 +145,8 @@ def _way_back(backup: str, hostname: str) -> list[str]:
         "    sudo flota swarm leave --force",
         f"    sudo flota backup restore {backup}",
         f"    sudo flota node replace {shlex.quote(hostname)}",
-        "Build or load images that are in no registry again. With autolock, the backup needs the swarm's unlock key.",
+        "If an image is in no registry, build or load it, and deploy its stack again.",
+        "With autolock, the backup needs the swarm's unlock key.",
     ]
 
 
