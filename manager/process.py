@@ -229,7 +229,7 @@ class Manager:
             self._router,
             self._unreachable_nodes.poll,
             self._audit.note,
-            config.advertise_address,
+            config.resolved_advertise_address,
         )
         served = asyncio.get_running_loop().create_future()
         opening = asyncio.create_task(self._open_raft(served))

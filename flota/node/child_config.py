@@ -79,6 +79,7 @@ def manager_config(
         raft_directory=str(paths.raft),
         socket=str(paths.child_socket("manager")),
         advertise_address=advertised(record),
+        resolved_advertise_address=record.advertise_address,
         metrics_address=options.manager_metrics,
         credential_helpers=options.credential_helpers,
         cgroup_parent=options.cgroup_parent,

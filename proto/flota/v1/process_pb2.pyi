@@ -73,6 +73,7 @@ class ManagerConfig(_message.Message):
     CREDENTIAL_HELPERS_FIELD_NUMBER: _builtins.int
     CGROUP_PARENT_FIELD_NUMBER: _builtins.int
     REJOIN_ADDRESSES_FIELD_NUMBER: _builtins.int
+    RESOLVED_ADVERTISE_ADDRESS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     cluster_id: _builtins.str
     hostname: _builtins.str
@@ -95,6 +96,8 @@ class ManagerConfig(_message.Message):
     """With restore_file: the Raft index at which the backup was taken. Object versions continue from this index."""
     cgroup_parent: _builtins.str
     """As in WorkerConfig. It locates the control groups of helper programs."""
+    resolved_advertise_address: _builtins.str
+    """Like advertise_address, with the IP address in place of a DNS name."""
     @_builtins.property
     def join_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Managers to join the Raft group through, when raft_directory is empty. Empty for the first manager."""
@@ -136,10 +139,11 @@ class ManagerConfig(_message.Message):
         credential_helpers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         cgroup_parent: _builtins.str = ...,
         rejoin_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        resolved_advertise_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["init", b"init"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "cgroup_parent", b"cgroup_parent", "cluster_id", b"cluster_id", "credential_helpers", b"credential_helpers", "hostname", b"hostname", "identity_directory", b"identity_directory", "init", b"init", "join_addresses", b"join_addresses", "listen_address", b"listen_address", "metrics_address", b"metrics_address", "node_id", b"node_id", "raft_directory", b"raft_directory", "rejoin_addresses", b"rejoin_addresses", "restore_file", b"restore_file", "restore_index", b"restore_index", "root_key", b"root_key", "socket", b"socket", "unlock_keys", b"unlock_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "cgroup_parent", b"cgroup_parent", "cluster_id", b"cluster_id", "credential_helpers", b"credential_helpers", "hostname", b"hostname", "identity_directory", b"identity_directory", "init", b"init", "join_addresses", b"join_addresses", "listen_address", b"listen_address", "metrics_address", b"metrics_address", "node_id", b"node_id", "raft_directory", b"raft_directory", "rejoin_addresses", b"rejoin_addresses", "resolved_advertise_address", b"resolved_advertise_address", "restore_file", b"restore_file", "restore_index", b"restore_index", "root_key", b"root_key", "socket", b"socket", "unlock_keys", b"unlock_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
