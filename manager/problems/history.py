@@ -9,6 +9,7 @@ import copy
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from itertools import pairwise
 
 from flota.manager.clock import seconds, timestamp
 from flota.manager.problems.tracker import RESOLVE_AFTER
@@ -17,6 +18,8 @@ from flota.v1.problems_pb2 import PastProblem, Problem
 
 MAX_ENDED = 2000
 MAX_OF_ONE_PROBLEM = 20
+# The number of a problem's newest entries that keep their exact times.
+_NEVER_MERGED = 10
 MAX_TEXTS = 3
 # Counts, times and ids, which change while the reason stays the same.
 _FIGURES = re.compile(r"\b\w*\d\w*")
@@ -56,7 +59,7 @@ class HistoryUpdate:
             return
         entries.append(_opened(problem, cause, last, self._now))
         if len(entries) > MAX_OF_ONE_PROBLEM:
-            entries[:2] = [_merged(entries[0], entries[1])]
+            _merge_shortest_pair(entries)
 
     def finish(self) -> tuple[list[PastProblem], list[str]]:
         """End the entries of cleared problems. Return the entries to write, and the ids of those to remove."""
@@ -114,10 +117,18 @@ def _continued(entry: PastProblem, problem: Problem, cause: str) -> PastProblem:
     return continued
 
 
+def _merge_shortest_pair(entries: list[PastProblem]) -> None:
+    """Merge the two older neighbours that span the least time, so that a long or isolated outage keeps its times."""
+    spans = [seconds(second.end) - seconds(first.start) for first, second in pairwise(entries[:-_NEVER_MERGED])]
+    index = spans.index(min(spans))
+    entries[index : index + 2] = [_merged(entries[index], entries[index + 1])]
+
+
 def _merged(first: PastProblem, second: PastProblem) -> PastProblem:
     merged = copy.deepcopy(first)
     merged.texts[:] = _distinct([*first.texts, *second.texts])
     merged.severity = max(first.severity, second.severity)
+    merged.cause = first.cause or second.cause
     merged.occurrences += second.occurrences
     merged.end.CopyFrom(second.end)
     return merged

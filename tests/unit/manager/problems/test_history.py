@@ -69,6 +69,17 @@ def test_a_flapping_problem_keeps_its_period_and_count_in_few_entries(interval, 
     assert (len(starts), starts[0], ends[-1], sum(counts)) == (entries, 0, 199 * interval + 5, 200)
 
 
+def test_an_outage_keeps_its_times_when_the_problem_flaps_hours_later():
+    history = History()
+    history.at(0, problem())
+    history.at(600)
+    for now in range(10_000, 20_000, 100):
+        writes = history.at(now, problem(now)) + history.at(now + 5)
+        assert writes <= 4
+    assert history.periods()[0] == (0, 600, 1)
+    assert history.periods()[-10:] == [(at, at + 5, 1) for at in range(19_000, 20_000, 100)]
+
+
 def test_new_reasons_and_the_worst_state_are_kept_but_changing_figures_cause_no_write():
     history = History()
     history.at(0, problem(text="2 of 3"))
