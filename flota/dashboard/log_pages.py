@@ -18,7 +18,7 @@ from flota.client.formatting import seconds_of
 from flota.client.logs import LineSink, follow, select_by_name
 from flota.client.summaries import display_name
 from flota.dashboard import services
-from flota.dashboard.pages import CLUSTER, open_stream, segment, session_of, show, tell
+from flota.dashboard.pages import CLUSTER, VIEWS, browser_session_of, open_stream, segment, session_of, show, tell
 from flota.dashboard.periods import time_parameter
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions, LogSelector, LogStream
 from flota.v1.task_states import slot_name
@@ -31,6 +31,7 @@ _LONGEST = 4000
 _TAIL = 100
 _SINCE = {"15m": 900, "1h": 3600, "24h": 86400, "7d": 7 * 86400}
 _MAX_NOTES = 100
+_MAX_CHOICES = 30
 _CODES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])|[\x00-\x08\x0b-\x1f\x7f]")
 
 
@@ -123,9 +124,18 @@ async def logs_by_name(request: web.Request) -> web.StreamResponse:
     """The log page for the name of a stack or service, which need not exist any more."""
 
     async def make() -> Mapping[str, Any]:
-        return {"service": None, **_form_values(request.query), "task": "", "name": request.query.get("name", "")}
+        name = request.query.get("name", "")
+        choices = [] if name else _choices(request)
+        return {"service": None, **_form_values(request.query), "task": "", "name": name, "choices": choices}
 
     return await show(request, "logs.html", make, live=False)
+
+
+def _choices(request: web.Request) -> list[str]:
+    """Return the stacks and standalone services to offer when a link names none, as that of a node's problem."""
+    views = request.app[VIEWS].services(request.app[CLUSTER].tables)
+    ordered = browser_session_of(request).rights.own_first(views, lambda view: view.stack)
+    return list(dict.fromkeys(view.stack or view.name for view in ordered))[:_MAX_CHOICES]
 
 
 def _form_values(query: Mapping[str, str]) -> dict[str, Any]:

@@ -37,6 +37,13 @@ async def test_a_past_problem_links_to_the_events_logs_and_charts_of_its_time(si
     assert "since is later than until" in await site.get("/?since=2&until=1", 400)
 
 
+async def test_a_log_page_without_a_name_offers_the_services_for_its_period(site: Site):
+    await site.create("web")
+    link = '<a href="/logs?name=web&amp;q=&amp;since=1000&amp;until=5000">web</a>'
+    assert link in await site.get("/logs?name=&since=1000&until=5000")
+    assert link not in await site.get("/logs?name=other&since=1000&until=5000")
+
+
 async def test_a_service_that_became_slow_comes_before_one_that_always_is(site: Site):
     for name in ("shop", "polls"):
         await site.create(name, replicas=1)
