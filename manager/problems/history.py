@@ -37,6 +37,9 @@ class HistoryUpdate:
         self._listed: set[_Key] = set()
         # The code and object of each observed problem by its id. The list has causes before their consequences.
         self._titles: dict[str, str] = {}
+        # The start of each observed problem by its title, and the title of its current cause.
+        self._starts: dict[str, float] = {}
+        self._causes: dict[_Key, str] = {}
         # Each problem's entries, oldest first. Only the last can be open.
         self._entries: defaultdict[_Key, list[PastProblem]] = defaultdict(list)
         for entry in sorted(self._stored.values(), key=lambda entry: entry.sequence):
@@ -49,9 +52,11 @@ class HistoryUpdate:
         key = problem.id, problem.code
         self._listed.add(key)
         self._titles[problem.id] = f"{problem.code} {problem.name}"
+        self._starts[self._titles[problem.id]] = seconds(problem.since)
         cause = self._titles.get(problem.cause, "")
         if problem.planned and problem.pending:
             return
+        self._causes[key] = cause
         entries = self._entries[key]
         last = entries[-1] if entries else None
         if last is not None and (not last.HasField("end") or abs(self._now - seconds(last.end)) < RESOLVE_AFTER):
@@ -63,6 +68,7 @@ class HistoryUpdate:
 
     def finish(self) -> tuple[list[PastProblem], list[str]]:
         """End the entries of cleared problems. Return the entries to write, and the ids of those to remove."""
+        self._prefer_earlier_causes()
         kept = {}
         for key, entries in self._entries.items():
             if key not in self._listed and not entries[-1].HasField("end"):
@@ -73,6 +79,15 @@ class HistoryUpdate:
             del kept[entry.id]
         changed = [entry for entry in kept.values() if entry is not self._stored.get(entry.id)]
         return changed, sorted(self._stored.keys() - kept.keys())
+
+    def _prefer_earlier_causes(self) -> None:
+        """Replace a recorded cause with one that began before it. A problem is no cause while it is pending."""
+        for key, cause in self._causes.items():
+            entries = self._entries[key]
+            recorded_start = self._starts.get(entries[-1].cause)
+            if cause and recorded_start is not None and self._starts[cause] < recorded_start:
+                entries[-1] = copy.deepcopy(entries[-1])
+                entries[-1].cause = cause
 
 
 def is_expired(entry: PastProblem, now: float) -> bool:

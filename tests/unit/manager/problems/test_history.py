@@ -107,3 +107,14 @@ def test_a_consequence_keeps_its_cause_when_it_outlasts_it():
     history.at(1, problem(id="n", code="node-down", name="w1"), problem(cause="n"))
     history.at(2, problem())
     assert [entry.cause for entry in history.stored.values()] == ["node-down w1", ""]
+
+
+def test_of_two_causes_the_one_that_began_first_is_kept():
+    history = History()
+    node = problem(0, id="n", code="node-down", name="db1")
+    volume = problem(10, id="v", code="volume-lost", name="web")
+    history.at(10, volume, problem(cause="v"), node)
+    history.at(30, node, problem(cause="n"), volume)
+    assert history.at(40, volume, problem(cause="v"), node) == 0
+    history.at(50, volume, problem(cause="v"))
+    assert history.stored["web service-replicas 1"].cause == "node-down db1"
