@@ -132,10 +132,13 @@ def _chart(
 
 
 def _extreme(points: Series, form: Callable[[float], str], step: float, is_lowest: bool) -> Extreme | None:
-    """Return the latest of the highest or lowest points; None if the line is flat."""
+    """Return when the line last reached its highest or lowest value; None if the line is flat."""
     if len({value for _, value in points}) < 2:
         return None
     at, value = max(reversed(points), key=lambda point: -point[1] if is_lowest else point[1])
+    times = {time for time, other in points if other == value}
+    while at - step in times:
+        at -= step
     return Extreme(f"{'Lowest' if is_lowest else 'Peak'} {form(value)}", at, query_around(at, at + step))
 
 

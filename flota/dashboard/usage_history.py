@@ -79,6 +79,8 @@ class Figures:
         self._newest: dict[str, dict[str, Used]] = {}
         # The latest counters of each node's reverse proxy: the proxy's process id, and its stats by (service, route).
         self._proxies: dict[str, tuple[int, dict[tuple[str, str], RouteStats]]] = {}
+        # Whether a proxy has sent its first counters since the last call of `record`. Its requests are then unknown.
+        self._has_new_baseline = False
         self._sampled_at: dict[str, float] = {}
         # The requests since the last call of `record`, by service.
         self._unrecorded: defaultdict[str, list[Requests]] = defaultdict(list)
@@ -149,6 +151,7 @@ class Figures:
         if not answer.door_process:
             return
         counters = {(one.service_id, one.route): one for one in answer.routes}
+        self._has_new_baseline |= answer.node_id not in self._proxies
         process, before = self._proxies.get(answer.node_id, (answer.door_process, counters))
         self._proxies[answer.node_id] = answer.door_process, counters
         for key, new in counters.items():
@@ -178,9 +181,10 @@ class Figures:
             nodes = {cell.node for cell in service.cells if cell.node}
             if not nodes or not self._newest.keys().isdisjoint(nodes):
                 self._add(service.id, now, _sum(tasks[cell.id] for cell in service.cells if cell.id in tasks))
-            if service.routes or service.id in self._unrecorded:
+            if service.id in self._unrecorded or (service.routes and not self._has_new_baseline):
                 self._add(f"{service.id} requests", now, _sum_of_requests(self._unrecorded[service.id]))
         self._unrecorded.clear()
+        self._has_new_baseline = False
 
     def record_replicas(self, services: Iterable[ServiceView], now: float) -> None:
         """Add the numbers of ready tasks. Call this after changes too, so that a short outage shows."""

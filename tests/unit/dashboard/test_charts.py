@@ -172,3 +172,13 @@ def test_the_file_of_release_0_6_is_read(tmp_path):
     assert figures.points("s", recent("", 99)) == [(60, Used(1, 2, 3, 4))]
     assert figures.points("s", recent("6h", 99)) == [(60, Used(5, 6, 7, 8))]
     assert figures.requests("s", recent("6h", 99)) == [(60, Requests(10, 1, 0.5))]
+
+
+def test_the_first_counters_of_a_proxy_leave_a_gap_but_an_idle_route_shows_zero():
+    figures = recorded([proxy(1, 100, 0)] * 2, service=replace(WEB, routes=("a.test",)))
+    assert figures.requests(WEB.id, recent("", 5)) == [(5, Requests())]
+
+
+def test_the_lowest_count_links_to_the_start_of_the_latest_outage():
+    points = [(5 * step, ready) for step, ready in enumerate((0, 1, 0, 0, 0, 1))]
+    assert replica_chart(points, recent("", 25)).extreme.at == 10
