@@ -47,7 +47,7 @@ CALENDAR = frozenset({
     "BackupStatus.due_at", "BackupStatus.overdue_at", "Cluster.removed_nodes", "JobRun.planned_at",
     "RemovedVolume.removed_at", "RestoreTest.due_at", "ScheduleStatus.next_at", "ScheduleStatus.planned_until",
     "ScheduleStatus.queued", "User.expires_at", "NodeReboot.window", "LostVolume.last_backups",
-    "LostVolume.restored_at", "Recovery.began_at",
+    "LostVolume.restored_at", "Recovery.began_at", "PastProblem.start", "PastProblem.end",
 })  # fmt: skip
 # Times that are only displayed, and readings of other nodes' clocks.
 DISPLAY = frozenset({

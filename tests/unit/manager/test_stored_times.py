@@ -30,6 +30,7 @@ WALL_CLOCK_READERS = {
     "ca/service.py": "certificates' dates",
     "clock.py": "the source",
     "controllers/acme/client.py": "dates in the CA's answers",
+    "logbroker/missing_nodes.py": "display",
     "logbroker/subscription.py": "--until is a time of day",
     "metrics/services.py": "display",
     "metrics/store_gauges.py": "display",
