@@ -1,6 +1,7 @@
 """Rotations of secrets, configs and keys that have not reached all their consumers."""
 
 import asyncio
+from collections.abc import Iterable
 
 from flota.manager.ca.rotation import nodes_behind
 from flota.manager.controllers.stacks.history import revisions
@@ -20,7 +21,7 @@ from flota.manager.problems.model import (
 )
 from flota.manager.store.versions import table_of
 from flota.specs.node_names import node_name
-from flota.specs.versions import KINDS, full_name, name_of
+from flota.specs.versions import KINDS, File, full_name, name_of
 from flota.stacks.pruning import entry
 from flota.stacks.records import unpack
 
@@ -56,8 +57,8 @@ async def outdated_versions(view: View) -> AsyncFindings:
     store = view.store
     pinned: dict[str, set[str]] = {}
     for kind in KINDS:
-        objects = each(table_of(store, kind).values())
-        rotated = {name_of(obj) async for obj in objects if name_of(obj) != full_name(obj)}
+        objects: Iterable[File] = table_of(store, kind).values()
+        rotated = {name_of(obj) async for obj in each(objects) if name_of(obj) != full_name(obj)}
         for name in sorted(rotated):
             for found in list(outdated_consumers(store.trial(), kind, name)):
                 service = store.services.by_name(found.use.name) if found.use.kind == "service" else None
