@@ -21,6 +21,7 @@ class Served:
     """A server whose upstream answers after a second."""
 
     def __init__(self, stack):
+        self.failing = set()
         self._stack, self.forwarded = stack, []
         self.sockets = {kind: self._bound(kind) for kind in (UDP, TCP)}
         self.sockets[TCP].listen()
