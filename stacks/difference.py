@@ -94,7 +94,7 @@ class Baseline:
     prunes_all: bool = False
     # Whether the plan restores `services` instead of deploying a commit.
     restores: bool = False
-    # StackRevision.objects of the last commit.
+    # StackRevision.objects of the deployed commit, without those that a later, failed commit has replaced.
     objects: Collection[str] = ()
 
     def update_of(self, new: ServiceSpec, live: ServiceSpec | None) -> Update | None:

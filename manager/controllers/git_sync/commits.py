@@ -104,7 +104,7 @@ def baseline(
                 unfinished.setdefault(name, set()).update(fields)
     if status.applies_all and not restores:
         return Baseline(specs, unfinished, undoes_drift=True)
-    # A commit that failed has rotated its secrets nevertheless.
+    # A failed commit may have left either version current, depending on what its rollback has restored.
     attempts = (one for one in past if one is base or one.incomplete or one.outcome not in ("", CONVERGED))
     return Baseline(
         specs,
@@ -114,7 +114,7 @@ def baseline(
         paused={one.spec.annotations.name for one in services if one.update_status.paused_by_user},
         prunes_all=status.outdated,
         restores=restores,
-        objects=set(_revision(next(attempts, base)).objects),
+        objects=set(_revision(base).objects) & set(_revision(next(attempts, base)).objects),
     )
 
 
