@@ -173,21 +173,29 @@ class Trimmed(NamedTuple):
     notice: str
 
 
-def trim(past: Sequence[StoredRevision], existing: StackState) -> Trimmed:
-    """Find the superseded versions that can be removed. `past` lists the newest revision first. Slow."""
+def trim(past: Sequence[StoredRevision], existing: StackState, others: Iterable[StoredRevision] = ()) -> Trimmed:
+    """Find the superseded versions that can be removed. Slow.
+
+    `past` lists the stack's revisions, the newest first. `others` are those of the other stacks.
+    """
     revisions = list(filter(None, (unpack(each.content) for each in past[:KEPT])))
-    unneeded = []
+    unneeded = {}
     kept_secrets = set()
     for kind in KINDS:
         needed = {name for revision in revisions for name in used_versions(revision, kind)}
         for version in _superseded(existing.files(kind).values()):
             if full_name(version) not in needed:
-                unneeded.append((kind, version.id))
+                unneeded[kind, full_name(version)] = version.id
             elif kind == "secret":
                 kept_secrets.add(full_name(version))
+    for stored in others if unneeded else ():
+        revision = unpack(stored.content) or StackRevision()
+        for kind in KINDS:
+            for name in used_versions(revision, kind):
+                unneeded.pop((kind, name), None)
     kept = ", ".join(sorted(kept_secrets - existing.used_secrets))
     notice = f"Kept for `flota stack rollback`: secret {kept} (`flota secret rm` removes it for good)" if kept else ""
-    return Trimmed(unneeded, notice)
+    return Trimmed([(kind, id) for (kind, _), id in unneeded.items()], notice)
 
 
 def _superseded(objects: Collection[File]) -> Iterator[File]:

@@ -394,7 +394,8 @@ class Runner:
 
     async def _trim_history(self, seen: StackRun) -> None:
         past, state = history.revisions(self._store, seen.stack), state_of(self._store, seen.stack)
-        trimmed = await asyncio.to_thread(records.trim, past, state)
+        others = [revision for revision in self._store.stack_revisions if revision.stack != seen.stack]
+        trimmed = await asyncio.to_thread(records.trim, past, state, others)
 
         def step(tx: Transaction, op: Operation, run: StackRun) -> None:
             if not is_newest(tx, run):
