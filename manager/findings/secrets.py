@@ -2,11 +2,13 @@
 
 from collections.abc import Iterator
 
-from flota.manager.store import Transaction
-from flota.manager.store.versions import current_version, table_of
+from flota.manager.operations.in_use import described, routes_needing
+from flota.manager.store import Store, Transaction
+from flota.manager.store.versions import current_version, secrets_for, table_of
 from flota.specs.findings import Finding
 from flota.specs.services.secret_variables import find_secret, secrets_in
 from flota.specs.versions import KINDS, full_name, name_of, named_by
+from flota.v1.reverse_proxy import CERTIFICATE
 from flota.v1.specs_pb2 import ServiceSpec
 
 
@@ -21,6 +23,17 @@ def carriage_returns(tx: Transaction, spec: ServiceSpec) -> Iterator[Finding]:
             if secret is not None and secret.spec.data.endswith((b"\r", b"\r\n")):
                 text = f"secret {full_name(secret)} ends in a carriage return (\\r), which the variable {name} gets too"
                 yield Finding(text, remedy="store it without the Windows line ending", key="environment")
+
+
+def withdrawn_certificates(store: Store, tx: Transaction) -> Iterator[Finding]:
+    """Warn of the routes that lose their certificate, because the trial `tx` replaces it with one for fewer hosts."""
+    served = {secret.id for secret in secrets_for(tx, CERTIFICATE)}
+    for secret in secrets_for(store, CERTIFICATE):
+        if secret.id not in served and (routes := routes_needing(tx, secret)):
+            text = (
+                f"certificate {full_name(secret)} is no longer served, and no other covers {described(sorted(routes))}"
+            )
+            yield Finding(text, remedy="add the hosts to the new certificate, or store the old one under another name")
 
 
 def replaced_versions(tx: Transaction, before: ServiceSpec, after: ServiceSpec) -> Iterator[Finding]:

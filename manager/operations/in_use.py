@@ -149,7 +149,7 @@ def _by_purpose(tx: Transaction, obj: Secret | Config) -> list[Use]:
         return []
     # The managers automatically replace a certificate that they obtained themselves.
     if isinstance(obj, Secret) and purpose == CERTIFICATE and ISSUER not in labels:
-        return _of_certificate(tx, obj)
+        return routes_needing(tx, obj)
     if isinstance(obj, Secret) and purpose == DNS and any(one.spec.acme.dns_command for one in tx.clusters):
         return [] if _others(tx, obj) else [_ACME]
     return []
@@ -167,7 +167,7 @@ def _of_middlewares(tx: Transaction, obj: Secret | Config) -> list[Use]:
     return [use._replace(yields=True) for use in of_services(changed)]
 
 
-def _of_certificate(tx: Transaction, secret: Secret) -> list[Use]:
+def routes_needing(tx: Transaction, secret: Secret) -> list[Use]:
     """Return the route hosts that only the certificate in `secret` covers."""
     names = _host_names(secret)
     services = (service for name in names for service in tx.services.by(INDEX, (HOST, name)))

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from flota.manager.controllers.stacks.planning import Planned
 from flota.manager.controllers.stacks.rotations import of_versions
 from flota.manager.findings.change import Change, changes_in
+from flota.manager.findings.secrets import withdrawn_certificates
 from flota.manager.findings.services import Forecast, of_changes
 from flota.manager.operations import Operation
 from flota.manager.store import Store, Transaction
@@ -24,7 +25,7 @@ async def of_deploy(store: Store, tx: Transaction, op: Operation, planned: Plann
     forecast = await of_changes(tx, op, list(changes.values()), is_deploy=True)
     stack = planned.stack
     shown = set((tx.stacks.by_name(stack.name) or Stack()).shown_notes)
-    rotated = of_versions(store, tx, planned.plan, planned.state)
+    rotated = [*of_versions(store, tx, planned.plan, planned.state), *withdrawn_certificates(store, tx)]
     findings = by_severity([*planned.warnings, *rotated, *map(stack.located, forecast.findings), *stack.notes])
     new = [finding for finding in findings if finding.severity > Severity.NOTE or _digest(finding) not in shown]
     return forecast._replace(findings=limited(new))
