@@ -11,12 +11,14 @@ from aiohttp import web
 from flota.client import lookup, services
 from flota.client.errors import ClientError
 from flota.client.retry import retry_on_conflict
+from flota.client.stacks.inventory import history
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.pages import CLUSTER, session_of
 from flota.dashboard.resources import resource_rows
 from flota.dashboard.uses import Uses, UsesById
 from flota.specs import versions
 from flota.specs.ownership import FINGERPRINT, STACK
+from flota.stacks.pruning import entry
 from flota.stacks.versions import choose
 from flota.v1.control_pb2 import (
     CheckChangesRequest,
@@ -98,6 +100,7 @@ async def rotate(request: web.Request) -> web.StreamResponse:
     spec.annotations.labels.update(versions.activation(earlier))
     spec.data = await _content(request)
     users = [one for one in tables.services.values() if one.spec.annotations.name in row.users]
+    users = await _without_pinned(request, old, users)
 
     async def check() -> None:
         current = [await lookup.service(session, one.id) for one in users]
@@ -111,8 +114,22 @@ async def rotate(request: web.Request) -> web.StreamResponse:
         except ClientError as error:
             left = ", ".join(one.spec.annotations.name for one in users[users.index(service) :])
             raise ClientError(f"{name} is created, but {former} is still used by {left}: {error}") from None
-    others = await Uses(request, kind).of([new_id, *(one.id for one in earlier if one.id != old.id)])
-    return await done(request, _outcome(name, new_id, row.users, others), f"/resources/{kind}")
+    others = await Uses(request, kind).of([new_id, *(one.id for one in earlier)])
+    updated = sorted(one.spec.annotations.name for one in users)
+    return await done(request, _outcome(name, new_id, updated, others), f"/resources/{kind}")
+
+
+async def _without_pinned(request: web.Request, old: versions.File, users: list[Service]) -> list[Service]:
+    """Drop the services of the stacks whose files name the version `old` with its number."""
+    if versions.number_of(old) == 1:
+        return users
+    pin = entry(versions.kind_of(old), versions.full_name(old))
+    pinned = set()
+    for stack in {one.spec.annotations.labels.get(STACK, "") for one in users} - {""}:
+        past = await history(session_of(request), stack)
+        if past and pin in past[0].revision.pinned_versions:
+            pinned.add(stack)
+    return [one for one in users if one.spec.annotations.labels.get(STACK) not in pinned]
 
 
 def _outcome(name: str, new_id: str, updated: Sequence[str], uses: UsesById) -> str:
