@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from flota.specs.findings import Finding, Severity, at_least, by_severity
-from flota.specs.versions import File, mounted_by
+from flota.specs.versions import File, mounted_by, named_by
 from flota.stacks.errors import one_line
 from flota.v1.findings_pb2 import FileLocation
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
@@ -75,6 +75,11 @@ class Stack:
     def is_too_large_for_leader(self) -> bool:
         """Whether the stack exceeds the leader's limits, so that the client has to execute the deploy."""
         return len(self.specs) > MAX_OBJECTS or sum(spec.ByteSize() for spec in self.specs) > MAX_BYTES
+
+    def undeclared(self, kind: str) -> set[str]:
+        """The names of the secrets, or of the configs, that the stack uses without giving their content."""
+        names = named_by(self.services, kind) | {name for word, name in self.external if word == kind}
+        return names - {spec.annotations.name for spec in getattr(self, f"{kind}s")}
 
     @property
     def notes(self) -> list[Finding]:

@@ -100,6 +100,15 @@ async def secret(session: Session, wanted: str, *, current: bool = False) -> Sec
     return (await _asked(session, "secret", wanted, session.control.GetSecret(request))).secret
 
 
+async def held_versions(session: Session, kind: str, names: Iterable[str]) -> dict[str, Secret | Config]:
+    """Find the newest numbered version among the secrets, or the configs, in `names`, for each plain name."""
+    from flota.specs.versions import later_versions, with_number
+
+    find: Callable[[Session, str], Awaitable[Secret | Config]] = secret if kind == "secret" else config
+    found, _ = await each(session, find, with_number(names))
+    return later_versions(found)
+
+
 async def config(session: Session, wanted: str, *, current: bool = False) -> Config:
     """Find a config. With `current`, a plain name means its current version. Raises Missing."""
     from flota.v1.control_pb2 import GetConfigRequest

@@ -64,6 +64,12 @@ def age_order(obj: File) -> tuple[int, int]:
     return obj.meta.created_index, number_of(obj)
 
 
+def going_back(older: File, newer: File) -> str:
+    """Return the warning of a deploy that replaces `newer` with `older`."""
+    change = f"version {number_of(older)} replaces {full_name(newer)}"
+    return f"{kind_of(older)} {name_of(older)} goes back to an older value: {change}"
+
+
 def family(name: str, objects: Iterable[T]) -> list[T]:
     """Return the versions of `name`, the newest first.
 
@@ -74,6 +80,16 @@ def family(name: str, objects: Iterable[T]) -> list[T]:
     first = [obj for obj in claiming if full_name(obj) == name]
     owners = set(map(owner_of, first or claiming))
     return sorted((obj for obj in claiming if owners == {owner_of(obj)}), key=age_order, reverse=True)
+
+
+def with_number(names: Iterable[str]) -> list[str]:
+    """Return the names that may be those of later versions."""
+    return sorted(filter(_NUMBERED.fullmatch, names))
+
+
+def later_versions(objects: Iterable[T]) -> dict[str, T]:
+    """Return the newest numbered version among `objects`, for each plain name."""
+    return {name_of(obj): obj for obj in sorted(objects, key=age_order) if name_of(obj) != full_name(obj)}
 
 
 def is_activated(versions: Iterable[File]) -> bool:

@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from flota.base.wall_time import wall_time
-from flota.client import lookup
 from flota.client.compat.calls import is_unimplemented
 from flota.client.compat.deploy_lock import deploy_lock, who
 from flota.client.compat.removed_tasks import wait_until_gone
 from flota.client.compat.rollouts import stored_or_evaluated
+from flota.client.compat.rotations import external_versions, older_values
 from flota.client.compat.routes import fit_to_managers
-from flota.client.errors import ClientError, Missing, NotConverged, Refused
+from flota.client.errors import ClientError, NotConverged, Refused
 from flota.client.lines import lines_of, multiline
 from flota.client.retry import retry_on_conflict
 from flota.client.stacks.inventory import inventory, tasks_of
@@ -96,18 +96,6 @@ async def remove(session: Session, name: str, detach: bool, reporter: Reporter) 
         )
 
 
-async def _current_versions(session: Session, stack: Stack) -> dict[tuple[str, str], str]:
-    """Ask the leader for the versions of the external secrets and configs. The plan reports a missing one."""
-    versions = {}
-    for kind, name in stack.external:
-        with suppress(Missing):
-            if kind == "secret":
-                versions[kind, name] = (await lookup.secret(session, name, current=True)).spec.annotations.name
-            elif kind == "config":
-                versions[kind, name] = (await lookup.config(session, name, current=True)).spec.annotations.name
-    return versions
-
-
 async def _plan(
     session: Session, stack: Stack, options: Options, keep_objects: bool
 ) -> tuple[DeployPlan, list[StackChange], tuple[str, str, str] | None]:
@@ -125,7 +113,7 @@ async def _plan(
     existing.tasks = {name: wanted[service.id] for name, service in existing.services.items()}
     networks = (await session.control.ListNetworks(api.ListNetworksRequest())).networks
     existing.all_networks = {network.id: network for network in networks}
-    existing.resolved = await _current_versions(session, stack) if stack.restored is None else {}
+    existing.resolved = await external_versions(session, stack, existing) if stack.restored is None else {}
     # Comparing a secret's content takes a slow hash.
     made = await asyncio.to_thread(
         make_plan,
@@ -138,6 +126,8 @@ async def _plan(
         resolve_image=options.resolve_image,
         same_secret=same_secret,
     )
+    for warning in older_values(made, existing):
+        session.warn(warning)
     changes = planned.deploy_changes(made, stack, detach=options.detach, source=options.source, deployed_by=who())
     versions = {service.id: service.meta.version.index for service in existing.services.values()}
     return made, changes, await first_refusal(session, stack.name, changes, versions)

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from flota.docker_api import selection
+from flota.docker_api import rotations, selection
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import original_spec, requests
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
@@ -146,6 +146,7 @@ async def update(call: Call) -> web.StreamResponse:
         if not given.has("Routes") or any(route.HasField("router") for route in request.spec.routes):
             warnings += await _follow_labels(call, request.spec, stored.service.spec)
         warnings += await _stay_on_default_network(call, request.spec, stored.service)
+        warnings += await rotations.keep_versions(call, request.spec, stored.service.spec)
         request.spec.task.container.registry_auth = call.registry_auth()
     done = await call.backend.control.UpdateService(request)
     warnings += call.backend.image_warnings.take(request.spec.task.container.image)

@@ -17,9 +17,9 @@ from flota.specs.versions import (
     activation,
     age_order,
     full_name,
+    going_back,
     name_of,
     named_by,
-    number_of,
     owner_of,
 )
 from flota.stacks.model import Stack, StackState
@@ -45,8 +45,7 @@ def resolve_external(store: Store, caller: Caller, stack: Stack, state: StackSta
     """Give each plain name its current version, but never an older one than the stack has."""
     resolution = Resolution()
     for kind in KINDS:
-        names = named_by(stack.services, kind) | {name for word, name in stack.external if word == kind}
-        names -= {spec.annotations.name for spec in getattr(stack, f"{kind}s")}
+        names = stack.undeclared(kind)
         live = _live_names(state, kind)
         for name in sorted(names):
             if (version := current_version(store, kind, name)) is None:
@@ -136,9 +135,7 @@ def of_versions(store: Store, tx: Transaction, plan: DeployPlan, state: StackSta
             yield Finding(f"secret {plain} goes back to an older value: {name} has that of a removed version")
         newer = _newest(store, kind, plain, replaced)
         if stored is not None and newer is not None and age_order(stored) < age_order(newer):
-            yield Finding(
-                f"{kind} {plain} goes back to an older value: version {number_of(stored)} replaces {full_name(newer)}"
-            )
+            yield Finding(going_back(stored, newer))
 
 
 def _live_names(state: StackState, kind: str) -> set[str]:
