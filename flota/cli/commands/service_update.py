@@ -46,7 +46,7 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     from flota.cli.commands.service_scale import go_back
     from flota.cli.service.flags import changed_spec
     from flota.cli.service.outcome import FollowOptions, change
-    from flota.cli.service.references import fill_in
+    from flota.cli.service.references import fill_in, held_names
     from flota.client.image_pins import pin
     from flota.specs.services.replicas import replicas_of
     from flota.v1.control_pb2 import UpdateServiceRequest
@@ -67,6 +67,8 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
         network_ids = {network.spec.annotations.name: network.id for network in networks}
     warnings: list[str] = []
     flags["env_add"] = read_environment((), flags["env_add"], os.environ, "--env-add")
+    for kind in ("secret", "config"):
+        flags[f"{kind}_rm"] = await held_names(session, found.spec, kind, flags[f"{kind}_rm"])
     spec = changed_spec(found.spec, flags, network_ids, warnings.append)
     if found.spec.autoscale.max_replicas and not spec.autoscale.max_replicas and flags["replicas"] is None:
         spec.replicated.replicas = replicas_of(found)

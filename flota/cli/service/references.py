@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from flota.client import lookup
 from flota.client.errors import Missing
+from flota.specs.versions import full_name, mounted_by
 from flota.v1.specs_pb2 import ServiceSpec
 
 if TYPE_CHECKING:
@@ -32,6 +33,15 @@ async def fill_in(session: Session, spec: ServiceSpec, before: ServiceSpec | Non
         )
         for config_reference, config in zip(configs, found_configs, strict=True):
             config_reference.config_id, config_reference.config_name = config.id, config.spec.annotations.name
+
+
+async def held_names(session: Session, spec: ServiceSpec, kind: str, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Replace each plain name with that of the version that the service mounts."""
+    mounted = mounted_by([spec], kind)
+    if mounted.issuperset(names):
+        return names
+    held = await lookup.held_versions(session, kind, mounted)
+    return tuple(full_name(held[name]) if name in held and name not in mounted else name for name in names)
 
 
 async def _resolve_routes(session: Session, spec: ServiceSpec, before: ServiceSpec) -> None:
