@@ -21,6 +21,7 @@ from flota.specs.ownership import BACKUP_SECRET
 from flota.specs.routing.resolving import resolve
 from flota.specs.services.secret_variables import find_secret
 from flota.specs.versions import ACTIVATED
+from flota.stacks import model, records
 from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Node
@@ -89,7 +90,9 @@ def middleware_file(value):
 
 @cache
 def certificate(value):
-    return certificate_for("a.test", days=(-1, 90 if value == "old" else 30)).decode()
+    return certificate_for(
+        "b.test" if value == "other host" else "a.test", days=(-1, 90 if value == "old" else 30)
+    ).decode()
 
 
 def routed(options=""):
@@ -149,13 +152,15 @@ class Scene:
         assert done.status == 0, done
         return done
 
-    def rotate_in_dashboard(self, value):
+    def rotate_in_dashboard(self, value, version="shop_key"):
         async def press():
-            path = f"/resources/{self.consumer.section}/{self.table.by_name('shop_key').id}/rotate"
+            path = f"/resources/{self.consumer.section}/{self.table.by_name(version).id}/rotate"
             async with open_site(self.daemon) as site:
                 return await site.post(path, content=self.consumer.content(value))
 
-        assert "shop_key.2 is created" in asyncio.run(press())
+        page = asyncio.run(press())
+        assert " is created" in page
+        return page
 
     def has(self, value):
         return self.consumer.read(self.daemon) == self.consumer.content(value).encode()
@@ -244,6 +249,39 @@ def test_a_numbered_name_stays_and_a_plain_name_outlives_its_first_version(scene
     assert (problem.name, problem.severity) == ("pinned_web", problem.SEVERITY_ADVICE)
 
 
+def test_the_dashboard_leaves_a_numbered_name_and_names_its_service(scene):
+    scene.deploy("new")
+    scene.deploy_external("pinned", "shop_key.2")
+    scene.deploy_external("blog")
+    assert "still used by service pinned_web" in scene.rotate_in_dashboard("newest", "shop_key.2")
+    assert [mounted(scene.daemon, name) for name in ("pinned_web", "blog_web")] == [b"new", b"newest"]
+
+
+def test_a_deploy_that_the_client_executes_follows_the_same_rules(scene, monkeypatch):
+    monkeypatch.setattr(model, "MAX_OBJECTS", 0)
+    assert "older value" not in scene.deploy("new").err
+    assert "keeps secret" not in scene.deploy_external("blog").err
+    assert "shop_key goes back to an older value" in scene.deploy("old").err
+    assert "keeps secret shop_key.2" in scene.deploy_external("blog").err
+    assert [mounted(scene.daemon, name) for name in ("shop_web", "blog_web")] == [b"old", b"new"]
+
+
+def test_a_version_is_kept_for_the_revision_of_another_stack(scene, monkeypatch):
+    monkeypatch.setattr(records, "KEPT", 1)
+    scene.deploy_external("blog")
+    scene.deploy("new")
+    assert scene.flota("service", "rm", "blog_web").status == 0
+    scene.deploy("newest")
+    scene.daemon.until(lambda: scene.table.by_name("shop_key.2") is None)
+    assert scene.table.by_name("shop_key") is not None
+
+
+@pytest.mark.parametrize("scene", ["certificate"], indirect=True)
+def test_a_route_that_the_new_certificate_lacks_is_named(scene):
+    assert "no longer served" not in scene.deploy("new").err
+    assert "no other covers route a.test" in scene.deploy("other host").err
+
+
 def test_a_backup_target_keeps_its_password_and_the_new_version_is_hidden_too(scene):
     secret = copy.deepcopy(scene.table.by_name("shop_key"))
     secret.spec.annotations.labels[BACKUP_SECRET] = "true"
@@ -282,7 +320,7 @@ def test_a_windows_line_ending_in_a_variable_is_reported(scene):
 
 def test_removing_a_secret_that_the_service_lacks_is_reported(scene):
     scene.deploy("new")
-    for name, warns in (("shop_key", True), ("shop_key.2", False)):
+    for name, warns in (("shop_key.3", True), ("shop_key", False), ("shop_key.2", True)):
         done = scene.flota("service", "update", "-d", "--secret-rm", name, "shop_web")
         assert (done.status, "does not have it" in done.err) == (0, warns)
 
