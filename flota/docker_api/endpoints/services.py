@@ -112,6 +112,7 @@ async def create(call: Call) -> web.StreamResponse:
     spec = requests.service_spec(given)
     warnings: list[str] = [*clean_service(spec)]
     warnings += [] if given.has("Routes") else await _follow_labels(call, spec, ServiceSpec())
+    warnings += await rotations.resolve_external(call, spec, ServiceSpec())
     spec.task.container.registry_auth = call.registry_auth()
     made = await call.backend.control.CreateService(
         CreateServiceRequest(spec=spec, as_given=original_spec.remember(given))
@@ -146,7 +147,7 @@ async def update(call: Call) -> web.StreamResponse:
         if not given.has("Routes") or any(route.HasField("router") for route in request.spec.routes):
             warnings += await _follow_labels(call, request.spec, stored.service.spec)
         warnings += await _stay_on_default_network(call, request.spec, stored.service)
-        warnings += await rotations.keep_versions(call, request.spec, stored.service.spec)
+        warnings += await rotations.resolve_external(call, request.spec, stored.service.spec)
         request.spec.task.container.registry_auth = call.registry_auth()
     done = await call.backend.control.UpdateService(request)
     warnings += call.backend.image_warnings.take(request.spec.task.container.image)

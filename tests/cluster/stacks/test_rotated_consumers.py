@@ -55,7 +55,7 @@ configs:
 BLOG = """
 version: "3.8"
 services: {web: {image: "busybox:latest", secrets: [key], deploy: {replicas: 0}}}
-secrets: {key: {external: true, name: NAME}}
+secrets: {key: {external: true, name: shop_key}}
 """
 # The old certificate expires later, so the proxy would prefer it.
 CERTIFICATES = {"old": certificate_for("tls.test", days=(-1, 90)), "new": certificate_for("tls.test", days=(-1, 60))}
@@ -106,11 +106,12 @@ def check_consumers(node, value):
         wait_until(lambda read=read: has_value(read), f"the {name} has the {value} value")
 
 
-def check_docker_only_moves_forward(node, file):
-    for name, mounted in (("shop_key", "shop_key"), ("shop_key.2", "shop_key.2"), ("shop_key", "shop_key.2")):
-        file.write_text(BLOG.replace("NAME", name))
-        node.exec([*DOCKER, "stack", "deploy", "--resolve-image=never", "-c", str(file), "blog"])
-        assert f'"SecretName": "{mounted}"' in node.flota("service", "inspect", "blog_web")
+def deploy_with_docker(node, folder, stack):
+    """Return the name of the version that the stack's service gets."""
+    (folder / "blog.yml").write_text(BLOG)
+    node.exec([*DOCKER, "stack", "deploy", "--resolve-image=never", "-c", str(folder / "blog.yml"), stack])
+    [service] = json.loads(node.flota("service", "inspect", f"{stack}_web"))
+    return service["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"][0]["SecretName"]
 
 
 def test_every_consumer_follows_a_rotation_and_its_rollback(make_lab, monkeypatch, tmp_path):
@@ -127,6 +128,8 @@ def test_every_consumer_follows_a_rotation_and_its_rollback(make_lab, monkeypatc
         )
         node.flota("stack", "deploy", "-c", str(tmp_path / "shop.yml"), "shop")
         check_consumers(node, value)
-    check_docker_only_moves_forward(node, tmp_path / "blog.yml")
+    assert deploy_with_docker(node, tmp_path, "blog") == "shop_key.2"
     node.flota("stack", "rollback", "--detach", "shop")
     check_consumers(node, "old")
+    # An external name means the current version, but takes no service back.
+    assert [deploy_with_docker(node, tmp_path, stack) for stack in ("wiki", "blog")] == ["shop_key", "shop_key.2"]
