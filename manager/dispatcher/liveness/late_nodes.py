@@ -14,6 +14,7 @@ from itertools import islice
 
 from flota.base.background import TaskGroup
 from flota.base.deadlines import LAST_REPLICA_TIMEOUT, NODE_PROBE_TIMEOUT
+from flota.manager.availability import is_restarting
 from flota.manager.changes import Group, commit
 from flota.manager.dispatcher.liveness.presence import Presence
 from flota.manager.store import Store
@@ -81,7 +82,7 @@ class LateNodes:
         has_answered = False
         with suppress(TimeoutError):
             async with asyncio.timeout(NODE_PROBE_TIMEOUT):
-                has_answered = await probe(node, partial(self._indirect_probes, node.id))
+                has_answered = await probe(node, partial(self._indirect_probes, node))
         if has_answered:
             self._presence.answered_probe(node.id, self._time())
             if node.id in self._may_serve_until:
@@ -89,13 +90,16 @@ class LateNodes:
         elif not node.description.shutting_down:
             self._presence.missed_probe(node.id, self._time())
 
-    def _indirect_probes(self, node_id: str) -> dict[str, ProbeTasksRequest]:
+    def _indirect_probes(self, node: Node) -> dict[str, ProbeTasksRequest]:
         """Choose punctual nodes that can reach tasks of the late node."""
-        tasks = (task for task in self._store.tasks.by("node", node_id) if not is_terminal(task))
+        tasks = (task for task in self._store.tasks.by("node", node.id) if not is_terminal(task))
+        if is_restarting(node):
+            # Such a task is killed when its lease expires, and its silence would look like the death of the machine.
+            tasks = (task for task in tasks if not task.holds_lease)
         requests: dict[str, ProbeTasksRequest] = {}
         now = self._time()
         for task in tasks:
-            others = (other for other in self._senders(task.id) if other != node_id)
+            others = (other for other in self._senders(task.id) if other != node.id)
             punctual = (other for other in others if self._presence.is_punctual(other, now))
             for other in islice(punctual, _MAX_PROBING_NODES):
                 requests.setdefault(other, ProbeTasksRequest()).task_ids.append(task.id)

@@ -194,6 +194,22 @@ def test_a_machine_that_stops_answering_during_a_restart_is_down(answered, unans
     run(story())
 
 
+@pytest.mark.parametrize("restarts", [True, False])
+def test_a_task_with_a_lease_is_probed_unless_a_restart_is_going_to_end_it(restarts):
+    async def story():
+        async with running() as scene:
+            writer = task("writer", "w1", "n1", state=RUNNING)
+            writer.holds_lease = True
+            await scene.create(writer)
+            await scene.stall("w1", 0)
+            if restarts:
+                await scene.term.announce_restart("w1", scene.sessions["w1"])
+            await asyncio.sleep(3)
+            assert sorted(scene.probes[0]["w2"]) == (["t1"] if restarts else ["t1", "writer"])
+
+    run(story())
+
+
 def test_a_drain_gives_up_a_stopped_daemon_only_when_its_machine_no_longer_answers():
     async def story():
         async with running() as scene:
