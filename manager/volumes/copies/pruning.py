@@ -38,14 +38,15 @@ async def _why_kept(tables: ReadTables, nodes: CopyNodes, node_id: str, name: st
         return await _why_home_is_kept(tables, nodes, node_id, name)
     if not stored and name != volume:
         homes = list(tables.nodes.by("volume", volume))
-    if not homes or (node := tables.nodes.get(node_id)) is None:
+    if not (stored or homes) or (node := tables.nodes.get(node_id)) is None:
         return ""
     if (answer := (await surveys.ask(nodes, [node], [volume])).get(node_id)) is None:
         return "its state cannot be read"
     at_homes = await surveys.ask(nodes, homes, [volume])
     owns = [found.volumes[volume] for found in at_homes.values() if volume in found.volumes]
     if _has_other_writes(node, name, answer, owns):
-        return f"it may have writes that volume {volume} on {node_name(homes[0])} lacks"
+        where = node_name(homes[0]) if homes else stored[0].hostname
+        return f"it may have writes that volume {volume} on {where} lacks"
     return ""
 
 

@@ -117,6 +117,19 @@ async def test_no_prune_removes_a_later_state_of_a_removed_service(world, home, 
     assert [list((await machine.prune()).kept) for machine in (home, other)] == [["db"], [name]]
 
 
+@pytest.mark.parametrize("is_awaited", [True, False])
+@with_database("lease=8s")
+async def test_a_prune_keeps_the_later_state_of_a_removed_home_while_a_service_waits(world, home, other, is_awaited):
+    await leave_later_state(world, home, other, "db.copy")
+    await asyncio.sleep(20)
+    await world.remove_node(home)
+    if not is_awaited:
+        await world.remove_service("db")
+        world.promises.note_removal(rows(other, "db.copy"))
+    await asyncio.sleep(5)
+    assert (await other.prune()).names == ([] if is_awaited else ["db.copy"])
+
+
 @pytest.mark.parametrize("is_home_first", [True, False])
 @with_database(MANUAL)
 async def test_a_prune_removes_an_unused_volume_and_its_copy(world, home, other, is_home_first):
