@@ -58,10 +58,13 @@ async def other_states(view: View) -> AsyncFindings:
             text = f"volume {home.name} on its home {home.hostname} is behind: {later} has a later state"
             fix = (
                 f"go on from that state, setting aside what only {home.hostname} has: "
-                f"flota volume promote --node {later} {home.name}; "
-                f"or from the home's, setting aside what only {later} has: "
-                f"flota volume create --accept --node {home.hostname} {home.name}"
+                f"flota volume promote --node {later} {home.name}"
             )
+            if (node := view.store.nodes.get(home.node_id)) is not None and lineages.has_writable_volumes(node):
+                fix += (
+                    f"; or from the home's, setting aside what only {later} has: "
+                    f"flota volume create --accept --node {home.hostname} {home.name}"
+                )
             yield HOME_BEHIND.problem(volume_subject(view, home), text, fix)
         resumed_at = seconds(home.resumed_at)
         if home.resumed_epoch > home.chosen_epoch and view.now < resumed_at + _WENT_BACK_SECONDS:
@@ -77,8 +80,12 @@ async def other_states(view: View) -> AsyncFindings:
         for former in home.former_homes:
             if former.epoch + 1 == lineages.chosen_epoch(home) and _has_left_writes(home):
                 text = f"the failover of volume {home.name} has left {_left_writes(home)} on {former.hostname}"
-                fix = f"bring that node and its disk back: it then keeps them as a volume {home.name}.diverged-*"
-                yield STATE_KEPT.problem(volume_subject(view, home), text, fix)
+            elif former.epoch + 1 < lineages.chosen_epoch(home):
+                text = f"an earlier failover of volume {home.name} may have left writes on {former.hostname}"
+            else:
+                continue
+            fix = f"bring that node and its disk back: it then keeps them as a volume {home.name}.diverged-*"
+            yield STATE_KEPT.problem(volume_subject(view, home), text, fix, part=str(former.epoch))
 
 
 @each_node

@@ -15,6 +15,7 @@ from tests.simulation.volumes.record import rows_in
 from tests.simulation.volumes.stories import begin_move, deploy, promote, until
 from tests.simulation.volumes.transfers import Sender
 from tests.simulation.volumes.world import World
+from tests.unit.manager.problems.support import found
 
 pytestmark = pytest.mark.slow
 
@@ -156,9 +157,21 @@ async def test_a_long_last_sync_delays_no_other_failover(world, home, holder):
         assert (machines(world, other), writers(world)) == ([holder], [])
 
 
+@with_two_volumes("copies=3,on-loss=copy", nodes=3)
+async def test_status_names_both_former_homes_after_two_failovers(world, home, holder):
+    lost = set()
+    for _ in range(2):
+        [writer] = writers(world)
+        await writer.lose_power()
+        lost.add(stored(world).hostname)
+        await asyncio.sleep(90)
+        problems = await found(world.store, world.clock.now(), "volume-state-kept")
+        assert {problem.text.split()[-1] for problem in problems} == lost
+
+
 def last_passes(machine, suffixes):
-    found = (machine.volumes.get(name + suffix) for name in ("data", "wal") for suffix in suffixes)
-    return sum(volume is not None and volume.serial > MOVE_SERIALS for volume in found)
+    volumes = (machine.volumes.get(name + suffix) for name in ("data", "wal") for suffix in suffixes)
+    return sum(volume is not None and volume.serial > MOVE_SERIALS for volume in volumes)
 
 
 @pytest.mark.parametrize("has_copy", [True, False])

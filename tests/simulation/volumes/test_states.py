@@ -117,6 +117,18 @@ async def test_no_prune_removes_a_later_state_of_a_removed_service(world, home, 
     assert [list((await machine.prune()).kept) for machine in (home, other)] == [["db"], [name]]
 
 
+@with_database("lease=8s")
+async def test_only_the_later_state_is_offered_once_the_home_is_removed(world, home, other):
+    later = await leave_later_state(world, home, other, "db.copy")
+    await asyncio.sleep(20)
+    await world.remove_node(home)
+    await asyncio.sleep(20)
+    [problem] = await found(world.store, world.clock.now(), "volume-home-behind")
+    await must(world, problem.fix.rpartition(": ")[2])
+    await asyncio.sleep(15)
+    assert later < rows(other)
+
+
 @pytest.mark.parametrize("is_awaited", [True, False])
 @with_database("lease=8s")
 async def test_a_prune_keeps_the_later_state_of_a_removed_home_while_a_service_waits(world, home, other, is_awaited):
