@@ -105,6 +105,7 @@ async def upgrade(
     """
     import asyncio
 
+    from flota.cli.upgrade.failovers import warn_of_failovers
     from flota.cli.upgrade.packages import read_files
     from flota.cli.upgrade.protections import print_missing_protections
     from flota.cli.upgrade.run import RealSwarm
@@ -117,6 +118,7 @@ async def upgrade(
     snapshot = await swarm.survey(offers=not packages)
     target = await asyncio.to_thread(choose, snapshot, version, packages)
     _refuse_other_builds(snapshot, packages)
+    await warn_of_failovers(session, snapshot, target.due)
     if check:
         _print_check(snapshot, target, form)
         return
