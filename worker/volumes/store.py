@@ -78,6 +78,9 @@ class Volumes:
         self.last_report: list[types.Volume] = []
         # Former users whose files in `users` could not be deleted, as on a read-only disk.
         self._released: set[str] = set()
+        # The users that have not released their volumes. Those of an earlier worker are known after `adopt_users`.
+        self._current_users: set[str] = set()
+        self._knows_all_users = False
         self._stamp: tuple[int, int, int] | None = None
         # A lock exists as long as a task holds it or waits for it.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -256,6 +259,23 @@ class Volumes:
                 # Do not unmount a disk that an operator has mounted at a volume without driver options.
                 if volume is not None and volume.options and not await asyncio.to_thread(self.users, held.name):
                     await network_shares.call(("unmount", held.name), partial(mounts.unmount, held / "_data"))
+        self._current_users.discard(user)
+
+    def adopt_users(self, users: set[str]) -> None:
+        """Record the containers of an earlier worker that may still use volumes."""
+        self._current_users |= users
+        self._knows_all_users = True
+
+    def drop_stale_users(self) -> None:
+        """Release the volumes of containers that were removed while the volumes' disk was not mounted. Blocks."""
+        if not self._knows_all_users:
+            return
+        with suppress(OSError):
+            for file in self.directory.glob("*/users/*"):
+                volume = None if file.name in self._current_users else self.get(file.parent.parent.name)
+                # `release` needs the file to unmount a volume with driver options.
+                if volume is not None and not volume.options:
+                    file.unlink(missing_ok=True)
 
     async def create(self, name: str, driver: Driver, labels: Mapping[str, str], user: str = "") -> Volume:
         """Create a volume, with a generated name if `name` is empty; an existing one is returned if its options match.
@@ -409,6 +429,7 @@ class Volumes:
         self.changed()
 
     def _add_user(self, name: str, user: str) -> None:
+        self._current_users.add(user)
         users = self.directory / name / "users"
         users.mkdir(exist_ok=True)
         (users / user).touch()

@@ -7,6 +7,7 @@ from itertools import chain, repeat
 import pytest
 
 from flota.base import file_systems
+from flota.v1.types_pb2 import Mount
 from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.store import Volume, Volumes
 
@@ -47,3 +48,20 @@ def test_a_read_only_system_disk_is_told_from_the_disk_of_the_volumes(volumes, m
     assert volumes.directory_changed()
     [shown] = all_described(volumes)
     assert (shown.is_read_only, shown.only_system_disk_failed) == (True, has_own_disk)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_disk_that_returns_keeps_only_the_users_that_still_exist(volumes, tmp_path, restarts):
+    volumes.adopt_users(set())
+    for user in ("removed", "running"):
+        await volumes.hold(user, Mount(source="data"))
+    disk = volumes.directory.rename(tmp_path / "in repair")
+    await volumes.release("removed")
+    disk.rename(volumes.directory)
+    if restarts:
+        volumes = Volumes(volumes.directory)
+        volumes.drop_stale_users()
+        assert volumes.users("data") == {"removed", "running"}
+        volumes.adopt_users({"running"})
+    volumes.drop_stale_users()
+    assert volumes.users("data") == {"running"}
