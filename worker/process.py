@@ -320,10 +320,10 @@ class Worker:
         await components.start()
 
     async def _announce_restart(self) -> None:
-        """Notify the managers that the worker stops while its tasks or published ports keep serving."""
+        """Notify the managers that the worker stops, if its tasks or ports keep serving or its volumes should wait."""
         if self._components is None or self.handover.announced:
             return
-        if self._tasks.running or self._components.forwards_requests:
+        if self._tasks.running or self._tasks.may_fail_over or self._components.forwards_requests:
             await self._components.session.announce_restart()
 
     async def _stop_components(self) -> None:

@@ -22,7 +22,7 @@ from flota.v1.listening_ports import (
 )
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_sent_as_set_aside, short_name
-from flota.v1.types_pb2 import ContainerHealth, Mount, TaskState, TaskStatus
+from flota.v1.types_pb2 import ContainerHealth, Mount, OnLoss, TaskState, TaskStatus
 from flota.worker import metrics
 from flota.worker.runtime.container import ContainerState
 from flota.worker.tasks.clients import Clients
@@ -103,6 +103,13 @@ class Tasks:
     def running(self) -> int:
         """The number of running programs."""
         return sum(controller.runs for controller in self._controllers.values())
+
+    @property
+    def may_fail_over(self) -> bool:
+        """Whether a task that has not ended, such as one in its restart delay, has a volume with on-loss=copy."""
+        tasks = (one.task for one in self._controllers.values() if not is_over(one.status.state))
+        mounts = (mount for task in tasks for mount in task.spec.container.mounts)
+        return any(mount.volume_on_loss == OnLoss.ON_LOSS_COPY for mount in mounts)
 
     def running_ids(self) -> list[str]:
         """The tasks whose programs run, and that were not evicted."""

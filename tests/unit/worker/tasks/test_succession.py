@@ -214,3 +214,14 @@ async def test_the_start_time_in_the_metrics_lasts_from_the_assignment_until_the
     with worker.tasks.clients("new").attached():
         await settle()
     assert REGISTRY.get_sample_value(metric) == pytest.approx(before + 3)
+
+
+@pytest.mark.parametrize(
+    ("on_loss", "state", "expected"), [("COPY", READY, True), ("COPY", SHUTDOWN, False), ("EMPTY", READY, False)]
+)
+@virtual
+async def test_a_writer_that_waits_for_its_start_may_fail_over(on_loss, state, expected):
+    writer = task_with({"mounts": [VOLUME | {"volume_on_loss": f"ON_LOSS_{on_loss}"}]}, desired_state=state)
+    tasks = worker_with(writer, Phase.CREATED, state=state).tasks
+    assert (tasks.running, tasks.may_fail_over) == (0, expected)
+    await tasks.stop()
