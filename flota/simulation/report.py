@@ -8,7 +8,7 @@ from typing import Any
 
 from flota.simulation.cluster import SimulatedCluster
 from flota.specs.node_memory import allocatable
-from flota.specs.rollout.lifecycle import is_live
+from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, TaskState
 
@@ -70,7 +70,7 @@ def summarize(name: str, cluster: SimulatedCluster, rest: tuple[float, bool], lo
         part, why = _part(service, own)
         services.append(part)
         reasons.update(why)
-        for task in filter(is_live, own):
+        for task in filter(runs_or_will_run, own):
             reserved = task.spec.resources.reservations
             tasks[task.node_id] += 1
             cpu[task.node_id] += reserved.nano_cpus
@@ -97,7 +97,7 @@ def _part(service: Service, tasks: Iterable[Task]) -> tuple[ServicePart, Counter
     reasons: Counter[str] = Counter()
     for task in tasks:
         part.completed += task.status.state == TaskState.TASK_STATE_COMPLETE
-        if not is_live(task):
+        if not runs_or_will_run(task):
             continue
         if task.status.state == TaskState.TASK_STATE_RUNNING:
             part.running += 1

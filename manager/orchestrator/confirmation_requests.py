@@ -11,7 +11,7 @@ from flota.manager.changes import Group, commit
 from flota.manager.confirmations import asked, is_asked, is_confirmed
 from flota.manager.store import Store, WatchClosed
 from flota.rpc.errors import Unavailable
-from flota.specs.rollout.lifecycle import is_in_service
+from flota.specs.rollout.lifecycle import is_started_and_wanted
 from flota.v1.objects_pb2 import Task
 
 # Seconds to wait for the nodes after the last confirmation request.
@@ -48,4 +48,4 @@ async def unconfirmed(store: Store, task_ids: Sequence[str], now: float) -> list
 
 
 def _running(store: Store, task_ids: Iterable[str]) -> list[Task]:
-    return [task for id in task_ids if (task := store.tasks.get(id)) is not None and is_in_service(task)]
+    return [task for id in task_ids if (task := store.tasks.get(id)) is not None and is_started_and_wanted(task)]

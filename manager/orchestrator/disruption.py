@@ -22,7 +22,7 @@ from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.store import ReadTables
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.limits import MAX_TASKS
-from flota.specs.rollout.lifecycle import Phase, classify, is_at_work, is_down
+from flota.specs.rollout.lifecycle import Phase, classify, is_down, serves_or_runs_job
 from flota.specs.rollout.monitoring import is_crash_looping, monitor, ran_since
 from flota.specs.rollout.serving import runs_without_serving
 from flota.specs.rollout.slots import host_of, is_global, way_back
@@ -131,7 +131,7 @@ class Budget:
         return disrupted | dict.fromkeys(self._decision.added_slots(self._slots))
 
     def _ready_task(self, slot: Slot) -> Task | None:
-        return next((task for task in slot.live if is_at_work(task, self._world.node(task.node_id))), None)
+        return next((task for task in slot.live if serves_or_runs_job(task, self._world.node(task.node_id))), None)
 
     def _is_joining(self, task: Task) -> bool:
         """Whether a member has only just become ready. It has yet to catch up with the others, and may still crash."""

@@ -22,7 +22,13 @@ from flota.manager.store import Event, ReadTables, Store
 from flota.manager.volumes.placement.homes import read_elsewhere
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.constraints import node_fits
-from flota.specs.rollout.lifecycle import is_at_work, is_down, is_in_service, may_run, should_run
+from flota.specs.rollout.lifecycle import (
+    is_desired_to_run,
+    is_down,
+    is_started_and_wanted,
+    occupies_node,
+    serves_or_runs_job,
+)
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
@@ -47,7 +53,7 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
     tasks = sorted(tables.tasks.by("node", node.id), key=lambda task: (creation_order(task.meta), task.id))
     for task in tasks:
         # A debug task must stay on its target's node, and stops with its target.
-        if not may_run(task) or not should_run(task) or task.one_off.target_id:
+        if not occupies_node(task) or not is_desired_to_run(task) or task.one_off.target_id:
             continue
         service = tables.services.get(task.service_id)
         if not fits_its_node(service, task, node):
@@ -76,14 +82,16 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
 
 def _can_move(task: Task) -> bool:
     """Whether the task is serving, has mounts, and could get a replacement on a node that runs other replicas."""
-    if not task.spec.container.mounts or not is_in_service(task):
+    if not task.spec.container.mounts or not is_started_and_wanted(task):
         return False
     return task.spec.restart.condition != RestartPolicy.CONDITION_NONE and not limit_per_node(task)
 
 
 def _evict(service: Service | None, task: Task, why: str, now: float) -> list[Group]:
     # The orchestrator stops a running replica, once its service can spare it.
-    is_paced = service is not None and is_replica(task) and (is_in_service(task) or is_at_work(task, None))
+    is_paced = (
+        service is not None and is_replica(task) and (is_started_and_wanted(task) or serves_or_runs_job(task, None))
+    )
     if is_paced and task.evicted == why:
         return []
     desired = task.desired_state if is_paced else TaskState.TASK_STATE_SHUTDOWN

@@ -12,7 +12,7 @@ from flota.manager.orchestrator.tasks import is_active, must_leave
 from flota.manager.store import tasks_of
 from flota.specs.constraints import placement_selects
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import may_run, should_run
+from flota.specs.rollout.lifecycle import is_desired_to_run, occupies_node
 from flota.specs.services.service_tasks import is_scheduled
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import ORCHESTRATED, is_terminal
@@ -28,7 +28,7 @@ def decide_replicated(service: Service, world: World) -> Decision:
         return decision
     complete = [slot for slot in slots.values() if _is_complete(slot)]
     open_slots = [slot for slot in slots.values() if slot.live and not _is_complete(slot)]
-    going = [slot for slot in open_slots if should_run(slot.live[0])]
+    going = [slot for slot in open_slots if is_desired_to_run(slot.live[0])]
     given_up = len(open_slots) - len(going)
     for slot in going:
         reconcile(service, slot, world, decision, budget.acquire)
@@ -90,7 +90,7 @@ def _stops_earlier_run(service: Service, decision: Decision) -> bool:
     The stop must be committed before new tasks are created. Otherwise they would not wait for that task to exit.
     """
     tasks = (obj for group in decision.groups for obj in group.update if isinstance(obj, Task))
-    return any(may_run(task) and task.job_iteration.index != service.job_status.iteration.index for task in tasks)
+    return any(occupies_node(task) and task.job_iteration.index != service.job_status.iteration.index for task in tasks)
 
 
 def _is_complete(slot: Slot) -> bool:

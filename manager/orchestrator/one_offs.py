@@ -10,7 +10,7 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.slots import Decision, World, drop
 from flota.manager.orchestrator.tasks import is_over_for_good
 from flota.manager.store import tasks_of
-from flota.specs.rollout.lifecycle import should_run, was_assigned
+from flota.specs.rollout.lifecycle import is_desired_to_run, was_assigned
 from flota.specs.rollout.slots import name_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import ONE_OFFS, is_one_off, is_terminal
@@ -23,7 +23,7 @@ PLACEMENT_TIMEOUT = 60.0
 def tidy(service: Service, world: World, decision: Decision) -> None:
     """Shut down the service's one-off tasks that have finished or cannot continue."""
     for task in tasks_of(world.tables, service.id, ONE_OFFS):
-        if should_run(task) and (why := _why_over(task, world, decision)):
+        if is_desired_to_run(task) and (why := _why_over(task, world, decision)):
             decision.groups += drop(service, [task], TaskState.TASK_STATE_SHUTDOWN, world, why)
 
 

@@ -8,7 +8,14 @@ from collections.abc import Collection, Iterator
 
 from flota.manager.orchestrator.slots import Decision, World
 from flota.specs.rollout import serving
-from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_live, is_slow_to_listen, is_up
+from flota.specs.rollout.lifecycle import (
+    Phase,
+    awaits_ports,
+    classify,
+    is_slow_to_listen,
+    is_started_and_healthy,
+    runs_or_will_run,
+)
 from flota.specs.rollout.monitoring import launched_at
 from flota.specs.services.service_tasks import place_of
 from flota.v1.listening_ports import SHORT_TIMEOUT, exposed_ports, reported_ports, retargeted
@@ -34,7 +41,11 @@ def amendments(service: Service, tasks: Collection[Task], world: World, decision
 def undecided(service: Service, world: World) -> set[str]:
     """Return the ids of the tasks that will serve, be passive or have ended within a minute."""
     tasks = _beside_serving_replicas(world.tables.tasks.by("service", service.id), world)
-    launched = [task for task in tasks if is_up(task) or awaits_ports(task) or not serving.awaits_served_ports(task)]
+    launched = [
+        task
+        for task in tasks
+        if is_started_and_healthy(task) or awaits_ports(task) or not serving.awaits_served_ports(task)
+    ]
     return {task.id for task in serving.of_completed_version(service, launched)}
 
 
@@ -44,13 +55,19 @@ def is_news(old: Task, new: Task) -> bool:
         return True
     if reported_ports(old.status.container) == reported_ports(new.status.container):
         return False
-    return serving.has_served(new) and (is_up(old) or not serving.awaits_served_ports(new))
+    return serving.has_served(new) and (is_started_and_healthy(old) or not serving.awaits_served_ports(new))
 
 
 def _replacing_late_servers(tasks: Collection[Task], world: World) -> Iterator[Task]:
     """Give a replacement the ports that its predecessor has begun to serve since the replacement was created."""
     for task in tasks:
-        if task.served_ports or task.passive or not task.replaces or not task.target_ports or not is_live(task):
+        if (
+            task.served_ports
+            or task.passive
+            or not task.replaces
+            or not task.target_ports
+            or not runs_or_will_run(task)
+        ):
             continue
         old = world.tables.tasks.get(task.replaces)
         if old is None or not serving.is_serving(old):
@@ -63,7 +80,7 @@ def _replacing_late_servers(tasks: Collection[Task], world: World) -> Iterator[T
 
 def _beside_serving_replicas(tasks: Collection[Task], world: World) -> Iterator[Task]:
     """Yield the tasks that have yet to serve, while a task of their version serves in another slot."""
-    waiting = [task for task in tasks if is_live(task) and serving.has_yet_to_serve(task)]
+    waiting = [task for task in tasks if runs_or_will_run(task) and serving.has_yet_to_serve(task)]
     if not waiting:
         return
     # Two tasks of each spec version are enough to find one in another slot.
@@ -81,4 +98,6 @@ def _beside_serving_replicas(tasks: Collection[Task], world: World) -> Iterator[
 def _has_had_its_time(service: Service, task: Task, world: World, decision: Decision) -> bool:
     if not serving.of_completed_version(service, [task]):
         return False
-    return is_up(task) or (awaits_ports(task) and decision.has_passed(launched_at(task) + SHORT_TIMEOUT, world))
+    return is_started_and_healthy(task) or (
+        awaits_ports(task) and decision.has_passed(launched_at(task) + SHORT_TIMEOUT, world)
+    )

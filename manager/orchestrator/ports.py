@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout import serving
-from flota.specs.rollout.lifecycle import Phase, classify, is_in_service, is_up
+from flota.specs.rollout.lifecycle import Phase, classify, is_started_and_healthy, is_started_and_wanted
 from flota.specs.rollout.monitoring import Result, monitor, ran_for, seconds_of
 from flota.specs.services.service_tasks import place_of
 from flota.specs.sort_keys import slot_order
@@ -109,7 +109,7 @@ def _common_ports(task: Task, tasks: Sequence[Task], tables: ReadTables) -> Task
     current = [
         other
         for other in started
-        if is_in_service(other) and classify(other, tables.nodes.get(other.node_id)) is not Phase.UNREACHABLE
+        if is_started_and_wanted(other) and classify(other, tables.nodes.get(other.node_id)) is not Phase.UNREACHABLE
     ]
     replicas = _last_of_each_slot(started, current or started[-1:])
     if replicas:
@@ -165,5 +165,5 @@ def _served_only_after_its_wait(task: Task) -> bool:
     """Whether the task opened its ports only after the longest wait had ended with a warning, in any release."""
     container = task.status.container
     has_waited = 0 < seconds_of(container.started_at) <= seconds_of(task.running_since_on_node) - LONG_TIMEOUT
-    has_warning = is_up(task) and bool(task.status.error)
+    has_warning = is_started_and_healthy(task) and bool(task.status.error)
     return has_waited and has_warning and reported_ports(container).issuperset(task.predecessor_ports)

@@ -16,7 +16,7 @@ from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.time_slicing import do_at_once
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.specs.rollout.lifecycle import should_run, was_assigned
+from flota.specs.rollout.lifecycle import is_desired_to_run, was_assigned
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.sort_keys import creation_order, slot_order
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
@@ -50,7 +50,7 @@ def limit_for(cluster: Cluster | None, service: Service | None) -> int:
 def may_go(task: Task, node: Node | None) -> bool:
     """Whether the task can be deleted because no further status report can arrive for it."""
     has_no_worker = not was_assigned(task) or (node is None and not task.holds_lease)
-    return is_terminal(task) or (not should_run(task) and has_no_worker)
+    return is_terminal(task) or (not is_desired_to_run(task) and has_no_worker)
 
 
 def surplus(slot: Sequence[Task], limit: int, tables: ReadTables) -> list[Task]:
@@ -69,7 +69,7 @@ def surplus(slot: Sequence[Task], limit: int, tables: ReadTables) -> list[Task]:
     old = [
         task
         for task in oldest_first
-        if not should_run(task) and task.id not in needed and may_go(task, tables.nodes.get(task.node_id))
+        if not is_desired_to_run(task) and task.id not in needed and may_go(task, tables.nodes.get(task.node_id))
     ]
     return old[:too_many]
 

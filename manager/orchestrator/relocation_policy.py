@@ -12,7 +12,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.placement.homes import binding_homes, bindings
 from flota.specs.constraints import affinities_of
 from flota.specs.defaults import mode_of
-from flota.specs.rollout.lifecycle import is_down, is_in_service, should_run
+from flota.specs.rollout.lifecycle import is_desired_to_run, is_down, is_started_and_wanted
 from flota.specs.volumes import writers
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_replica
@@ -27,7 +27,7 @@ def starts_first(service: Service) -> bool:
 
 def has_leaving_task(service_id: str, tables: ReadTables) -> bool:
     """Whether a task of the service is evicted, or is on a reachable node that is drained or about to be rebooted."""
-    tasks = list(filter(should_run, tables.tasks.by("service", service_id)))
+    tasks = list(filter(is_desired_to_run, tables.tasks.by("service", service_id)))
     if any(task.evicted for task in tasks):
         return True
     nodes = filter(None, map(tables.nodes.get, {task.node_id for task in tasks}))
@@ -40,7 +40,7 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
     A stop-first task is stopped instead if its machine is shutting down. It is also stopped if no other node can run
     it, because the operator asked for that by draining its only node or removing the label.
     """
-    if not is_in_service(task):
+    if not is_started_and_wanted(task):
         return False
     node = tables.nodes.get(task.node_id)
     if node is None or is_down(node):

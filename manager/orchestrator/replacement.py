@@ -16,7 +16,13 @@ from flota.manager.orchestrator.restart import link_replacement
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, new_slot_task
 from flota.manager.orchestrator.tasks import is_gone, is_shutting_down, with_desired_state, with_traffic
 from flota.manager.store import ReadTables
-from flota.specs.rollout.lifecycle import is_in_service, is_unschedulable, may_get_traffic, should_run, was_assigned
+from flota.specs.rollout.lifecycle import (
+    is_desired_to_run,
+    is_started_and_wanted,
+    is_unschedulable,
+    may_get_traffic,
+    was_assigned,
+)
 from flota.specs.rollout.monitoring import ran_since, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
@@ -66,7 +72,7 @@ def hand_over(new: Task, others: Iterable[Task], world: World, why: str) -> list
 
 def _shut_down(tasks: Iterable[Task], new: Task, world: World, why: str) -> list[Task]:
     by = MOVE if new.moves else UPDATE
-    return [with_desired_state(task, _SHUTDOWN, world.now, why, by) for task in tasks if should_run(task)]
+    return [with_desired_state(task, _SHUTDOWN, world.now, why, by) for task in tasks if is_desired_to_run(task)]
 
 
 def has_place(task: Task) -> bool:
@@ -81,7 +87,7 @@ def is_prepared(task: Task) -> bool:
 
 def awaits_images(new: Task, others: Iterable[Task], world: World) -> bool:
     """Whether a running task waits while `new` pulls an image. A machine that is shutting down cannot wait."""
-    running = [old for old in others if is_in_service(old) and not is_shutting_down(world.node(old.node_id))]
+    running = [old for old in others if is_started_and_wanted(old) and not is_shutting_down(world.node(old.node_id))]
     if not running or not was_assigned(new) or is_prepared(new):
         return False
     present = {image for old in running if old.node_id == new.node_id for image in images_of(old.spec)}
@@ -121,7 +127,7 @@ def _is_still_expected_to_run(service: Service, old: Task, world: World) -> bool
     def keeps_running(task: Task) -> bool:
         # A program that keeps exiting with status 0 may just be in one of its short runs.
         repeats = task.restarts.after_success and task.restarts.short_runs
-        return is_in_service(task) and not (repeats and world.now - ran_since(task) < STABLE_AFTER)
+        return is_started_and_wanted(task) and not (repeats and world.now - ran_since(task) < STABLE_AFTER)
 
     if keeps_running(old) or not (is_terminal(old) or old.restarts.attempts):
         return True
@@ -145,7 +151,7 @@ def may_free_resources(service: Service, world: World, decision: Decision) -> bo
     old = [
         task
         for task in world.tables.tasks.by("service", service.id)
-        if not should_run(task) and task.spec_version != service.spec_version
+        if not is_desired_to_run(task) and task.spec_version != service.spec_version
     ]
     if not all(is_gone(task, world.node(task.node_id)) for task in old):
         return True

@@ -19,7 +19,13 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator.tasks import is_gone
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import ended_by_itself, is_down, is_in_service, should_run, was_assigned
+from flota.specs.rollout.lifecycle import (
+    ended_by_itself,
+    is_desired_to_run,
+    is_down,
+    is_started_and_wanted,
+    was_assigned,
+)
 from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER, backoff_after, delay_after, delay_of, short_runs_after
 from flota.specs.services.service_tasks import has_done_its_work, is_job
@@ -67,7 +73,7 @@ def should_restart(service: Service, task: Task, slot: Sequence[Task]) -> bool:
 def should_keep_running(task: Task) -> bool:
     """Whether the slot's program is long-running: the task is running, or replaced a running task and ended early."""
     ended_early = task.replaces_running and not task.proven and (ran_for(task) or 0.0) < STABLE_AFTER
-    return is_in_service(task) or ended_early
+    return is_started_and_wanted(task) or ended_early
 
 
 def link_replacement(successor: Task, task: Task) -> None:
@@ -195,7 +201,7 @@ def _gone_by(task: Task, node: Node | None, waits_restart_at: float) -> float:
 
 def stopping(slot: Iterable[Task], node_of: NodeOf) -> list[Task]:
     """The tasks of a slot that are not wanted any longer and may still run."""
-    return [task for task in slot if not should_run(task) and not is_gone(task, node_of(task.node_id))]
+    return [task for task in slot if not is_desired_to_run(task) and not is_gone(task, node_of(task.node_id))]
 
 
 def waits(task: Task, now: float) -> bool:

@@ -13,7 +13,7 @@ from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.time_slicing import do_at_once
 from flota.manager.volumes.placement.bind_homes import paths_of, stored_home
 from flota.manager.volumes.placement.homes import local_volumes, own_home
-from flota.specs.rollout.lifecycle import Phase, classify, is_in_service
+from flota.specs.rollout.lifecycle import Phase, classify, is_started_and_wanted
 from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.v1.objects_pb2 import Service, Task
@@ -108,7 +108,7 @@ def _use(task: Task, world: World) -> int:
     node = world.node(task.node_id)
     if node is None or classify(task) is Phase.UNSCHEDULABLE:
         return _NO_NODE
-    if not is_in_service(task):
+    if not is_started_and_wanted(task):
         return _ENDED if has_ended(task, world) or task.restarts.short_runs else _STARTS
     if classify(task, node) in (Phase.UNHEALTHY, Phase.PORTS_CLOSED) or not is_node_ready(node):
         return _UNREACHABLE

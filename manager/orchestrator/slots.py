@@ -47,9 +47,9 @@ from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
     ended_by_itself,
-    is_at_work,
+    is_desired_to_run,
     is_unschedulable,
-    should_run,
+    serves_or_runs_job,
 )
 from flota.specs.rollout.monitoring import monitor, ready_since, started_at, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER
@@ -276,10 +276,10 @@ def _awaited_until(service: Service, task: Task, world: World) -> float:
     if node is None or not replacing.is_away(node) or not replacing.may_have_started(task) or is_presumed_lost(task):
         return 0.0
     at = replacing.lost_at(service, node, world.cluster)
-    if should_run(task) and node.status.HasField("silent_since"):
+    if is_desired_to_run(task) and node.status.HasField("silent_since"):
         at = max(at, world.tables.waits_restart_at + replacing.lost_after(service, world.cluster))
     # A node that was DOWN under an earlier leader may have recovered during the election.
-    is_open = should_run(task) or at > world.leads_since
+    is_open = is_desired_to_run(task) or at > world.leads_since
     return max(at, world.found_by) if is_open and seconds(node.status.since) < world.leads_since else at
 
 
@@ -288,7 +288,7 @@ def give_up(service: Service, slot: Slot, world: World, decision: Decision, may_
 
     Tasks on an unreachable node are marked as presumed lost instead, once their `lost-after` time has passed.
     """
-    for task in filter(should_run, slot.live):
+    for task in filter(is_desired_to_run, slot.live):
         at = _awaited_until(service, task, world)
         if not decision.has_passed(at, world) or _is_needed(slot, task, world, may_stop):
             continue
@@ -303,7 +303,7 @@ def give_up(service: Service, slot: Slot, world: World, decision: Decision, may_
 def _is_needed(slot: Slot, task: Task, world: World, may_stop: MayStop) -> bool:
     """Whether a task that has to leave its node is at work, and its service cannot spare it yet."""
     node = world.node(task.node_id)
-    return node is not None and not is_restarting(node) and is_at_work(task, node) and not may_stop(slot)
+    return node is not None and not is_restarting(node) and serves_or_runs_job(task, node) and not may_stop(slot)
 
 
 def reconcile(service: Service, slot: Slot, world: World, decision: Decision, may_stop: MayStop) -> bool:
@@ -350,7 +350,7 @@ def _is_settled(task: Task, world: World) -> bool:
 
 def _stopped_by(service: Service, in_slot: Iterable[Task], world: World) -> float:
     """Return the Unix time at which the slot's unwanted tasks on unreachable nodes count as stopped."""
-    unwanted = (task for task in in_slot if not should_run(task))
+    unwanted = (task for task in in_slot if not is_desired_to_run(task))
     return max((_awaited_until(service, task, world) for task in unwanted), default=0.0)
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.constraints import affinities_of, constraints_hold, placement_selects
-from flota.specs.rollout.lifecycle import is_up
+from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_job, is_outdated, takes_configs
 from flota.v1.listening_ports import exposed_ports, retargeted
@@ -75,7 +75,11 @@ def version_for_new_slots(service: Service, tables: ReadTables) -> Service | Non
     if not service.gate.stage:
         return service
     tasks = tasks_of(tables, service.id, REPLICAS)
-    old = max(tasks, key=lambda task: (task.spec_version == service.previous_spec_version, is_up(task)), default=None)
+    old = max(
+        tasks,
+        key=lambda task: (task.spec_version == service.previous_spec_version, is_started_and_healthy(task)),
+        default=None,
+    )
     return None if old is None or awaits_gate(service, old, tables) else version_for(service, old, tables)
 
 

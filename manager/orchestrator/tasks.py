@@ -11,7 +11,7 @@ from flota.manager.availability import availability, awaits_reboot, is_given_up,
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, note
 from flota.specs.constraints import affinities_of
-from flota.specs.rollout.lifecycle import is_down, may_run, was_assigned
+from flota.specs.rollout.lifecycle import is_down, occupies_node, was_assigned
 from flota.specs.services.health_checks import health_host
 from flota.specs.services.hooks import runs_service_steps_in_task
 from flota.specs.services.task_templates import slice_ends_in
@@ -188,13 +188,13 @@ def is_news_for_tasks(old: Node, node: Node) -> bool:
 
 def is_gone(task: Task, node: Node | None) -> bool:
     """Whether other tasks no longer need to wait for this one: it is not running, or its node is down or removed."""
-    return not may_run(task) or node is None or is_down(node)
+    return not occupies_node(task) or node is None or is_down(node)
 
 
 def is_over_for_good(task: Task, node: Node | None) -> bool:
     """Whether the task has ended, or its node was removed or given up."""
     is_node_lost = node is None or (is_down(node) and is_given_up(node))
-    return is_terminal(task) or (may_run(task) and is_node_lost)
+    return is_terminal(task) or (occupies_node(task) and is_node_lost)
 
 
 def is_node_ready(node: Node | None) -> bool:

@@ -13,7 +13,7 @@ from flota.manager.scheduler.filters import FILTERS
 from flota.manager.scheduler.nodes import NodeSet
 from flota.manager.store import ReadTables
 from flota.specs.constraints import affinities_of, node_fits
-from flota.specs.rollout.lifecycle import is_in_service
+from flota.specs.rollout.lifecycle import is_started_and_wanted
 from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import creation_order
 from flota.specs.volumes.writers import is_global
@@ -62,7 +62,7 @@ def _refusal(demand: Demand, node: Node, tables: ReadTables, is_replaced: Callab
         # The filter exempts the oldest node.
         nodes.put_node(min(tables.nodes, key=lambda other: (creation_order(other.meta), other.id)))
     if demand.ports or demand.max_replicas or demand.near or demand.apart:
-        for other in filter(is_in_service, tables.tasks.by("node", node.id)):
+        for other in filter(is_started_and_wanted, tables.tasks.by("node", node.id)):
             if not is_replaced(other):
                 nodes.put_task(other)
         info.describe(node, held=())
@@ -81,5 +81,5 @@ def _demand(task: Task, tables: ReadTables) -> Demand:
 
 def _has_known_nodes(service_id: str, left_node_id: str, tables: ReadTables) -> bool:
     """Whether a followed service stays where it is. A replica on the node that is left may go to any other."""
-    tasks = list(filter(is_in_service, tables.tasks.by("service", service_id)))
+    tasks = list(filter(is_started_and_wanted, tables.tasks.by("service", service_id)))
     return bool(tasks) and not any(task.slot and task.node_id == left_node_id for task in tasks)

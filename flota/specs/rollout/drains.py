@@ -7,10 +7,10 @@ from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
     ended_by_itself,
+    is_desired_to_run,
     is_down,
     is_unschedulable,
-    may_run,
-    should_run,
+    occupies_node,
 )
 from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.rollout.slots import name_of, state_word
@@ -35,7 +35,7 @@ class Drain:
 
 def drain_of(node: Node, tasks: Collection[Task]) -> Drain:
     """Compute the drain's progress. `tasks` must include the node's tasks and all other tasks of their services."""
-    own = [task for task in tasks if task.node_id == node.id and may_run(task)]
+    own = [task for task in tasks if task.node_id == node.id and occupies_node(task)]
     if is_down(node):
         return Drain(skipped=own)
     replacements: dict[str, list[Task]] = {task.id: [] for task in own}
@@ -52,7 +52,7 @@ def drain_of(node: Node, tasks: Collection[Task]) -> Drain:
         cause = task.blocked_by or blocked_by.get(task.service_id, "")
         drain.left.append((task, _awaited(task, tried[-1] if tried else None, failed, cause)))
         is_looping = bool(tried) and is_crash_looping(tried[-1], tried)
-        if failed is not None and is_looping and should_run(task):
+        if failed is not None and is_looping and is_desired_to_run(task):
             drain.crash_loops.append((task, failed))
     return drain
 
@@ -92,7 +92,7 @@ def _note_hold(drain: Drain, task: Task, holder: Task, failed: Task) -> None:
 
 
 def _awaited(task: Task, replacement: Task | None, failed: Task | None, blocked_by: str) -> str:
-    if not should_run(task):
+    if not is_desired_to_run(task):
         return task.status.error or "it is stopping"
     if blocked_by:
         return f"it waits for {blocked_by}"

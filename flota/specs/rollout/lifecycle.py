@@ -102,22 +102,22 @@ def is_paced_by_ports(task: Task) -> bool:
 
 def is_slow_to_listen(task: Task) -> bool:
     """Whether the task has waited for ports so long that its error names them."""
-    return awaits_ports(task) and should_run(task) and bool(task.status.error)
+    return awaits_ports(task) and is_desired_to_run(task) and bool(task.status.error)
 
 
-def is_up(task: Task) -> bool:
+def is_started_and_healthy(task: Task) -> bool:
     """Whether the task has started and passes its health check, with or without traffic."""
     return classify(task) in _UP
 
 
-def is_in_service(task: Task) -> bool:
-    """Whether a long-running task has started, and was not told to stop. It may be unhealthy, unlike with `is_up`."""
+def is_started_and_wanted(task: Task) -> bool:
+    """Whether a long-running task has started, and was not told to stop. It may be unhealthy."""
     phase = classify(task)
     has_started = phase in _UP or (phase is Phase.UNHEALTHY and task.status.state == _RUNNING)
     return has_started and task.desired_state == _RUNNING
 
 
-def is_at_work(task: Task, node: Node | None) -> bool:
+def serves_or_runs_job(task: Task, node: Node | None) -> bool:
     """Whether a stop would cost something: the task is ready, or is a job's, which runs before it is reported."""
     phase = classify(task, node)
     return phase is Phase.READY or (phase is Phase.STARTING and task.desired_state == _COMPLETE)
@@ -133,14 +133,14 @@ def ended_by_itself(task: Task) -> bool:
     return classify(task) in (Phase.COMPLETED, Phase.FAILED)
 
 
-def should_run(task: Task) -> bool:
+def is_desired_to_run(task: Task) -> bool:
     """Whether the task has not been told to stop. Unlike `is_wanted`, this includes the tasks of jobs."""
     return task.desired_state <= _COMPLETE
 
 
-def is_live(task: Task) -> bool:
+def runs_or_will_run(task: Task) -> bool:
     """Whether the task runs or is yet to run: it has neither ended, nor been told to stop."""
-    return should_run(task) and not is_terminal(task)
+    return is_desired_to_run(task) and not is_terminal(task)
 
 
 def was_assigned(task: Task) -> bool:
@@ -148,7 +148,7 @@ def was_assigned(task: Task) -> bool:
     return task.status.state >= _ASSIGNED
 
 
-def may_run(task: Task) -> bool:
+def occupies_node(task: Task) -> bool:
     """Whether the task is assigned to a node and has not been reported as terminated."""
     return _ASSIGNED <= task.status.state <= _RUNNING
 

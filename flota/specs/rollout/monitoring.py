@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_up
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_started_and_healthy
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 
@@ -53,7 +53,7 @@ def monitor(task: Task, period: float, now: float, *, strict: bool = False, sinc
     if has_fault:
         has_lasted = task.proven or _time_to_fault(task) >= period
         return Observation(Result.PASSED if has_lasted and (phase is Phase.COMPLETED or not strict) else Result.FAILED)
-    if not is_up(task):
+    if not is_started_and_healthy(task):
         return Observation(Result.PASSED if task.proven else Result.UNKNOWN)
     until = ready_since(task) + period
     return Observation(Result.PASSED if task.proven or until <= now else Result.WATCHING, until)

@@ -7,7 +7,7 @@ one, so a version that never opens them cannot make that normal. A passive slot 
 from collections.abc import Collection, Iterable
 
 from flota.specs.defaults import MONITOR_SECONDS
-from flota.specs.rollout.lifecycle import Phase, classify, is_live, is_up
+from flota.specs.rollout.lifecycle import Phase, classify, is_started_and_healthy, runs_or_will_run
 from flota.specs.rollout.monitoring import ran_for, seconds_of
 from flota.specs.rollout.updates import is_open
 from flota.specs.services.service_tasks import is_another
@@ -23,7 +23,7 @@ def has_served(task: Task) -> bool:
 
 
 def is_serving(task: Task) -> bool:
-    return is_live(task) and has_served(task) and classify(task) is not Phase.PORTS_CLOSED
+    return runs_or_will_run(task) and has_served(task) and classify(task) is not Phase.PORTS_CLOSED
 
 
 def has_yet_to_serve(task: Task) -> bool:
@@ -36,7 +36,7 @@ def runs_without_serving(task: Task) -> bool:
 
     Any other task that starts without its ports is on a node that cannot report them.
     """
-    if not task.served_ports or not is_up(task) or has_served(task):
+    if not task.served_ports or not is_started_and_healthy(task) or has_served(task):
         return False
     return task.status.container.listen_timed_out or not awaits_served_ports(task)
 
@@ -49,7 +49,7 @@ def is_passive(task: Task) -> bool:
     """Whether the task does not serve, and is not expected to. An early end does not show that."""
     if _expected_ports(task) or has_open_target(task):
         return False
-    return task.passive or is_up(task) or (ran_for(task) or 0.0) >= MONITOR_SECONDS
+    return task.passive or is_started_and_healthy(task) or (ran_for(task) or 0.0) >= MONITOR_SECONDS
 
 
 def served_ports(task: Task) -> set[int]:
@@ -62,7 +62,7 @@ def ports_served_by_version(service: Service, tasks: Iterable[Task]) -> set[int]
     began = seconds_of(service.update_status.started_at) if is_open(service) else 0.0
     ports: set[int] = set()
     for task in tasks:
-        if has_served(task) and (is_live(task) or seconds_of(task.meta.created_at) >= began):
+        if has_served(task) and (runs_or_will_run(task) or seconds_of(task.meta.created_at) >= began):
             ports |= reported_ports(task.status.container)
     return ports
 

@@ -6,10 +6,10 @@ from typing import NamedTuple
 from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
+    is_desired_to_run,
     is_paced_by_ports,
     is_slow_to_listen,
     may_get_traffic,
-    should_run,
 )
 from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.rollout.slots import Nodes, Slot, describe, survey
@@ -56,7 +56,7 @@ def _is_filled(service: Service, slot: Slot, nodes: Nodes) -> bool:
 
 def _phase_of(slot: Slot) -> "Rollout.Phase.ValueType":
     task = slot.task
-    if not should_run(task) or is_crash_looping(task, [task]):
+    if not is_desired_to_run(task) or is_crash_looping(task, [task]):
         return Rollout.PHASE_FAILED
     # The error of a task that has started only says what it waits for.
     cannot_start = bool(task.status.error) and task.status.state < TaskState.TASK_STATE_STARTING

@@ -17,12 +17,12 @@ from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
     ended_by_itself,
+    is_desired_to_run,
     is_down,
-    is_in_service,
-    is_live,
     is_slow_to_listen,
+    is_started_and_wanted,
     may_get_traffic,
-    should_run,
+    runs_or_will_run,
 )
 from flota.specs.rollout.monitoring import is_crash_looping, ran_for, seconds_of, stopped_at
 from flota.specs.rollout.serving import runs_without_serving
@@ -154,7 +154,7 @@ def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> S
         slot, state = slots.get(node.id), availability(node)
         if slot is not None and slot.phase == Rollout.PHASE_SUCCEEDED and is_job(service):
             continue
-        is_to_run = slot is not None and should_run(slot.task)
+        is_to_run = slot is not None and is_desired_to_run(slot.task)
         fits = placement_selects(service.spec, node)
         if is_down(node) or state == NodeAvailability.NODE_AVAILABILITY_DRAIN or not (fits or is_to_run):
             slots.pop(node.id, None)
@@ -198,7 +198,7 @@ def _representative(service: Service, job: bool, tasks: list[Task], nodes: Nodes
     """Return a job's completed task, else the newest wanted task, else the newest task."""
     if job and (completed := next((task for task in tasks if task.status.state == _COMPLETE), None)):
         return completed
-    wanted = [task for task in tasks if should_run(task)]
+    wanted = [task for task in tasks if is_desired_to_run(task)]
     if len(wanted) == 1:
         return wanted[0]
 
@@ -223,7 +223,7 @@ def _count_failures(slot: Slot) -> None:
 def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
     """Return the reason why the slot cannot become ready, or UNSPECIFIED if it is not blocked."""
     task, phase = slot.task, classify(slot.task, slot.node)
-    is_to_run = should_run(task)
+    is_to_run = is_desired_to_run(task)
     if phase is Phase.UNREACHABLE and is_down(slot.node) and (is_to_run or is_presumed_lost(task)):
         return RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE
     if phase is Phase.UNSCHEDULABLE:
@@ -334,7 +334,7 @@ def is_failed_job(service: Service, tasks: Collection[Task], nodes: Nodes) -> bo
 
 def has_failed_for_good(service: Service, tasks: Collection[Task], nodes: Nodes) -> bool:
     """Whether a slot has failed and is not restarted, and the service has no task left to finish."""
-    is_active = any(map(is_live, tasks))
+    is_active = any(map(runs_or_will_run, tasks))
     return not is_active and any(slot.phase == Rollout.PHASE_FAILED for slot in survey(service, tasks, nodes).slots)
 
 
@@ -361,7 +361,7 @@ def is_met(service: Service, surveyed: Survey, goal: Goal) -> bool:
 def _is_dispensable(slot: Slot) -> bool:
     """Whether the slot has no usable node and no older task is still running in it."""
     others = (task for task in slot.history if task is not slot.task)
-    return slot.is_unavailable and not any(map(is_in_service, others))
+    return slot.is_unavailable and not any(map(is_started_and_wanted, others))
 
 
 def _meets(service: Service, slot: Slot, goal: Goal) -> bool:
@@ -373,5 +373,5 @@ def _meets(service: Service, slot: Slot, goal: Goal) -> bool:
         return True
     # With a health check a task is STARTING until it is healthy, although its container already runs.
     is_starting = task.status.state == TaskState.TASK_STATE_STARTING and is_checked(task.spec.container.healthcheck)
-    has_started = (is_starting or task.status.state == _RUNNING) and should_run(task)
+    has_started = (is_starting or task.status.state == _RUNNING) and is_desired_to_run(task)
     return goal is Goal.STARTED and has_started and slot.is_updated and not is_down(slot.node)

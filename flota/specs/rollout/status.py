@@ -16,7 +16,7 @@ from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.incremental import Steps, at_once, first, select
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
-from flota.specs.rollout.lifecycle import awaits_ports, is_down, is_in_service, may_run, should_run
+from flota.specs.rollout.lifecycle import awaits_ports, is_desired_to_run, is_down, is_started_and_wanted, occupies_node
 from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.monitoring import seconds_of as seconds_of
 from flota.specs.rollout.serving import runs_without_serving
@@ -180,9 +180,9 @@ def _note_progress(
         if (at := seconds_of(stamp)) > latest_seconds:
             latest, latest_seconds = stamp, at
         is_starting = state == _STARTING or runs_without_serving(task)
-        if state > _RUNNING or (is_in_service(task) and not is_starting) or is_down(nodes.get(task.node_id)):
+        if state > _RUNNING or (is_started_and_wanted(task) and not is_starting) or is_down(nodes.get(task.node_id)):
             continue
-        if not should_run(task):
+        if not is_desired_to_run(task):
             pause = max(pause, task.spec.container.stop_grace_period.seconds)
         elif is_starting:
             # A wait's default timeout equals the default deadline, and must not end before a longer one.
@@ -331,7 +331,7 @@ def _is_skipped(service: Service, slot: Slot) -> bool:
 
 
 def _is_stopping(task: Task, nodes: Nodes) -> bool:
-    return not should_run(task) and _is_awaitable(task, nodes)
+    return not is_desired_to_run(task) and _is_awaitable(task, nodes)
 
 
 def _has_to_stop(task: Task, nodes: Nodes, *, is_service_idle: bool) -> bool:
@@ -343,7 +343,7 @@ def _has_to_stop(task: Task, nodes: Nodes, *, is_service_idle: bool) -> bool:
 def _is_awaitable(task: Task, nodes: Nodes) -> bool:
     """Whether the task may still be running on a reachable node, which will report its termination."""
     node = nodes.get(task.node_id)
-    return may_run(task) and node is not None and not is_down(node)
+    return occupies_node(task) and node is not None and not is_down(node)
 
 
 def _monitor(rollout: Rollout, service: Service, survey: Survey, previous: Rollout, now: float) -> Steps[None]:

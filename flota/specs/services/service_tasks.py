@@ -6,7 +6,7 @@ Decides whether a task is outdated, and which slots have a terminated task that 
 from collections.abc import Collection
 
 from flota.specs.constraints import placement_selects
-from flota.specs.rollout.lifecycle import should_run
+from flota.specs.rollout.lifecycle import is_desired_to_run
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
@@ -164,7 +164,7 @@ def at_rest(service: Service, tasks: Collection[Task]) -> dict[int | str, Task]:
     A replacement is created in the transaction that shuts down its predecessor. A terminated task without a replacement
     is therefore final: it is complete, or its restart policy is exhausted.
     """
-    wanted = {place_of(task) for task in tasks if should_run(task)}
+    wanted = {place_of(task) for task in tasks if is_desired_to_run(task)}
     last: dict[int | str, Task] = {}
     for task in tasks:
         place = place_of(task)

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from flota.specs.rollout.lifecycle import should_run
+from flota.specs.rollout.lifecycle import is_desired_to_run
 from flota.specs.services.service_tasks import is_outdated, task_order
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -85,7 +85,7 @@ class TaskResolver:
         outdated: dict[int, bool] = {}
 
         def rank(task: Task) -> tuple[object, ...]:
-            is_unwanted = not should_run(task)
+            is_unwanted = not is_desired_to_run(task)
             if not is_running(task):
                 return is_unwanted, True, task.slot
             node, version = self.node_by_id(task.node_id), task.spec_version.index

@@ -15,7 +15,7 @@ from flota.manager.orchestrator.tasks import set_state
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.timers import Timers
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.specs.rollout.lifecycle import is_down, may_run, should_run
+from flota.specs.rollout.lifecycle import is_desired_to_run, is_down, occupies_node
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_presumed_lost
@@ -46,7 +46,7 @@ def orphaned(node_id: str, tables: ReadTables, now: float) -> list[Group]:
     return [
         Group(node_id, update=[_orphan(task, why, now)])
         for task in tables.tasks.by("node", node_id)
-        if may_run(task)
+        if occupies_node(task)
         # A task with a lease may run until the lease expires. controllers/leases then terminates it.
         and not task.holds_lease
         and not (is_away(node) and _is_unreplaced(task, tables))
@@ -55,9 +55,9 @@ def orphaned(node_id: str, tables: ReadTables, now: float) -> list[Group]:
 
 def _is_unreplaced(task: Task, tables: ReadTables) -> bool:
     if not is_presumed_lost(task):
-        return bool(task.service_id) and should_run(task)
+        return bool(task.service_id) and is_desired_to_run(task)
     return not any(
-        should_run(other) and other.status.state >= TaskState.TASK_STATE_RUNNING
+        is_desired_to_run(other) and other.status.state >= TaskState.TASK_STATE_RUNNING
         for other in tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
     )
 

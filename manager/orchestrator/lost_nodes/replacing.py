@@ -12,7 +12,7 @@ from flota.manager.availability import is_given_up, is_restarting
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.tasks import is_node_ready
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import is_down, may_run, should_run
+from flota.specs.rollout.lifecycle import is_desired_to_run, is_down, occupies_node
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
@@ -68,7 +68,7 @@ def is_away(node: Node | None) -> bool:
 
 def may_have_started(task: Task) -> bool:
     """Whether the task's program may have been started, and is not known to have ended."""
-    return may_run(task) and task.desired_state > TaskState.TASK_STATE_READY
+    return occupies_node(task) and task.desired_state > TaskState.TASK_STATE_READY
 
 
 def lost_at(service: Service, node: Node, cluster: Cluster | None) -> float:
@@ -108,7 +108,7 @@ def waiting_in_words(task: Task, service: Service | None, node: Node | None, clu
     if at == math.inf:
         how = "removed, or made active and drained again" if node.status.drained_before else "drained or removed"
         return f"{name} is unreachable: no replacement task until the node is {how} (lost-after is never)"
-    if not should_run(task):
+    if not is_desired_to_run(task):
         return f"{name} is unreachable: the task counts as stopped from {_time(at)}"
     return f"{name} is unreachable: the task counts as lost from {_time(at)}"
 

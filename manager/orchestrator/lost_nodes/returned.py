@@ -16,7 +16,7 @@ from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.orchestrator.tasks import is_gone, is_node_ready, must_leave, with_desired_state
 from flota.specs.constraints import constraints_hold
-from flota.specs.rollout.lifecycle import Phase, classify, should_run, was_assigned
+from flota.specs.rollout.lifecycle import Phase, classify, is_desired_to_run, was_assigned
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.specs.sort_keys import creation_order
 from flota.v1 import features
@@ -62,7 +62,7 @@ def _settle(service: Service, task: Task, world: World, decision: Decision) -> l
     others = [
         other
         for other in world.in_slot(service.id, place_of(task))
-        if should_run(other) and other.job_iteration == task.job_iteration
+        if is_desired_to_run(other) and other.job_iteration == task.job_iteration
     ]
     if has_done_its_work(service, task) and not is_outdated(service, task, node):
         return _resume(task, others, world, "has succeeded while its node was unreachable")

@@ -23,7 +23,7 @@ from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.verdicts import is_overdue, usual_run
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
-from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports, is_up, may_get_traffic
+from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports, is_started_and_healthy, may_get_traffic
 from flota.specs.rollout.monitoring import Result, monitor, ran_for, ran_since
 from flota.specs.rollout.slots import name_of
 from flota.specs.services.replicas import replicas_of
@@ -122,7 +122,7 @@ def _wait_for_tasks(service: Service, starting: list[Task], world: World, decisi
     if not last.on_trial and (node := world.node(last.node_id)) is not None and not is_node_ready(node):
         # The task was ready before, and its node's daemon may only be restarting. Measure from the disconnect.
         since = max(since, seconds(node.status.since))
-    if last.status.container.listen_timed_out and is_up(last):
+    if last.status.container.listen_timed_out and is_started_and_healthy(last):
         since = max(since, ran_since(last))
     if is_paced_by_ports(last) or not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
         return service

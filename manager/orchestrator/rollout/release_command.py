@@ -18,7 +18,7 @@ from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.update.verdicts import is_overdue
-from flota.specs.rollout.lifecycle import should_run, was_assigned
+from flota.specs.rollout.lifecycle import is_desired_to_run, was_assigned
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task, service_steps
 from flota.specs.services.service_tasks import was_stopped_with_its_service
 from flota.specs.volumes.writers import lasting_volumes
@@ -66,7 +66,7 @@ def fail(service: Service, failure: str, task_id: str, world: World, cause: Caus
 def tidy(service: Service, world: World, decision: Decision) -> None:
     """Shut down finished release command tasks. An obsolete command is cancelled only if it has not started."""
     for task in world.in_slot(service.id, RELEASE_SLOT):
-        if not should_run(task):
+        if not is_desired_to_run(task):
             continue
         is_awaited = task.gate_attempt == service.gate.attempt and gate_status.is_closed(service)
         why = "succeeded" if task.status.state == _COMPLETE else _fault_of(service, task, world, decision)
@@ -94,7 +94,7 @@ def _fault_of(service: Service, task: Task, world: World, decision: Decision) ->
     runs = task.HasField("running_since")
     since = seconds(task.running_since if runs else task.meta.created_at)
     limit = _timeout(service) if runs else UpdatePlan.of(service).deadline
-    if should_run(task) and not is_overdue(service, since, limit, world, decision):
+    if is_desired_to_run(task) and not is_overdue(service, since, limit, world, decision):
         return ""
     if was_assigned(task) and not is_node_ready(node):
         return "is on a node that does not answer, and may have run"

@@ -12,8 +12,8 @@ from flota.specs.rollout.lifecycle import (
     awaits_ports,
     classify,
     ended_by_itself,
-    is_in_service,
-    is_up,
+    is_started_and_healthy,
+    is_started_and_wanted,
     was_assigned,
 )
 from flota.specs.rollout.serving import runs_without_serving
@@ -44,14 +44,14 @@ def in_words(service: Service, verdict: Verdict, plan: UpdatePlan, world: World)
             text = f"{name} exited with status 0 within the monitor time"
             if not may_end(service):
                 # The remaining old tasks would fail the next attempt in the same way.
-                has_more = any(map(is_in_service, world.tables.tasks.by("service", task.service_id)))
+                has_more = any(map(is_started_and_wanted, world.tables.tasks.by("service", task.service_id)))
                 return f"{text}; {RUN_ONCE}" + ", with --update-monitor 0" * has_more
             flag = "--rollback-monitor" if is_rolling_back(service) else "--update-monitor"
             return f"{text}, in place of a task that kept running; if it is meant to run once, set {flag} 0"
         return f"{name} {why_failed(task, node)}"
     if was_assigned(task) and not is_node_ready(node):
         return f"{name} is on a node that does not answer"
-    if is_up(task):
+    if is_started_and_healthy(task):
         return f"{name} was not confirmed as running by its node"
     note = task.status.error or task.status.message
     if not was_assigned(task):
@@ -69,7 +69,7 @@ def _way_forward(service: Service, task: Task, plan: UpdatePlan, world: World) -
     config = "rollback" if is_rolling_back(service) else "update"
     flags = f"--{config}-order stop-first " * plan.start_first
     flags += f"--{config}-parallelism {slots} " * (slots > 1)
-    if not (any(map(is_in_service, tasks)) and flags):
+    if not (any(map(is_started_and_wanted, tasks)) and flags):
         return ""
     remedy = f"to go on: flota service update {flags}{task.service_annotations.name}"
     if plan.action == UpdateConfig.FAILURE_ACTION_ROLLBACK:

@@ -18,7 +18,7 @@ from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.orchestrator.update.verdicts import is_overdue
 from flota.manager.store import ReadTables
 from flota.specs.constraints import placement_selects
-from flota.specs.rollout.lifecycle import is_in_service
+from flota.specs.rollout.lifecycle import is_started_and_wanted
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.services.task_images import images_of, is_pinned
 from flota.v1.objects_pb2 import Service, Task
@@ -40,7 +40,7 @@ def missing(service: Service, tables: ReadTables) -> set[str]:
     pinned, wanted = all(map(is_pinned, images_of(service.spec.task))), set(images_of(service.spec.task))
     node_ids: set[str] = set()
     for task in tables.tasks.by("service", service.id):
-        if not is_in_service(task) or task.node_id in answered or task.node_id in node_ids:
+        if not is_started_and_wanted(task) or task.node_id in answered or task.node_id in node_ids:
             continue
         node = tables.nodes.get(task.node_id)
         if node is None or not node.description.prefetches_images or must_leave(node) or is_restarting(node):
@@ -61,7 +61,7 @@ class Prefetch:
 
     def holds(self, slot: Slot, new: Task) -> bool:
         """Whether the slot's running task must not stop yet, because `new` or a later task may lack an image."""
-        old = [task for task in slot.live if task is not new and is_in_service(task)]
+        old = [task for task in slot.live if task is not new and is_started_and_wanted(task)]
         return bool(old) and (bool(self._missing) or awaits_images(new, old, self._world))
 
     def failure(self, slots: Iterable[tuple[Slot, Task | None]], concerned: int, decision: Decision) -> str:

@@ -9,7 +9,7 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.verdicts import may_have_exited_by_design
-from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_last_resort, is_up
+from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_last_resort, is_started_and_healthy
 from flota.specs.rollout.monitoring import is_crash_looping, launched_at, ran_since, stopped_at
 from flota.specs.rollout.serving import runs_without_serving
 from flota.v1.listening_ports import has_open_target
@@ -60,7 +60,9 @@ def is_down(service: Service, slot: Slot, world: World, decision: Decision) -> b
 
 
 def _may_answer(task: Task) -> bool:
-    return (is_up(task) and not runs_without_serving(task)) or (is_last_resort(task) and has_open_target(task))
+    return (is_started_and_healthy(task) and not runs_without_serving(task)) or (
+        is_last_resort(task) and has_open_target(task)
+    )
 
 
 def _is_between_runs(slot: Slot) -> bool:

@@ -14,7 +14,7 @@ from flota.manager.store import tasks_of
 from flota.specs.constraints import placement_selects
 from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import Phase, classify, is_up
+from flota.specs.rollout.lifecycle import Phase, classify, is_started_and_healthy
 from flota.specs.rollout.monitoring import stopped_at
 from flota.specs.volumes.writers import has_storage_per_slot
 from flota.v1.objects_pb2 import Node, Service
@@ -51,7 +51,10 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Update
     unreachable = [node for slot in to_do if (node := _unreachable_node(slot, world)) is not None]
     # A slot without a running task, or with its own volume, counts against parallelism, and may block all other slots.
     is_quorum = has_storage_per_slot(service.spec)
-    in_the_way = any(_unreachable_node(slot, world) and (is_quorum or not any(map(is_up, slot.live))) for slot in to_do)
+    in_the_way = any(
+        _unreachable_node(slot, world) and (is_quorum or not any(map(is_started_and_healthy, slot.live)))
+        for slot in to_do
+    )
     if len(unreachable) < len(to_do) and not in_the_way:
         return None
     since = max(began, *(seconds(node.status.since) for node in unreachable))

@@ -55,9 +55,9 @@ from flota.specs.rollout import serving
 from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
-    is_in_service,
+    is_started_and_healthy,
+    is_started_and_wanted,
     is_unschedulable,
-    is_up,
     may_get_traffic,
     was_assigned,
 )
@@ -164,7 +164,7 @@ class _Step:
         if verdict is None or verdict.outcome in (Outcome.LATE, Outcome.AWAY, Outcome.LOST):
             return False
         task = verdict.task
-        if verdict.outcome is Outcome.STARTING or (task.on_trial and is_up(task)):
+        if verdict.outcome is Outcome.STARTING or (task.on_trial and is_started_and_healthy(task)):
             return True
         return not self.decision.has_passed(ran_since(task) + self.plan.delay, self.world)
 
@@ -264,7 +264,7 @@ class _Step:
 
     def _stop_old_task(self, slot: Slot, clean: Task, writes: list[Group]) -> None:
         """Add `writes`, unless another replica has failed since the slot got its turn. It then begins again later."""
-        if not is_up(clean) and not self.budget.acquire(slot):
+        if not is_started_and_healthy(clean) and not self.budget.acquire(slot):
             writes = replacement.withdraw(self.service, slot, self.world, "the service cannot spare the old task now")
         self.decision.groups += writes
 
@@ -377,7 +377,7 @@ def _is_dirty(service: Service, slot: Slot, world: World) -> bool:
 
 def _has_healthy_task(slot: Slot) -> bool:
     """Whether the slot has a healthy task. If not, a superseded update may have been replacing it."""
-    return any(map(is_up, slot.live))
+    return any(map(is_started_and_healthy, slot.live))
 
 
 def _turn(slot: Slot, plan: UpdatePlan, world: World) -> tuple[bool, ...]:
@@ -390,7 +390,7 @@ def _turn(slot: Slot, plan: UpdatePlan, world: World) -> tuple[bool, ...]:
     task = slot.live[0]
     node = world.node(task.node_id)
     is_paused = node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE
-    running = list(filter(is_in_service, slot.live))
+    running = list(filter(is_started_and_wanted, slot.live))
     recent = [other for other in running if is_unproven(other, max(plan.monitor, STABLE_AFTER), world.now)]
     has_fault = any(classify(other) in (Phase.UNHEALTHY, Phase.PORTS_CLOSED) for other in running)
     is_failing = has_fault or any(other.restarts.attempts for other in recent)

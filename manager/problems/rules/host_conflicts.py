@@ -22,7 +22,7 @@ from flota.specs.networks.port_conflicts import ingress_ports, port_conflicts, s
 from flota.specs.networks.subnets import bridges_of, collisions, overlap, subnets_of
 from flota.specs.node_names import node_name
 from flota.specs.problems import FIREWALL_BYPASSED_CODE, SUBNET_CONFLICT_CODE
-from flota.specs.rollout.lifecycle import is_up
+from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.v1.address_ranges import Range, parsed
 from flota.v1.network_options import HOST, is_in_lan
 from flota.v1.node_ports import TCP
@@ -93,7 +93,7 @@ async def _hidden_listeners(store: Store, nodes: Iterable[Node]) -> AsyncIterato
 
 def _with_host_ports(store: Store, service: Service, nodes: Mapping[str, Node]) -> list[Node]:
     """Return those of the nodes that publish host-mode ports. A task on the host's network is a listener instead."""
-    running = filter(is_up, tasks_of(store, service.id, REPLICAS))
+    running = filter(is_started_and_healthy, tasks_of(store, service.id, REPLICAS))
     node_ids = {task.node_id for task in running if all(network.target != HOST for network in task.spec.networks)}
     return [nodes[node_id] for node_id in node_ids & nodes.keys()]
 

@@ -19,7 +19,7 @@ from flota.manager.problems.model import (
 from flota.specs.node_identity import displaced_data, refused_clone, shared_hostname
 from flota.specs.node_names import node_name
 from flota.specs.reboots import is_expected_back
-from flota.specs.rollout.lifecycle import is_in_service
+from flota.specs.rollout.lifecycle import is_started_and_wanted
 from flota.v1.node_addresses import node_address
 from flota.v1.node_reach import is_private
 from flota.v1.objects_pb2 import Node
@@ -114,7 +114,9 @@ def down(view: View, node: Node) -> Findings:
         return
     if is_overdue(node, view.now):
         services = {
-            task.service_annotations.name for task in view.store.tasks.by("node", node.id) if is_in_service(task)
+            task.service_annotations.name
+            for task in view.store.tasks.by("node", node.id)
+            if is_started_and_wanted(task)
         }
         if services or not _was_drained(node):
             text = f"node {name} is disconnected: its daemon stopped {utc(seconds(status.since))}"

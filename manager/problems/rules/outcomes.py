@@ -13,7 +13,7 @@ from flota.manager.problems.rules.data_path import PATH_LOSS, path_findings
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.routes import backends
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import is_in_service
+from flota.specs.rollout.lifecycle import is_started_and_wanted
 from flota.specs.services.service_tasks import is_idle
 from flota.v1.objects_pb2 import Service
 
@@ -80,7 +80,7 @@ def failing_services(view: View) -> Findings:
 
 def _broken_path(view: View, service: Service, reports: Iterable[Report]) -> str:
     """The id of a `data-path-loss` problem between an observing node and the service's tasks; empty if it has none."""
-    hosts = {task.node_id for task in filter(is_in_service, view.store.tasks.by("service", service.id))}
+    hosts = {task.node_id for task in filter(is_started_and_wanted, view.store.tasks.by("service", service.id))}
     for node, _ in reports:
         for one in node.description.conditions:
             if one.code == PATH_LOSS.name and not one.degraded and one.subject in hosts:

@@ -13,7 +13,7 @@ from flota.manager.problems.model import (
 )
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.store import tasks_of
-from flota.specs.rollout.lifecycle import is_up
+from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_warnings import about_open_ports
@@ -43,7 +43,7 @@ def published_ports(view: View, service: Service) -> Findings:
     if not ports or is_idle(service) or is_job(service):
         return
     name = service.spec.annotations.name
-    running = list(filter(is_up, tasks_of(view.store, service.id, REPLICAS)))
+    running = list(filter(is_started_and_healthy, tasks_of(view.store, service.id, REPLICAS)))
     closed = [port for task in running if (port := _closed_port(view, task))]
     if closed and (affected := [one for one in ports if one.target_port == min(closed)]):
         where = f"port {min(closed)} in {closed.count(min(closed))} of {len(running)} tasks of service {name}"

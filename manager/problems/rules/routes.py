@@ -24,7 +24,7 @@ from flota.manager.problems.rules.deploys import failed_update_id
 from flota.specs.constraints import node_fits
 from flota.specs.dashboard import as_service, host_of
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import is_up
+from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.earlier_releases import outdated_nodes
 from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
@@ -89,7 +89,7 @@ def backends(view: View, service: Service) -> Findings:
     if route is None:
         return
     name, tasks = service.spec.annotations.name, view.store.tasks.by("service", service.id)
-    running = [task for task in tasks if is_replica(task) and is_up(task)]
+    running = [task for task in tasks if is_replica(task) and is_started_and_healthy(task)]
     if ports := [port for task in running if (port := _closed_port(view, task))]:
         text = f"no program listens at port {ports[0]}, where a route leads, in {len(ports)} of {len(running)} tasks"
         severity = CRITICAL if len(ports) == len(running) else WARNING

@@ -15,7 +15,7 @@ from flota.manager.problems.rules.nodes import DOWN
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_in_service, is_last_resort
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_last_resort, is_started_and_wanted
 from flota.specs.rollout.monitoring import is_crash_looping, stopped_at
 from flota.specs.services.restart_policy import delay_of
 from flota.specs.services.service_tasks import (
@@ -225,7 +225,11 @@ def _taken_by_update(service: Service) -> float:
 
 def _is_running(view: View, task: Task) -> bool:
     node = view.store.nodes.get(task.node_id)
-    return is_in_service(task) and is_replica(task) and (node is None or node.status.state != NodeState.NODE_STATE_DOWN)
+    return (
+        is_started_and_wanted(task)
+        and is_replica(task)
+        and (node is None or node.status.state != NodeState.NODE_STATE_DOWN)
+    )
 
 
 def _why_short(view: View, service: Service, tasks: Sequence[Task]) -> str:
@@ -234,7 +238,9 @@ def _why_short(view: View, service: Service, tasks: Sequence[Task]) -> str:
     if lost := _lost_nodes(view, [task for task in tasks if task.node_id]):
         return f"node {node_name(lost[0])} is down"
     served = {place_of(task) for task in tasks if _is_running(view, task)}
-    failed = (task for task in tasks if task.status.error and not is_in_service(task) and place_of(task) not in served)
+    failed = (
+        task for task in tasks if task.status.error and not is_started_and_wanted(task) and place_of(task) not in served
+    )
     last = max(failed, key=lambda task: task.meta.version.index, default=None)
     return reason(last) if last is not None else ""
 

@@ -8,7 +8,7 @@ from flota.manager.volumes.placement.lost_volumes import Cause
 from flota.manager.volumes.preflight import forecast
 from flota.manager.volumes.states import lineages
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import is_live
+from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
@@ -102,7 +102,7 @@ _CODES = {Cause.LOST: LOST, Cause.ONLY_BACKUP: ONLY_BACKUP_LEFT, Cause.SEARCH_FA
 def awaited_volumes(view: View, service: Service) -> Findings:
     if not service.spec.task.container.mounts:
         return
-    tasks = (task for task in view.store.tasks.by("service", service.id) if not task.node_id and is_live(task))
+    tasks = (task for task in view.store.tasks.by("service", service.id) if not task.node_id and runs_or_will_run(task))
     waits = {(wait.volume, wait.cause): wait for task in tasks for wait in homes.waits(task, view.store)}
     for wait in waits.values():
         if code := _CODES.get(wait.cause):
@@ -117,7 +117,7 @@ def awaited_bind_sources(view: View, service: Service) -> Findings:
         return
     store, name = view.store, service.spec.annotations.name
     for task in store.tasks.by("service", service.id):
-        if task.node_id or not is_live(task) or not task.HasField("bind_search") or task.bind_search.node_ids:
+        if task.node_id or not runs_or_will_run(task) or not task.HasField("bind_search") or task.bind_search.node_ids:
             continue
         if left := bind_homes.left_homes(task, homes.volume_bindings(task, store), store):
             paths, hostname = ", ".join(home.path for home in left), left[0].hostname
@@ -141,7 +141,7 @@ def split_volumes(view: View, service: Service) -> Findings:
         holders, home = forecast.nodes_with_files(volume, store), homes.own_home(volume, name, store)
         holders = [node for node in holders if home is None or node.id == home.node_id]
         tasks = homes.mounting(volume, store.tasks.by("service", service.id))
-        ids = {task.node_id for task in tasks if is_live(task) and homes.has_run(task)}
+        ids = {task.node_id for task in tasks if runs_or_will_run(task) and homes.has_run(task)}
         others = list(filter(None, map(store.nodes.get, ids - {node.id for node in holders})))
         if holders and others:
             text = (
@@ -232,7 +232,7 @@ def written_copies(view: View, service: Service) -> Findings:
 
 
 def _running(view: View, service: Service) -> list[ContainerStatus]:
-    tasks = filter(is_live, view.store.tasks.by("service", service.id))
+    tasks = filter(runs_or_will_run, view.store.tasks.by("service", service.id))
     return [task.status.container for task in tasks if task.status.state == TaskState.TASK_STATE_RUNNING]
 
 

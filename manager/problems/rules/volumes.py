@@ -23,7 +23,7 @@ from flota.manager.volumes.copies.plan import is_wanted_copied
 from flota.manager.volumes.placement.homes import awaited_copies
 from flota.manager.volumes.placement.lost_volumes import of_copies
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import is_live
+from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.volumes import backup_status
 from flota.specs.volumes.backup_rules import are_one_set
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP
@@ -190,7 +190,9 @@ async def stalled_moves(view: View) -> AsyncFindings:
 def forgotten_copies(view: View, service: Service) -> Findings:
     if not service.spec.task.container.mounts:
         return
-    waiting = (task for task in view.store.tasks.by("service", service.id) if not task.node_id and is_live(task))
+    waiting = (
+        task for task in view.store.tasks.by("service", service.id) if not task.node_id and runs_or_will_run(task)
+    )
     awaited = {name: nodes for task in waiting for name, _, nodes in awaited_copies(task, view.store)}
     for name, nodes in sorted(awaited.items()):
         where = " and ".join(sorted(map(node_name, nodes)))

@@ -27,7 +27,7 @@ from flota.manager.volumes.states import lineages
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.specs.node_names import node_name
 from flota.specs.recovery import is_isolated
-from flota.specs.rollout.lifecycle import is_live
+from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.v1 import features
 from flota.v1.backups_pb2 import BackupTarget, RestoreVolumeRequest, RestoreVolumeResponse
 from flota.v1.ids import new_id
@@ -217,7 +217,7 @@ class InPlaceRestores(KeyedController[str]):
         if self._store.nodes.get(restore.node_id) is None or any(home.node_id != restore.node_id for home in stored):
             error = "the volume's node was lost"
         elif tasks := [task for group in _groups(restore, self._store) for task in group.placed]:
-            if any(map(is_live, tasks)):
+            if any(map(runs_or_will_run, tasks)):
                 await self._store.update(lambda tx: self._stop_tasks(tx, restore))
             return _POLL_INTERVAL
         else:

@@ -8,7 +8,7 @@ from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.placement import home_writes, homes
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import is_live
+from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import is_only_writer
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
@@ -39,7 +39,7 @@ async def lost_homes(name: str, node_id: str, tables: ReadTables, nodes: CopyNod
 
 def _awaited(name: str, tables: ReadTables) -> tuple[str, list[str], list[Node]]:
     """Return (the service that waits for a copy of `name`, the volumes copied together, the nodes with a copy)."""
-    for task in (task for task in tables.tasks if not task.node_id and is_live(task)):
+    for task in (task for task in tables.tasks if not task.node_id and runs_or_will_run(task)):
         awaited = {one: (mount, holders) for one, mount, holders in homes.awaited_copies(task, tables)}
         service = tables.services.get(task.service_id)
         if name in awaited and service is not None and is_only_writer(service.spec, awaited[name][0]):

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from flota.manager.store import ReadTables
 from flota.manager.volumes.placement import homes
-from flota.specs.rollout.lifecycle import is_live
+from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import creation_order
@@ -92,7 +92,7 @@ def _slots(service: Service, node_id: str, tables: ReadTables) -> Iterator[tuple
             in_slot.append(task)
     for slot, tasks in sorted(slots.items()):
         tasks.sort(key=lambda task: (creation_order(task.meta), task.id))
-        wanted = [task for task in tasks if is_live(task)]
+        wanted = [task for task in tasks if runs_or_will_run(task)]
         yield wanted[-1] if wanted else _from_spec(service, slot), tasks
 
 

@@ -11,7 +11,7 @@ from flota.manager.orchestrator.task_version import awaits_gate
 from flota.manager.orchestrator.tasks import with_desired_state
 from flota.manager.store import Transaction
 from flota.manager.volumes.handover.groups import Group
-from flota.specs.rollout.lifecycle import is_live
+from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_one_off
 from flota.v1.types_pb2 import TaskState
@@ -25,8 +25,10 @@ def replace_tasks(
     The `failed` tasks have ended already. Their slots start afresh, even if their restart policy has given up.
     """
     world, afresh = World(tx, now, rng), {(task.service_id, task.slot) for task in failed}
-    replaced_slots = {(task.service_id, task.slot) for task in group.tasks if is_live(task) and not task.node_id}
-    for task in (*filter(is_live, group.placed), *failed):
+    replaced_slots = {
+        (task.service_id, task.slot) for task in group.tasks if runs_or_will_run(task) and not task.node_id
+    }
+    for task in (*filter(runs_or_will_run, group.placed), *failed):
         if task.desired_state < TaskState.TASK_STATE_SHUTDOWN:
             tx.update(with_desired_state(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))
         service = tx.services.get(task.service_id)

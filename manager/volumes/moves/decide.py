@@ -18,7 +18,7 @@ from flota.manager.volumes.moves.targets import name_of, slot_name
 from flota.manager.volumes.placement import homes
 from flota.specs.constraints import constraints_hold
 from flota.specs.defaults import STOP_GRACE_SECONDS
-from flota.specs.rollout.lifecycle import is_live
+from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.task_states import is_one_off, task_name
@@ -83,7 +83,7 @@ def decide(move: VolumeMove, tables: ReadTables, now: float, caught_up: bool) ->
         if not why and not move.returning:
             why = disruption.waits_for(group.placed, tables, now)
         return Step(Action.STOP) if caught_up and not why else Step(Action.COPY, why)
-    if any(map(is_live, group.placed)):
+    if any(map(runs_or_will_run, group.placed)):
         # A task was assigned just as the others were being stopped.
         return Step(Action.STOP)
     if not group.placed:
@@ -123,7 +123,7 @@ def _unreachable(node_id: str, tables: ReadTables) -> str:
 def _not_now(group: Group) -> str:
     """Return the job, task or update that must finish before the tasks may be stopped, or an empty string."""
     slots: set[tuple[str, int]] = set()
-    for task in filter(is_live, group.placed):
+    for task in filter(runs_or_will_run, group.placed):
         if task.HasField("job_iteration"):
             return f"job {task.service_annotations.name} to end"
         if is_one_off(task):

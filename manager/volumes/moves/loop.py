@@ -20,7 +20,7 @@ from flota.manager.volumes.placement import bind_homes, homes
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.constraints import constraints_hold
-from flota.specs.rollout.lifecycle import is_live
+from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.v1 import features
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Node, Task, VolumeHome, VolumeMove
@@ -157,7 +157,7 @@ class Moves(KeyedController[_Key]):
 
     def _nodes_to_leave(self, task: Task) -> Iterator[str]:
         """The nodes that hold volumes of `task` and cannot run it."""
-        if task.evicted or (is_live(task) and not task.node_id):
+        if task.evicted or (runs_or_will_run(task) and not task.node_id):
             for home in homes.homes_of(task, self._store):
                 node = self._store.nodes.get(home.node_id)
                 fits = node is None or (constraints_hold(task, node) and not _is_drained(node))

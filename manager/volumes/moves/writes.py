@@ -16,7 +16,7 @@ from flota.manager.volumes.moves import readiness
 from flota.manager.volumes.moves.decide import Action, decide, homes_in, why_no_return
 from flota.manager.volumes.moves.targets import name_of
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.rollout.lifecycle import is_in_service, is_live
+from flota.specs.rollout.lifecycle import is_started_and_wanted, runs_or_will_run
 from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.task_states import is_terminal
@@ -59,7 +59,7 @@ def stop_tasks(tx: Transaction, move: VolumeMove, now: float, rng: Random) -> No
     stored = homes_in(move, tx)
     group = group_of(stored[0], tx)
     stopping = _in_phase(stored[0].move, VolumeMove.PHASE_STOPPING, now)
-    if (running := list(filter(is_in_service, group.placed))) and not stopping.returning:
+    if (running := list(filter(is_started_and_wanted, group.placed))) and not stopping.returning:
         stopping.stopped_at.CopyFrom(timestamp(now))
         if features.supports(next(iter(tx.clusters), None), features.MOVE_BACK):
             known = {(one.service_id, one.slot) for one in stopping.stopped}
@@ -212,7 +212,7 @@ def _write(tx: Transaction, stored: Iterable[VolumeHome], move: VolumeMove) -> N
 
 def _tell_tasks(tx: Transaction, group: Group, text: str, now: float) -> None:
     """Add a note to the group's tasks for `service explain`."""
-    for task in filter(None, (tx.tasks.get(one.id) for one in group.tasks if is_live(one))):
+    for task in filter(None, (tx.tasks.get(one.id) for one in group.tasks if runs_or_will_run(one))):
         if not any(one.text == text[: len(one.text)] for one in task.decisions[-1:]):
             updated = Task()
             updated.CopyFrom(task)

@@ -16,7 +16,7 @@ from flota.manager.store import Event, Store, Transaction
 from flota.manager.volumes.placement import bind_homes, bind_placement, homes
 from flota.manager.volumes.preflight.bind_sources import CheckTask, ask
 from flota.rpc.errors import FlotaError
-from flota.specs.rollout.lifecycle import is_live
+from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.volumes.writers import placing_binds, required_sources
 from flota.v1 import features
 from flota.v1.objects_pb2 import BindHome, BindSearch, Cluster, Node, Service, Task
@@ -67,7 +67,7 @@ class BindTracker(KeyedController[str]):
 
     async def _reconcile(self, key: str) -> float | None:
         store, task = self._store, self._store.tasks.get(key)
-        if task is None or task.node_id or not is_live(task):
+        if task is None or task.node_id or not runs_or_will_run(task):
             self._pending.pop(key, None)
             if task is not None and _unstored(store.trial(), key):
                 await store.update(partial(_store_homes, task_id=key))
