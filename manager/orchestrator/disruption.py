@@ -15,8 +15,9 @@ from random import Random
 from typing import NamedTuple, assert_never
 
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.decisions import Decision, Key, Slot, World
 from flota.manager.orchestrator.lost_nodes.replacing import is_away, lost_at
-from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot
+from flota.manager.orchestrator.slots import by_slot
 from flota.manager.orchestrator.tasks import is_active, is_node_ready, is_shutting_down
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.store import ReadTables

@@ -4,8 +4,9 @@ A task's node is fixed at creation, and the scheduler only checks that the task 
 manager/orchestrator/global, which ignores platforms and so leaves a pending task on each node of another platform.
 """
 
+from flota.manager.orchestrator.decisions import Decision, Slot, World
 from flota.manager.orchestrator.disruption import Budget
-from flota.manager.orchestrator.slots import Decision, Slot, World, by_slot, drop, end_trials, fill, give_up, reconcile
+from flota.manager.orchestrator.slots import by_slot, drop, end_trials, fill, give_up, reconcile
 from flota.manager.orchestrator.task_version import awaits_update, version_for_new_slots
 from flota.manager.orchestrator.tasks import is_active, must_leave
 from flota.manager.orchestrator.update import updater

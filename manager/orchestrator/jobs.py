@@ -5,9 +5,10 @@ scheduled job). Job tasks have the desired state COMPLETE. A slot whose task fai
 for the rest of the iteration. Slots are numbered from 1. Otherwise based on SwarmKit's manager/orchestrator/jobs.
 """
 
+from flota.manager.orchestrator.decisions import Decision, Key, Slot, World
 from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.replicated import lowest_free
-from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot, drop, fill, give_up, reconcile
+from flota.manager.orchestrator.slots import by_slot, drop, fill, give_up, reconcile
 from flota.manager.orchestrator.tasks import is_active, must_leave
 from flota.manager.store import tasks_of
 from flota.specs.constraints import placement_selects

@@ -15,11 +15,12 @@ from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, timestamp
 from flota.manager.orchestrator import dependencies, global_services, jobs, one_offs, passive_replicas, replicated, runs
+from flota.manager.orchestrator.decisions import Decision, World
 from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.lost_nodes import returned
 from flota.manager.orchestrator.relocation_policy import has_leaving_task
 from flota.manager.orchestrator.rollout import gate
-from flota.manager.orchestrator.slots import Decision, World, drop
+from flota.manager.orchestrator.slots import drop
 from flota.manager.orchestrator.task_version import updated_in_place
 from flota.manager.orchestrator.tasks import is_gone, is_news_for_tasks
 from flota.manager.orchestrator.update import update_status

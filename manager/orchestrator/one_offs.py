@@ -7,7 +7,8 @@ updated, scaled, stopped or put to sleep. Its node stops it when its client disc
 from collections.abc import Iterable
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.slots import Decision, World, drop
+from flota.manager.orchestrator.decisions import Decision, World
+from flota.manager.orchestrator.slots import drop
 from flota.manager.orchestrator.tasks import is_over_for_good
 from flota.manager.store import tasks_of
 from flota.specs.rollout.lifecycle import is_desired_to_run, was_assigned

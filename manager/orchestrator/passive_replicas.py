@@ -6,7 +6,7 @@ Such a replica may listen only while it holds a lock, but it may also be slow to
 import copy
 from collections.abc import Collection, Iterator
 
-from flota.manager.orchestrator.slots import Decision, World
+from flota.manager.orchestrator.decisions import Decision, World
 from flota.specs.rollout import serving
 from flota.specs.rollout.lifecycle import (
     Phase,

@@ -18,12 +18,13 @@ from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator import replacement
 from flota.manager.orchestrator.decision_log import MOVE, short
+from flota.manager.orchestrator.decisions import Decision, Slot, World
 from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.first_move import unproven_moves
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.restart import schedule, waits, why_ended
-from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_ended, new_replacement_task
+from flota.manager.orchestrator.slots import drop, has_ended, new_replacement_task
 from flota.manager.orchestrator.task_version import awaits_gate
 from flota.manager.orchestrator.tasks import with_desired_state
 from flota.manager.orchestrator.update.update_status import has_failed, is_paused

@@ -12,8 +12,9 @@ from collections.abc import Collection, Iterable
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import MOVE, UPDATE, short
+from flota.manager.orchestrator.decisions import Decision, Slot, World
 from flota.manager.orchestrator.restart import link_replacement
-from flota.manager.orchestrator.slots import Decision, Slot, World, drop, new_slot_task
+from flota.manager.orchestrator.slots import drop, new_slot_task
 from flota.manager.orchestrator.tasks import is_gone, is_shutting_down, with_desired_state, with_traffic
 from flota.manager.store import ReadTables
 from flota.specs.rollout.lifecycle import (

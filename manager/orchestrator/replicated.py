@@ -6,9 +6,10 @@ Based on SwarmKit's manager/orchestrator/replicated.
 import itertools
 
 from flota.manager.orchestrator import relocation
+from flota.manager.orchestrator.decisions import Decision, Key, World
 from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.scale_down import slots_to_remove
-from flota.manager.orchestrator.slots import Decision, Key, World, by_slot, drop, fill, reconcile
+from flota.manager.orchestrator.slots import by_slot, drop, fill, reconcile
 from flota.manager.orchestrator.task_version import version_for_new_slots
 from flota.manager.orchestrator.update import updater
 from flota.specs.services.replicas import replicas_of

@@ -8,9 +8,10 @@ import copy
 
 from flota.manager.changes import Group
 from flota.manager.orchestrator import jobs
+from flota.manager.orchestrator.decisions import Decision, World
 from flota.manager.orchestrator.reaper import limit_for
 from flota.manager.orchestrator.restart import may_start_at
-from flota.manager.orchestrator.slots import Decision, World, drop
+from flota.manager.orchestrator.slots import drop
 from flota.manager.store import tasks_of
 from flota.specs.schedules import RETRIES, label_replicas, run_name
 from flota.v1.objects_pb2 import Service, Task

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
 
-from flota.manager.orchestrator.slots import Slot, World, has_ended
+from flota.manager.orchestrator.decisions import Slot, World
+from flota.manager.orchestrator.slots import has_ended
 from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.scheduler.candidates import Zone
 from flota.manager.scheduler.node_snapshot import NodeSnapshot

@@ -7,9 +7,10 @@ from random import Random
 
 from flota.manager.clock import seconds
 from flota.manager.orchestrator import runs
+from flota.manager.orchestrator.decisions import World
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.restart import why_ended
-from flota.manager.orchestrator.slots import World, by_slot
+from flota.manager.orchestrator.slots import by_slot
 from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.rollout.lifecycle import ended_by_itself

@@ -11,9 +11,9 @@ from flota.manager.availability import is_flapping, is_restarting
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, short
+from flota.manager.orchestrator.decisions import Decision, World
 from flota.manager.orchestrator.lost_nodes.replacing import has_several_replicas, may_have_started
 from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
-from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.orchestrator.tasks import is_gone, is_node_ready, must_leave, with_desired_state
 from flota.specs.constraints import constraints_hold
 from flota.specs.rollout.lifecycle import Phase, classify, is_desired_to_run, was_assigned

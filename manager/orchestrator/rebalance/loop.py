@@ -16,6 +16,7 @@ from random import Random
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, timestamp
 from flota.manager.orchestrator import decision_log
+from flota.manager.orchestrator.decisions import World
 from flota.manager.orchestrator.first_move import unproven_moves
 from flota.manager.orchestrator.rebalance.after_reboot import requests_after_reboot, restores_spread
 from flota.manager.orchestrator.rebalance.movable import is_moving, settled_tasks
@@ -24,7 +25,6 @@ from flota.manager.orchestrator.rebalance.plan import MAX_MOVES, Goal, Move, Req
 from flota.manager.orchestrator.rebalance.tied_followers import requests_to_return
 from flota.manager.orchestrator.relocation import begin
 from flota.manager.orchestrator.relocation_policy import starts_first
-from flota.manager.orchestrator.slots import World
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.scheduler.affinity import broken_affinities
 from flota.manager.scheduler.failures import FAILURES_COUNT_FOR

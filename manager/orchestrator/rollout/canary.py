@@ -13,9 +13,10 @@ from flota.manager.changes import Group
 from flota.manager.clock import seconds, timestamp
 from flota.manager.confirmations import is_asked
 from flota.manager.orchestrator.decision_log import UPDATE
+from flota.manager.orchestrator.decisions import Decision, World
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.rollout.gate_failure import failed
-from flota.manager.orchestrator.slots import Decision, World, drop, has_ended, new_slot_task
+from flota.manager.orchestrator.slots import drop, has_ended, new_slot_task
 from flota.manager.orchestrator.tasks import is_node_ready, with_traffic
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.failure_messages import duration, why_failed

@@ -4,8 +4,8 @@ import copy
 
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
+from flota.manager.orchestrator.decisions import Decision, World
 from flota.manager.orchestrator.rollout import canary, gate_status, release_command
-from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.stalls import stall_for_others

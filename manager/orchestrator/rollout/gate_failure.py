@@ -1,6 +1,6 @@
 """Fails an update at its gate, before any task was replaced. Pure."""
 
-from flota.manager.orchestrator.slots import World
+from flota.manager.orchestrator.decisions import World
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
 from flota.v1.objects_pb2 import Service

@@ -8,10 +8,11 @@ once-per-service `pre_start` steps.
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import UPDATE
+from flota.manager.orchestrator.decisions import Decision, World
 from flota.manager.orchestrator.restart import why_ended
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.rollout.gate_failure import failed
-from flota.manager.orchestrator.slots import Decision, World, drop, new_slot_task
+from flota.manager.orchestrator.slots import drop, new_slot_task
 from flota.manager.orchestrator.tasks import is_node_ready, is_over_for_good, make_command
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.failure_messages import duration

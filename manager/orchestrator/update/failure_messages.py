@@ -1,8 +1,8 @@
 """Describes to users why a slot has failed its update. Pure."""
 
 from flota.manager.availability import is_given_up
+from flota.manager.orchestrator.decisions import World
 from flota.manager.orchestrator.restart import why_ended
-from flota.manager.orchestrator.slots import World
 from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, deadline_of

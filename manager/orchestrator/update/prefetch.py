@@ -9,8 +9,8 @@ from collections.abc import Iterable
 
 from flota.manager.availability import is_restarting
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.decisions import Decision, Slot, World
 from flota.manager.orchestrator.replacement import awaits_images, is_prepared, supports_standby
-from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.tasks import must_leave
 from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.plan import UpdatePlan

@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.slots import Slot, World
+from flota.manager.orchestrator.decisions import Slot, World
 from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.plan import UpdatePlan

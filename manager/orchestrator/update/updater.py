@@ -30,10 +30,11 @@ from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator import passive_replicas, replacement
 from flota.manager.orchestrator.decision_log import UPDATE, short
+from flota.manager.orchestrator.decisions import Decision, Key, Slot, World
 from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.relocation import pair_of
 from flota.manager.orchestrator.rollout import gate_status
-from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
+from flota.manager.orchestrator.slots import drop, has_ended
 from flota.manager.orchestrator.tasks import is_gone
 from flota.manager.orchestrator.update import quorum, update_status
 from flota.manager.orchestrator.update.failure_messages import in_words

@@ -16,9 +16,9 @@ from functools import cache
 
 from flota.manager.availability import is_given_up
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.decisions import Decision, Slot, World
 from flota.manager.orchestrator.lost_nodes.replacing import lost_after
 from flota.manager.orchestrator.restart import STOP_TIMEOUT
-from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.tasks import is_node_ready, must_leave
 from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.volumes.placement.homes import homes_of

@@ -5,8 +5,9 @@ from random import Random
 
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import MOVE, short
+from flota.manager.orchestrator.decisions import World
 from flota.manager.orchestrator.restart import schedule
-from flota.manager.orchestrator.slots import World, new_replacement_task
+from flota.manager.orchestrator.slots import new_replacement_task
 from flota.manager.orchestrator.task_version import awaits_gate
 from flota.manager.orchestrator.tasks import with_desired_state
 from flota.manager.store import Transaction
