@@ -38,7 +38,7 @@ _AUDITED: Mapping[str, Sequence[str]] = {
     "backup_target": ("url password_secret credentials_secret server_keys swarm",),
 }
 _PUBLIC_TEXT = """
-Annotations.name User.name User.stacks Owner.user Cluster.address_pools
+Annotations.name User.name User.stacks Owner.user Cluster.address_pools ServiceSpec.quorum
 ContainerSpec.image ContainerSpec.hostname ContainerSpec.dir ContainerSpec.user ContainerSpec.groups ContainerSpec.hosts
 ContainerSpec.stop_signal ContainerSpec.capability_add ContainerSpec.capability_drop ContainerSpec.sysctls
 ContainerSpec.apparmor ContainerSpec.userns ContainerSpec.pid ContainerSpec.ipc ContainerSpec.uts

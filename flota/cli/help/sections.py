@@ -72,7 +72,7 @@ _SERVICE = {
     "Resources": "limit-* reserve-* memory-* gpus generic-resource device shm-size oom-score-adj ulimit",
     "Placement": "mode placement-pref replicas-max-per-node strategy lost-after rebalance",
     "Networking": "port allow-from endpoint-mode balance maintenance host dns*",
-    "Updates and rollbacks": "update-* allow-downtime rollback-* release-* canary*",
+    "Updates and rollbacks": "update-* allow-downtime quorum rollback-* release-* canary*",
     "Autoscaling": "replicas-* target-* scale-down-after sleep-after",
     "Jobs": "schedule time-* overlap catch-up max-concurrent",
     "Logs, backups and notifications": "log-* access-log backup notify",

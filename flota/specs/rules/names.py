@@ -31,7 +31,7 @@ def check_service_name(name: str) -> None:
 
 
 def check_object_name(word: str, name: str) -> None:
-    """The name of a secret or config."""
+    """The name of a secret, config or quorum."""
     _check(
         f"{word} name", name, _OBJECT, 64,
         "letters, digits, '-', '_' and '.', beginning and ending with a letter or digit",

@@ -19,6 +19,7 @@ from flota.specs.rules.names import (
     check_annotations,
     check_duration,
     check_lost_after,
+    check_object_name,
     check_service_name,
     check_unique,
 )
@@ -77,6 +78,9 @@ def check_service(spec: ServiceSpec) -> None:
     check_backups(spec)
     _check_rebalance(spec)
     check_lost_after(spec.lost_after)
+    if spec.quorum:
+        with within("quorum"):
+            check_object_name("quorum", spec.quorum)
 
 
 def _check_settings(spec: ServiceSpec) -> None:

@@ -185,6 +185,7 @@ CREATE: list[tuple[str, str]] = [
     ),
     ("--backup to=nas,schedule=@daily,keep-last=3", 'backups { to: "nas" schedule: "@daily" keep_last: 3 }'),
     ("--notify off", "muted: true"),
+    ("--quorum db", "quorum: 'db'"),
     ("--allow-downtime", "allow_downtime: true"),
     ("--sleep-after 15m", "sleep_after { seconds: 900 }"),
     ("--strategy binpack", in_task("placement { strategy: PLACEMENT_STRATEGY_BINPACK }")),
