@@ -1,14 +1,10 @@
 """Compares the outcomes of this tree with those of a release, and finds the reasons in reasons.toml."""
 
-import re
-import tomllib
 from collections import Counter
 from dataclasses import dataclass, field
-from pathlib import Path
 
+from tests.simulation.comparison.reasons import reason_for
 from tests.simulation.comparison.subjects import Outcome, Subject
-
-REASONS = tomllib.loads(Path(__file__).with_name("reasons.toml").read_text())
 
 
 @dataclass
@@ -34,7 +30,7 @@ class Comparison:
             self.better += bool(self._increases(now, before))
             return ""
         self.worse += 1
-        reasons = {self._reason(history, measure, increase) for measure, increase in increases.items()}
+        reasons = {reason_for(self.subject.name, self.release, history, *increase) for increase in increases.items()}
         self.reasons.update(reasons - {""})
         changes = ", ".join(f"{measure} {before.get(measure, 0):g} -> {now[measure]:g}" for measure in increases)
         text = f"than {self.release}: '{history}': {changes}"
@@ -52,10 +48,3 @@ class Comparison:
     def _increases(self, before: Outcome, now: Outcome) -> Outcome:
         changes = {measure: value - before.get(measure, 0) for measure, value in now.items()}
         return {name: change for name, change in changes.items() if change > self.subject.tolerances.get(name, 0)}
-
-    def _reason(self, history: str, measure: str, increase: float) -> str:
-        for entry in REASONS.get(self.subject.name, ()):
-            applies = self.release in entry["releases"] and re.search(entry["histories"], history)
-            if applies and increase <= entry["at_most"].get(measure, 0):
-                return entry["reason"]
-        return ""

@@ -3,7 +3,8 @@
 import pytest
 
 from tests.simulation.comparison import trees
-from tests.simulation.comparison.differences import REASONS, Comparison
+from tests.simulation.comparison.differences import Comparison
+from tests.simulation.comparison.reasons import REASONS
 from tests.simulation.comparison.subjects import SUBJECTS, Subject
 
 

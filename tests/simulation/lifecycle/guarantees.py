@@ -7,15 +7,29 @@ Whatever a check lets pass is a sentence in docs/reference/lifecycle.md.
 
 import re
 from collections.abc import Iterator
-from itertools import combinations, pairwise
+from itertools import combinations, filterfalse, pairwise
 from math import inf
+from typing import NamedTuple
 
+from tests.simulation.comparison.reasons import reason_for
 from tests.simulation.lifecycle.histories import NODES
 from tests.simulation.lifecycle.programs import behaviour_of
 from tests.simulation.lifecycle.record import Claim, Command, Record, Run
 from tests.simulation.lifecycle.swarm_rules import MONITOR_TIME, RESTART_DELAY, TICK, Program, SwarmModel
 
-Violations = Iterator[tuple[float, str]]
+
+class LongerOutage(NamedTuple):
+    """A violation with an amount, so that comparison/reasons.toml can list it."""
+
+    time: float
+    text: str
+    # The commands up to the change that caused it.
+    history: str
+    excess_seconds: float
+
+
+Violation = tuple[float, str] | LongerOutage
+Violations = Iterator[Violation]
 
 # Seconds without a write after which a swarm is at rest.
 REST = 25.0
@@ -300,16 +314,16 @@ def never_worse_than_swarm(record: Record) -> Violations:
         # The runs of a program that exits by design may end together by chance.
         exits = [run for run in record.runs if run.answers_from < run.failed and start < run.failed < end]
         allowed += sum(RESTART_DELAY + run.behaviour.listens_after for run in exits)
-        # Connections wait for a dropped port that used to open after the served one, as an application behind nginx.
-        dropped = (run.behaviour for run in stopped if version and run.behaviour.other_port != version.other_port)
-        allowed += 2 * max([0, *(old.other_port_after - old.listens_after for old in dropped)])
         ticks = (start + tick * TICK for tick in range(int((end - start) / TICK)))
         outage = sum(TICK for time in ticks if not _is_answered(record, time))
         # A replacement is on trial beside an old task that counts as ready, even if that task does not answer.
         is_on_trial = "start_first" in record.flags and not _is_answered(record, start)
         tolerance = MONITOR_TIME + TICK if is_on_trial else _OUTAGE_TOLERANCE
-        if outage > allowed + tolerance + _DNS_TTL * ("dnsrr" in record.flags):
-            yield end, f"`{command}` leaves clients without an answer for {outage} s, and Swarm for {allowed} s"
+        excess = outage - allowed - tolerance - _DNS_TTL * ("dnsrr" in record.flags)
+        if excess > 0:
+            text = f"`{command}` leaves clients without an answer for {outage} s, and Swarm for {allowed} s"
+            history = "; ".join(map(str, record.commands[: record.commands.index(command) + 1]))
+            yield LongerOutage(end, text, history, excess)
 
 
 def remedies_work(record: Record) -> Violations:
@@ -382,9 +396,16 @@ CHECKS = (
 
 
 def violations(record: Record) -> dict[str, str]:
-    """Return the first violation of each check that fails, by the check's name."""
-    firsts = {check.__name__: min(check(record), default=None) for check in CHECKS}
+    """Return the first violation of each check, by the check's name. Those in reasons.toml are left out."""
+    firsts = {check.__name__: min(filterfalse(_is_listed, check(record)), default=None) for check in CHECKS}
     return {name: f"at {first[0]:.2f} s, {first[1]}" for name, first in firsts.items() if first}
+
+
+def _is_listed(violation: Violation) -> bool:
+    if not isinstance(violation, LongerOutage):
+        return False
+    measure = "seconds without an answer"
+    return bool(reason_for("lifecycle", "Swarm", violation.history, measure, violation.excess_seconds))
 
 
 def _is_disturbed(record: Record, time: float) -> bool:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulation.comparison.reasons import REASONS
 from tests.simulation.lifecycle.commands import play
 from tests.simulation.lifecycle.guarantees import CHECKS, violations
 from tests.simulation.lifecycle.histories import parse, shrink
@@ -48,6 +49,16 @@ def test_each_check_rejects_a_forged_record(check):
     for entry in getattr(record, entries)[selection]:
         setattr(entry, field, value)
     assert check in violations(record), record.timeline()
+
+
+def test_a_longer_outage_than_in_swarm_passes_only_as_far_as_it_is_listed(monkeypatch):
+    record = play(parse("create port-on-demand --unusual --publish; sleep 7; update quick"), until_rest=True)
+    assert not violations(record)
+    with monkeypatch.context() as patch:
+        patch.delitem(REASONS, "lifecycle")
+        assert "never_worse_than_swarm" in violations(record)
+    record.runs[1].unblocked = record.runs[1].started + 20
+    assert "never_worse_than_swarm" in violations(record)
 
 
 def test_a_seeded_bug_is_found_and_shrunk(monkeypatch):
