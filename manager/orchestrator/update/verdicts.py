@@ -9,7 +9,7 @@ starting until a task of the new version serves, in any slot.
 
 import math
 import signal
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cache
@@ -103,16 +103,22 @@ def may_have_exited_by_design(task: Task) -> bool:
     return has_exited and (ran_for(task) or 0.0) >= STABLE_AFTER
 
 
-def usual_run(service: Service, tasks: Iterable[Task]) -> float:
+def usual_run(service: Service, tasks: Collection[Task]) -> float:
     """Return `UpdatePlan.usual_run`. Runs that end after a number of requests vary, so half an earlier run suffices."""
     crashed = [task for task in tasks if may_have_exited_by_design(task) and classify(task) is Phase.FAILED]
     began = seconds(service.update_status.started_at)
-    runs = (
-        ran_for(task) or 0.0
+    usual = [
+        task
         for task in of_completed_version(service, crashed)
-        if is_replica(task) and (seconds(task.meta.created_at) < began or not _is_of_new_version(service, task))
-    )
-    return min((min(run / 2, _LONG_RUN) for run in runs), default=math.inf)
+        if seconds(task.meta.created_at) < began or not _is_of_new_version(service, task)
+    ]
+    if is_rolling_back(service) and service.standing == Service.STANDING_PROVEN:
+        # The restored version has completed its update too. Its later tasks may be those of a failed rollback.
+        others = (task for task in tasks if task.spec_version == service.previous_spec_version)
+        replaced_at = min((seconds(task.meta.created_at) for task in others), default=0.0)
+        own = (task for task in crashed if _is_of_new_version(service, task))
+        usual += [task for task in own if seconds(task.meta.created_at) < replaced_at]
+    return min((min((ran_for(task) or 0.0) / 2, _LONG_RUN) for task in usual if is_replica(task)), default=math.inf)
 
 
 def _observe(service: Service, task: Task, plan: UpdatePlan, now: float) -> Observation:

@@ -126,6 +126,18 @@ def test_late_crashes_are_normal_only_after_a_version_has_completed_with_them(fi
     assert [command.status for command in record.commands] == [0, status, status], record.timeline()
 
 
+@pytest.mark.parametrize(
+    ("first", "steps", "status"),
+    [
+        ("recycles-with-1", "sleep 20; update quick; rollback", 0),
+        ("quick", "update crashes-later; update quick; rollback --to=2", 1),
+    ],
+)
+def test_a_rollback_accepts_the_late_crashes_only_of_a_completed_version(first, steps, status):
+    record = play(parse(f"create {first} --unusual --publish --replicas=6; {steps}"))
+    assert record.commands[-1].status == status, record.timeline()
+
+
 def test_a_version_that_crashes_spares_the_replicas_that_are_still_starting():
     record = play(parse("create very-slow --replicas=3 --health --publish &; sleep 3; update crashes; sleep 20"))
     assert [run.image for run in record.runs if run.answers(record.end)].count("very-slow:1") == 2, record.timeline()
