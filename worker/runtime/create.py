@@ -168,8 +168,8 @@ class Maker:
         targets = frozenset(mount["destination"] for mount in config["mounts"])
         restricted = _on_host(account, users) if account.uid else None
         if fault := self._lookups.program_fault(container, paths.rootfs, targets, restricted):
-            if fault.is_certain and container.task.standby:
-                # The old task still serves, and would be stopped before this one is tried.
+            if fault.is_certain and (container.task.standby or container.task.on_trial):
+                # The old task still serves. Only a rejection keeps it, whatever the order and the failure action.
                 raise fault.with_traceback(None)
             config["annotations"] |= start_failures.annotations(container, fault)
         if self.program.name == "crun" and "seccomp" in config["linux"] and not spec.seccomp_profile:

@@ -208,13 +208,14 @@ async def test_a_start_is_explained_or_refused_only_if_it_fails(
     for log in (Log(), Log(kept=False)):
         assert error in (await run(runtime, world.container("/start", init=init, log=log))).describe()
     # A replacement is rejected before its old task stops, but only if it cannot run.
-    replacement = world.container("/start", init=init)
-    replacement.task.standby = True
-    if cause := error.partition(": ")[2]:
-        with pytest.raises(BadContainer, match=cause):
-            await runtime.create(replacement)
-    else:
-        assert (await run(runtime, replacement)).code == 1
+    for role in ("standby", "on_trial"):
+        replacement = world.container("/start", init=init)
+        setattr(replacement.task, role, True)
+        if cause := error.partition(": ")[2]:
+            with pytest.raises(BadContainer, match=cause):
+                await runtime.create(replacement)
+        else:
+            assert (await run(runtime, replacement)).code == 1
 
 
 async def test_the_command_defaults_to_the_images_and_is_required(world: RuntimeHost, runtime: Runtime) -> None:
