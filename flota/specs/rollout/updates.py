@@ -49,7 +49,9 @@ def is_rolling_back(service: Service) -> bool:
 
 def is_retried_rollback(service: Service) -> bool:
     """Whether a user has continued a failed rollback, for example by changing its settings."""
-    return is_rolling_back(service) and service.update_status.HasField("retried_at")
+    status = service.update_status
+    # An earlier retry was that of the update, whose failure has begun this rollback.
+    return is_rolling_back(service) and status.retried_at.ToNanoseconds() > status.started_at.ToNanoseconds()
 
 
 def is_rolled_back(service: Service) -> bool:
