@@ -40,6 +40,7 @@ def test_a_field_of_a_newer_release_is_for_admins_and_counts_as_a_change():
     newer.task.container.MergeFromString(b"\xf8\x3f\x01")
     assert list(fields.admin_fields(newer)) == ["a field that this manager's release does not know"]
     assert fields.first_difference(newer, known)
+    assert fields.first_difference(known, newer)
     scaled = ServiceSpec.FromString(newer.SerializeToString())
     scaled.replicated.replicas = 3
     assert not fields.first_difference(scaled, newer)

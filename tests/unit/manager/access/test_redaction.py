@@ -2,8 +2,8 @@
 
 import pytest
 
-from flota.manager.access.redaction import shown_service
-from flota.v1.objects_pb2 import Service
+from flota.manager.access.redaction import shown, shown_service
+from flota.v1.objects_pb2 import Cluster, Secret, Service, ServiceHistory, Task
 
 
 @pytest.mark.parametrize("field", ["followed_image", "schedule_status"])
@@ -11,3 +11,28 @@ def test_a_service_shows_only_the_name_of_its_owner(field: str) -> None:
     service = Service(**{field: {"owner": {"user": "eve", "serial": "1f"}}})
     assert shown_service(service) == Service(**{field: {"owner": {"user": "eve"}}})
     assert getattr(service, field).owner.serial == "1f"
+
+
+TASK_WITH_LOGIN = {"container": {"registry_auth": "confidential"}}
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [
+        Task(id="1", spec=TASK_WITH_LOGIN),
+        Service(id="1", spec={"task": TASK_WITH_LOGIN}),
+        Service(id="1", previous_spec={"task": TASK_WITH_LOGIN}),
+        Service(id="1", schedule_status={"active_spec": {"task": TASK_WITH_LOGIN}}),
+        ServiceHistory(id="1", revisions=[{"spec": {"task": TASK_WITH_LOGIN}}]),
+        Secret(id="1", spec={"data": b"confidential"}),
+        Cluster(id="1", root_ca={"private_key": b"confidential", "rotation": {"private_key": b"confidential"}}),
+        Cluster(id="1", root_ca={"join_tokens": {"manager": "confidential"}}, unlock_key=b"confidential"),
+        Cluster(id="1", users={"ann": {"invitation": {"secret_hash": b"confidential"}}}),
+        Cluster(id="1", sessions={"confidential": {"user": "ann"}}),
+        Cluster(id="1", spec={"dashboard": {"sign_on": {"client_secret": "confidential"}}}),
+    ],
+)
+def test_keys_and_credentials_stay_in_the_store(stored) -> None:
+    assert shown(stored).id == "1"
+    assert "confidential" not in str(shown(stored))
+    assert "confidential" in str(stored)

@@ -1,0 +1,160 @@
+"""Who gets a browser session from a link or from single sign-on, and what ends it."""
+
+import pytest
+
+from flota.manager.access.sessions import follow_provider
+from flota.rpc.auth.callers import set_caller
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from flota.specs.dashboard import challenge_of, invitation_url
+from flota.v1.sessions_pb2 import CloseSessionRequest, CreateCodeRequest, CreateLinkRequest
+from tests.unit.manager.access.team import ADMIN, DAY, OPERATOR, VIEWER
+
+
+async def link_for(team, certificate):
+    set_caller(team.authenticate(certificate))
+    url = (await team.sessions.CreateLink(CreateLinkRequest(), None)).url
+    return url.removeprefix(invitation_url(team.store.cluster, ""))
+
+
+async def log_in(team, certificate):
+    return await team.open_link(await link_for(team, certificate))
+
+
+async def test_a_link_opens_one_session_within_ten_minutes(team):
+    ann = await team.create("ann")
+    used = await link_for(team, ann)
+    late = await link_for(team, ann)
+    team.advance(599)
+    assert await team.user_of(await team.open_link(used)) == "ann"
+    for link in (used, "", "guess"):
+        with pytest.raises(NotFound):
+            await team.open_link(link)
+    team.advance(1)
+    with pytest.raises(NotFound):
+        await team.open_link(late)
+
+
+async def test_a_session_from_a_link_lasts_thirty_days(team):
+    session = await log_in(team, await team.create("ann"))
+    team.advance(30 * DAY - 1)
+    assert await team.user_of(session) == "ann"
+    team.advance(1)
+    assert await team.user_of(session) is None
+
+
+async def test_the_store_holds_no_token(team):
+    ann = await team.create("ann")
+    tokens = [await link_for(team, ann), await log_in(team, ann), (await team.invite("ben")).secret]
+    assert [token for token in tokens if token in str(team.store.cluster)] == []
+
+
+async def test_root_gets_no_link(team):
+    with pytest.raises(FailedPrecondition, match="not for root"):
+        await team.sessions.CreateLink(CreateLinkRequest(), None)
+
+
+async def test_no_session_opens_once_the_dashboard_has_lost_its_route(team):
+    link = await link_for(team, await team.create("ann"))
+    async with team.changing_cluster() as cluster:
+        cluster.spec.dashboard.route = ""
+    with pytest.raises(FailedPrecondition, match="has no route"):
+        await team.open_link(link)
+
+
+async def test_logging_out_ends_only_that_session(team):
+    ann = await team.create("ann")
+    sessions = [await log_in(team, ann) for _ in range(2)]
+    for _ in range(2):
+        await team.sessions.CloseSession(CloseSessionRequest(token=sessions[0]), None)
+    assert [await team.user_of(token) for token in sessions] == [None, "ann"]
+
+
+async def test_only_a_change_of_its_users_rights_ends_a_session_and_for_good(team):
+    sessions = [await log_in(team, await team.create(name)) for name in ("ann", "ben")]
+    await team.update("ann", role=VIEWER)
+    for name in ("ann", "ben"):
+        await team.update(name, role=OPERATOR)
+    assert [await team.user_of(token) for token in sessions] == [None, "ben"]
+
+
+async def test_a_ninth_session_ends_the_oldest_of_the_same_user(team):
+    sessions = [await log_in(team, await team.create("ben"))]
+    ann = await team.create("ann")
+    for _ in range(9):
+        team.advance(1)
+        sessions.append(await log_in(team, ann))
+    assert [await team.user_of(token) for token in sessions] == ["ben", None, *["ann"] * 8]
+
+
+async def test_a_login_code_needs_single_sign_on_and_a_challenge(team):
+    from_link = await log_in(team, await team.create("ann"))
+    with pytest.raises(FailedPrecondition, match="does not log in by single sign-on"):
+        await team.sessions.CreateCode(CreateCodeRequest(token=from_link, code_challenge=challenge_of("v")), None)
+    with pytest.raises(InvalidArgument, match="invalid code challenge"):
+        await team.sessions.CreateCode(CreateCodeRequest(token=await team.sign_on()), None)
+
+
+@pytest.mark.parametrize(
+    ("claims", "words"),
+    [
+        ({"subject": ""}, "provider is not the swarm's"),
+        ({"groups": ["guests"]}, "no group of eve has a role"),
+        ({"name": "two words"}, "may contain only letters"),
+        ({"name": "ann"}, "another user is called ann"),
+        ({"name": "sue"}, "another user is called sue"),
+    ],
+)
+async def test_refused_claims_change_no_user(team, claims, words):
+    await team.create("ann")
+    await team.sign_on()
+    before = team.store.cluster
+    with pytest.raises(PermissionDenied, match=words):
+        await team.sign_on(**{"subject": "2", "name": "eve"} | claims)
+    assert team.store.cluster == before
+
+
+async def test_nobody_signs_on_without_a_provider(team):
+    async with team.changing_cluster() as cluster:
+        cluster.spec.dashboard.sign_on.issuer = ""
+    with pytest.raises(PermissionDenied, match="provider is not the swarm's"):
+        await team.sign_on(issuer="")
+
+
+async def test_a_user_who_takes_another_name_at_the_provider_stays_the_same_user(team):
+    await team.create("ann")
+    sessions = [await team.sign_on(name=name) for name in ("sue", "ann")]
+    assert [await team.user_of(token) for token in sessions] == ["sue", "sue"]
+
+
+async def test_a_user_who_has_left_all_groups_is_locked_out_until_they_return(team):
+    session = await team.sign_on()
+    with pytest.raises(PermissionDenied):
+        await team.sign_on(groups=[])
+    sue = team.store.cluster.users["sue"]
+    assert (sue.role, sue.locked_out) == (VIEWER, True)
+    await team.sign_on()
+    sue = team.store.cluster.users["sue"]
+    assert (sue.role, sue.locked_out) == (ADMIN, False)
+    assert await team.user_of(session) is None
+
+
+async def test_the_groups_of_a_former_provider_grant_nothing(team):
+    sessions = [await team.sign_on(), await log_in(team, await team.create("ann"))]
+    async with team.changing_cluster() as cluster:
+        follow_provider(cluster, forget_groups=True)
+    assert [await team.user_of(token) for token in sessions] == [None, "ann"]
+
+
+async def test_a_user_of_single_sign_on_gets_no_access_that_bypasses_the_provider(team):
+    await team.sign_on()
+    with pytest.raises(FailedPrecondition, match="cannot be invited"):
+        await team.invite("sue", role=None)
+    with pytest.raises(FailedPrecondition, match="has the role of groups"):
+        await team.update("sue", role=OPERATOR)
+
+
+async def test_a_login_code_does_not_create_further_codes(team):
+    request = CreateCodeRequest(token=await team.sign_on(), code_challenge=challenge_of("v"))
+    request.token = (await team.sessions.CreateCode(request, None)).code
+    with pytest.raises(NotFound):
+        await team.sessions.CreateCode(request, None)
