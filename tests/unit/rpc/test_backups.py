@@ -63,3 +63,25 @@ def test_every_bit_flip_and_truncation_is_detected(key: bytes, data: st.DataObje
     for bad in (bytes(spoilt), whole[:at]):
         with pytest.raises(FlotaError):
             read(bad)
+
+
+def test_a_missing_part_is_detected_although_all_other_parts_are_intact() -> None:
+    magic, header, _, *rest = write_backup(BackupHeader(), [SNAPSHOT])
+    with pytest.raises(InvalidArgument, match="wrong sha256"):
+        read(b"".join([magic, header, *rest]))
+
+
+@pytest.mark.parametrize("order", [(1, 0, 2), (0, 1)], ids=["reordered", "shortened"])
+def test_encrypted_parts_open_only_in_their_place(order: tuple[int, ...]) -> None:
+    backup = read(made(key=KEY))
+    backup._parts = [backup._parts[number] for number in order]
+    with pytest.raises(InvalidArgument, match="was altered"):
+        backup.snapshot(KEY)
+
+
+def test_a_header_of_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as newer_release:
+        newer_release.setattr("flota.rpc.backups.VERSION", 2)
+        data = made(b"state")
+    with pytest.raises(InvalidArgument, match="format"):
+        read(data)

@@ -427,3 +427,10 @@ async def test_a_waiting_service_of_another_stack_gets_no_backup_by_default(swar
     set_caller(Caller(Kind.CALLER_LOCAL))
     with pytest.raises(FailedPrecondition, match="the operators of shop could read it through the service shop_db"):
         await swarm.calls.RestoreVolume(RestoreVolumeRequest(location={"volume": "data"}, name="data"), None)
+
+
+@in_virtual_time
+async def test_a_new_target_does_not_replace_one_of_the_same_name(swarm: BackupSwarm) -> None:
+    target = {"name": "nas", "url": "/usb", "password_secret": "password"}
+    with pytest.raises(AlreadyExists, match="backup target nas exists"):
+        await swarm.calls.SetBackupTarget(SetBackupTargetRequest(target=target), None)

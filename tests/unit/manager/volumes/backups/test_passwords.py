@@ -8,9 +8,16 @@ import copy
 import pytest
 
 from flota.rpc.errors import FailedPrecondition, Unavailable
-from flota.v1.backups_pb2 import BackupStatus, ChangeKeysRequest, ChangeKeysResponse, SetBackupTargetRequest
+from flota.v1.backups_pb2 import (
+    BackupStatus,
+    BackupTarget,
+    ChangeKeysRequest,
+    ChangeKeysResponse,
+    SetBackupTargetRequest,
+)
 from flota.v1.objects_pb2 import Secret
 from tests.unit.manager.volumes.backups.swarm import in_virtual_time
+from tests.unit.manager.volumes.objects import DOWN, node
 
 OLD, NEW = b"x", b"y"
 
@@ -76,3 +83,53 @@ def test_a_password_that_opens_the_repository_is_only_stored(monkeypatch):
 
 def test_a_target_without_backups_need_not_answer(monkeypatch):
     play(monkeypatch, Storage([], ChangeKeysRequest.STEP_INSPECT), update, has_backup=False)
+
+
+@pytest.mark.parametrize(("url", "keys"), [("/mnt/", {OLD, NEW}), ("/usb", {NEW})])
+def test_the_old_key_stays_only_for_another_target_at_the_same_url(monkeypatch, url, keys):
+    storage = Storage([OLD])
+
+    async def story(swarm):
+        await swarm.put(BackupTarget(id="other", name="other", url=url, password_secret="password"))
+        await update(swarm)
+
+    play(monkeypatch, storage, story)
+    assert storage.keys == keys
+
+
+async def refused_update(swarm):
+    with pytest.raises(FailedPrecondition, match="keeps its password"):
+        await update(swarm)
+    assert swarm.store.backup_targets.by_name("nas").password_secret == "password"
+
+
+@pytest.mark.parametrize("step", [ChangeKeysRequest.STEP_INSPECT, ChangeKeysRequest.STEP_ADD])
+def test_the_password_stays_if_the_storage_is_unmounted_before_it_has_the_new_key(monkeypatch, step):
+    class Unmounted(Storage):
+        async def change_keys(self, request):
+            return ChangeKeysResponse() if request.step >= step else await super().change_keys(request)
+
+    play(monkeypatch, Unmounted([OLD]), refused_update)
+
+
+@pytest.mark.parametrize(("target", "outcome"), [("nas", refused_update), ("usb", update)])
+def test_a_node_that_is_down_blocks_the_change_only_if_it_has_backups_of_the_target(monkeypatch, target, outcome):
+    async def story(swarm):
+        swarm.answers = False
+        await swarm.put(node("down", state=DOWN))
+        await swarm.put(BackupStatus(id="logs", target=target, volume="logs", last={"id": "2"}, node_id="down"))
+        await outcome(swarm)
+
+    play(monkeypatch, Storage([OLD]), story)
+
+
+def test_a_directory_on_another_node_gets_the_new_key_although_its_volume_has_moved_away(monkeypatch):
+    remote = Storage([OLD])
+
+    async def story(swarm):
+        swarm.ask = lambda node_id, method, request, kind: remote.change_keys(request)
+        await swarm.put(node("former-home"))
+        await update(swarm)
+
+    play(monkeypatch, Storage([OLD]), story)
+    assert remote.keys == {NEW}

@@ -9,14 +9,14 @@ import pytest
 
 from flota.manager.operations import Operations
 from flota.manager.volumes.backups.calls import BackupCalls
-from flota.manager.volumes.backups.finder import restore_request
+from flota.manager.volumes.backups.finder import Finder, restore_request
 from flota.manager.volumes.backups.in_place import InPlaceRestores
 from flota.manager.volumes.backups.jobs import BackupJobs, Cause
 from flota.manager.volumes.backups.loop import BackupLoop
 from flota.manager.volumes.backups.search import BackupSearches
 from flota.manager.volumes.backups.series import Series, planned
 from flota.rpc.auth.callers import Caller, set_caller
-from flota.rpc.errors import PermissionDenied, Unavailable
+from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
 from flota.specs.ownership import STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import (
@@ -612,3 +612,35 @@ async def test_an_empty_directory_proves_nothing_while_its_known_backups_are_unr
     store = Leader(*NEW, task(""), OF_LOGS).store
     async with running(BackupSearches(store, CLOCK, SimpleNamespace(ask=ask))):
         assert [search.error for search in store.tasks.get("db@").backup_searches] == ["stale file handle"]
+
+
+@on_virtual_time
+async def test_a_user_chooses_the_backup_of_a_volume_that_went_back_in_time():
+    before = changed(BACKUP, id="before", branch_id=1, branch_count=5)
+    after = changed(BACKUP, id="after", branch_id=1, branch_count=3)
+    leader = Leader(LOST, backups={"data": [before, after]})
+    with pytest.raises(FailedPrecondition, match="went back in time"):
+        await leader.restore()
+    assert (await leader.restore(snapshot_id="after")).snapshot.id == "after"
+
+
+@on_virtual_time
+async def test_the_newest_backup_of_an_origin_is_not_that_of_a_later_volume():
+    leader = Leader(backups={"data": [BACKUP, changed(BACKUP, id="empty", origin="later")]})
+    async with Finder(leader.jobs).holding(node("a"), NAS, "data", "", False, BACKUP.origin) as found:
+        assert found["data"].id == BACKUP.id
+
+
+@on_virtual_time
+async def test_a_recovery_restores_on_its_node_although_another_node_has_the_name():
+    leader = Leader()
+    await leader.calls.restore_on_node(BackupLocation(volume="data", node_id="b"), "", "data")
+    await asyncio.gather(*leader.reports)
+    assert leader.asked_nodes == "b"
+
+
+def test_each_node_of_a_global_job_has_its_volume_backed_up():
+    job = backed_up("data-{{.Task.Slot}}")
+    job.spec.global_job.SetInParent()
+    leader = Leader(job, node("a", "data-a"), node("b", "data-b"))
+    assert {series.volume for series in planned(leader.store).values()} == {"data-a", "data-b"}

@@ -125,3 +125,9 @@ async def test_restic_leaves_the_reserve_of_the_volumes_disk_free(tmp_path: Path
         async with disk_reserve.kept_free(repository, str(tmp_path), tmp_path):
             await asyncio.Event().wait()
     repository.remove_unused_data.assert_awaited_once()
+
+
+async def test_a_symbolic_link_does_not_become_a_volume(tmp_path: Path) -> None:
+    (tmp_path / "_data").symlink_to(tmp_path)
+    with pytest.raises(ResticError, match="exactly one directory"):
+        await restored.finish(tmp_path, dig_holes=False)

@@ -13,6 +13,7 @@ from flota.base.restic import program
 from flota.base.restic.access import ResticError
 from flota.manager.clock import SystemClock
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
+from flota.v1 import types_pb2
 from flota.v1.backups_pb2 import BackupRepository, ForgetSnapshotsRequest, RestoreSnapshotRequest, SaveVolumeRequest
 from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Driver, Mount
@@ -262,3 +263,8 @@ async def test_swapped_data_is_usable_and_continues_the_history(worker, tmp_path
     (volumes.directory / "kept/users").mkdir()
     await swap("kept", "undone", undo=True)
     assert worker.rows().read_text() == "data"
+
+
+async def test_an_empty_share_does_not_count_as_the_volumes_data(worker):
+    with pytest.raises(FailedPrecondition, match=":/export has no files"):
+        await worker.calls.RequireFiles(types_pb2.Volume(name="share", options={"device": ":/export"}), None)

@@ -1,0 +1,178 @@
+"""When a repository is written, unlocked and pruned. tests/cluster/backups runs the real restic."""
+
+import os
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from flota.base.restic import program
+from flota.base.restic.access import ResticError
+from flota.base.restic.keys import change_keys
+from flota.base.restic.repository import Repository
+from flota.manager.clock import SystemClock
+from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, ChangeKeysRequest
+from flota.v1.specs_pb2 import BackupPlan
+from tests.simulation.volumes.restic import Restic
+
+KEEP_ONE = BackupPlan(keep_last=1)
+
+
+class FaultyRestic(Restic):
+    """Adds passwords, a lock, unreadable files, and a command that fails."""
+
+    def __init__(self):
+        super().__init__(SimpleNamespace(rng=Random(0), clock=SystemClock()))
+        self.passwords = {"old"}
+        self.lock = None
+        self.has_unreadable_files = False
+        self.failing = None
+
+    async def run(self, command, environment, **streams):
+        if self.failing in command:
+            raise ResticError("input/output error")
+        if command[0] == "restic" and password_of(command) not in self.passwords:
+            raise ResticError("wrong password or no key found")
+        if "locks" in command:
+            os.write(streams["stdout"], b"id" if self.lock else b"")
+            return b""
+        output = await super().run(command, environment, **streams)
+        if "backup" in command and self.has_unreadable_files:
+            raise program.Incomplete("input/output error", output)
+        return output
+
+    def _cat(self, volume, command, _):
+        return self.lock if "lock" in command else super()._cat(volume)
+
+    def _unlock(self, volume, command, _):
+        if "--remove-all" in command:
+            self.lock = None
+
+    def _key(self, volume, command, _):
+        if "add" in command:
+            self.passwords.add(Path(command[-1]).read_text())
+        elif "remove" in command:
+            self.passwords.remove(command[-1])
+        return [{"id": password, "current": password == password_of(command)} for password in sorted(self.passwords)]
+
+
+def password_of(command):
+    return Path(command[command.index("--password-file") + 1]).read_text()
+
+
+@pytest.fixture
+def restic(monkeypatch):
+    restic = FaultyRestic()
+    monkeypatch.setattr(program, "run", restic.run)
+    with restic.without_delays():
+        yield restic
+
+
+def repository_at(folder, volume):
+    return Repository(BackupRepository(url=str(folder), volume=volume, password=b"old"))
+
+
+@pytest.fixture
+async def repository(restic, tmp_path):
+    repository = repository_at(tmp_path, "data")
+    await repository.prepare({})
+    return repository
+
+
+@pytest.fixture
+def back_up(repository, tmp_path):
+    async def back_up(scheduled_by="db", live=False, **fields):
+        made = BackUpResponse(snapshot={"cluster_id": "c1", "origin": "first", "node": "writer"} | fields)
+        made.warning = await repository.save(tmp_path, made.snapshot, scheduled_by, live)
+        return made
+
+    return back_up
+
+
+@pytest.mark.parametrize(
+    ("volume", "expected", "words"),
+    [
+        ("logs", {"logs": ""}, "the repository with the earlier backups is missing"),
+        ("data", {"data": "another id"}, "has another repository"),
+        ("logs", {"files": ""}, "the repositories of other backups are missing"),
+        ("logs", {"data": "another id"}, "the repositories of other backups are missing"),
+    ],
+)
+async def test_a_target_without_the_earlier_backups_is_refused(restic, repository, tmp_path, volume, expected, words):
+    with pytest.raises(ResticError, match=words):
+        await repository_at(tmp_path, volume).prepare(expected)
+    assert list(restic.kept) == ["data"]
+    assert await repository_at(tmp_path, volume).prepare({"data": await repository.id()})
+
+
+@pytest.mark.parametrize("failing", ["test", "cat"], ids=["no directory", "unreadable repository"])
+async def test_a_failing_target_does_not_count_as_empty(restic, repository, failing):
+    restic.failing = failing
+    with pytest.raises(ResticError):
+        await repository.snapshots()
+
+
+@pytest.mark.parametrize(
+    ("host", "minutes", "is_removed"),
+    [("lost", 7, True), ("writer", 7, True), ("lost", 5, False), ("laptop", 7, False)],
+)
+async def test_only_a_nodes_lock_that_is_no_longer_renewed_is_removed(
+    restic, repository, back_up, host, minutes, is_removed
+):
+    await back_up()
+    restic.lock = {"hostname": host, "time": (datetime.now(UTC) - timedelta(minutes=minutes)).isoformat()}
+    assert await repository.is_in_use() == (minutes == 5)
+    await repository.prepare({}, lost_hosts=["lost"])
+    assert (restic.lock is None) == is_removed
+
+
+async def test_only_a_live_backup_may_lack_files(restic, repository, back_up):
+    restic.has_unreadable_files = True
+    with pytest.raises(ResticError, match="some files could not be read"):
+        await back_up()
+    live = await back_up(live=True)
+    assert "some files could not be read" in live.warning
+    assert [backup.id for backup in await repository.snapshots()] == [live.snapshot.id]
+
+
+async def test_a_failed_check_is_reported_and_no_backup_expires(restic, repository, back_up):
+    await back_up()
+    made = await back_up()
+    assert not await repository.damage()
+    restic.failing = "--read-data"
+    await repository.tend(KEEP_ONE, made, "db", check=True, full_check=True)
+    assert (made.check_failed, made.fully_checked) == (True, False)
+    assert "the check of its repository failed" in made.error
+    assert await repository.damage()
+    assert len(await repository.snapshots()) == 2
+
+
+async def test_retention_spares_protected_and_manual_backups_and_those_of_other_owners(repository, back_up):
+    await back_up()
+    protected = await back_up()
+    manual = await back_up(scheduled_by="")
+    others = [await back_up(**{field: "other"}) for field in ("scheduled_by", "cluster_id", "origin")]
+    newest = await back_up()
+    await repository.tend(KEEP_ONE, newest, "db", check=False, protected=[protected.snapshot.id])
+    kept = {backup.id for backup in await repository.snapshots()}
+    assert kept == {made.snapshot.id for made in (protected, manual, *others, newest)}
+
+
+@pytest.mark.parametrize(
+    ("step", "passwords"),
+    [
+        (ChangeKeysRequest.STEP_INSPECT, {"old"}),
+        (ChangeKeysRequest.STEP_ADD, {"old", "new"}),
+        (ChangeKeysRequest.STEP_REPLACE, {"new"}),
+    ],
+)
+async def test_only_the_last_step_of_a_password_change_removes_the_old_key(
+    restic, repository, tmp_path, step, passwords
+):
+    (tmp_path / "volumes/data/keys/1").mkdir(parents=True)
+    target = {"url": str(tmp_path), "password": b"new"}
+    response = await change_keys(ChangeKeysRequest(step=step, target=target, old_passwords=[b"wrong", b"old"]))
+    assert (list(response.repository_ids), response.lacked_key) == (["data"], True)
+    assert restic.passwords == passwords
