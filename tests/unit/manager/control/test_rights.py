@@ -45,6 +45,10 @@ from tests.unit.manager.control.users import BIND, copy, log, named, spec, volum
         (volume("vv", "volume_driver { options { key: 'o' } }"), "a volume with driver options"),
         (log("syslog", "syslog-address", "unix:///run/x"), "a socket of the node in the log option syslog-address"),
         (log("fluentd", "fluentd-address", "127.1:80"), "a socket of the node in the log option fluentd-address"),
+        *(
+            (log("fluentd", "fluentd-address", address), "a socket of the node in the log option fluentd-address")
+            for address in ("localhost:80", "app.localhost.:80", "0.0.0.0:80", "[::ffff:127.0.0.1]:80", "[fe80::1]:80")
+        ),
         (log("loki", "loki-url", "http://[::1]/"), "a socket of the node in the log option loki-url"),
         (log("loki", "loki-tls-key-file", "/k"), "a file of the node in the log option loki-tls-key-file"),
         ("endpoint { ports { target_port: 1 published_port: 22 } }", "port 22/tcp, which is for the nodes' SSH,"),
@@ -74,6 +78,13 @@ async def test_an_operator_cannot_publish_the_port_of_the_dashboards_route(swarm
 
 async def test_a_remote_log_collector_is_not_a_privileged_setting(swarm):
     await swarm.create("ben", "web", log("syslog", "syslog-address", "tcp://logs.example.com"))
+    await swarm.create("ben", "api", log("fluentd", "fluentd-address", "192.0.2.1:24224"))
+
+
+async def test_kernel_settings_that_stay_in_the_container_are_not_privileged(swarm):
+    sysctl = "sysctls { key: 'net.core.somaxconn' value: '1024' }"
+    ulimits = "ulimits { name: 'nofile' soft: 9 hard: 9 } ulimits { name: 'rtprio' }"
+    await swarm.create("ben", "web", f"task {{ container {{ {sysctl} {ulimits} }} }}")
 
 
 @pytest.mark.parametrize(

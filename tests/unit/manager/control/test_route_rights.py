@@ -8,10 +8,10 @@ from flota.manager.operations import networks, secrets_and_configs, services
 from flota.rpc.errors import PermissionDenied
 from flota.specs.ownership import SHARED
 from flota.specs.syntax.traefik import routes_of_labels
-from flota.v1.reverse_proxy import PURPOSE, USERS
-from flota.v1.specs_pb2 import NetworkSpec, SecretSpec
+from flota.v1.reverse_proxy import PAGE, PURPOSE, USERS
+from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
 from tests.unit.manager.control.cluster import HeldProposer
-from tests.unit.manager.control.users import BIND, copy, named, spec, volume
+from tests.unit.manager.control.users import BIND, copy, denied, named, spec, volume
 
 BANK = "Host(`bank.example.com`)"
 
@@ -148,3 +148,46 @@ async def test_an_operator_cannot_take_another_stacks_dns_name_on_a_shared_netwo
     else:
         with pytest.raises(PermissionDenied, match="the service bank_db, which DNS knows as"):
             await creating
+
+
+@pytest.mark.parametrize("field", ["users_secret", "error_page"])
+@pytest.mark.parametrize(("stack", "refusal"), [("shop", None), ("bank", "file is of the stack bank")])
+async def test_a_route_uses_no_user_list_or_error_page_of_another_stack(swarm, field, stack, refusal):
+    users = SecretSpec(annotations=named("file", stack, **{PURPOSE: USERS}), data=b"ann:$2y$05$" + b"a" * 53)
+    page = ConfigSpec(annotations=named("file", stack, **{PURPOSE: PAGE}), data=b"Sorry")
+    await swarm.do("", secrets_and_configs.create_file, secrets_and_configs.SECRET, users)
+    await swarm.do("", secrets_and_configs.create_file, secrets_and_configs.CONFIG, page)
+    with denied(refusal):
+        await swarm.create("ben", "web", f"routes {{ host: 'shop.example.com' {field}: 'file' }}")
+
+
+async def test_a_tls_route_cannot_take_a_path_of_another_stacks_wildcard(swarm):
+    await swarm.create("", "web", "routes { host: '*.example.com' }", "shop")
+    await swarm.create("", "pay", "routes { host: '*.example.com' path: '/pay' }", "bank")
+    passthrough = spec("web", "routes { host: '*.example.com' port: 443 protocol: PROTOCOL_PASSTHROUGH }")
+    with denied("overlaps, is of the stack bank"):
+        await swarm.do("ben", services.update_service, "web", passthrough)
+
+
+@pytest.mark.parametrize(
+    ("label", "value", "name"),
+    [
+        ("traefik.http.middlewares.sorry.errors.service", "pages", "pages pages"),
+        ("traefik.tcp.routers.db.middlewares", "sorry", "middleware sorry"),
+    ],
+)
+async def test_an_operators_error_service_and_tcp_middleware_resolve_only_in_their_stacks(swarm, label, value, name):
+    db = spec("db")
+    db.annotations.labels.update(
+        {
+            "traefik.enable": "true",
+            "traefik.tcp.routers.db.rule": "HostSNI(`db.example.com`)",
+            "traefik.tcp.routers.db.tls": "true",
+            "traefik.tcp.services.db.loadbalancer.server.port": "5432",
+            # An HTTP middleware does not define the TCP middleware of the same name.
+            "traefik.http.middlewares.sorry.errors.status": "500",
+            label: value,
+        }
+    )
+    db.routes.extend(routes_of_labels(db).routes)
+    assert (await swarm.do("ben", services.create_service, db)).name_limits == {name: "shop"}

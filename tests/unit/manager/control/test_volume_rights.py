@@ -1,16 +1,19 @@
-"""Which volumes an operator of a stack may create and prune."""
+"""Which volumes an operator of a stack may create, mount and prune."""
 
 import pytest
 
+from flota.manager.access.volume_rights import admit_volume
+from flota.manager.operations import services
 from flota.manager.volumes.commands.node_calls import VolumeCalls
-from flota.rpc.auth.callers import Caller, set_caller
+from flota.rpc.auth.callers import LOCAL, Caller, set_caller
 from flota.rpc.errors import PermissionDenied
-from flota.specs.ownership import STACK
+from flota.specs.ownership import SHARED, STACK
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.local_pb2 import CreateVolumeRequest
 from flota.v1.volumes_pb2 import CreateNodeVolumeRequest, PruneNodeVolumesRequest
 from flota.worker.volumes import calls
 from flota.worker.volumes.store import Volumes
-from tests.unit.manager.control.users import OPERATOR
+from tests.unit.manager.control.users import OPERATOR, copy, denied, spec, volume
 
 SHOP_OPERATOR = Caller(Kind.CALLER_USER, user="ben", serial="1", user_role=OPERATOR, stacks=frozenset(["shop"]))
 
@@ -30,12 +33,12 @@ def worker(tmp_path) -> Worker:
 
 
 @pytest.mark.parametrize(
-    ("volume", "why"),
+    ("fields", "why"),
     [({"driver": {"options": {"type": "tmpfs"}}}, "driver options"), ({"labels": {STACK: "blog"}}, "blog")],
 )
-async def test_an_operator_creates_no_volume_with_driver_options_or_for_another_stack(swarm, worker, volume, why):
+async def test_an_operator_creates_no_volume_with_driver_options_or_for_another_stack(swarm, worker, fields, why):
     set_caller(SHOP_OPERATOR)
-    request = CreateNodeVolumeRequest(node_id="w1", request={"name": "shop_data", **volume})
+    request = CreateNodeVolumeRequest(node_id="w1", request={"name": "shop_data", **fields})
     with pytest.raises(PermissionDenied, match=why):
         await VolumeCalls(swarm.store, worker).CreateVolume(request, None)
 
@@ -44,8 +47,73 @@ async def test_an_operator_prunes_only_the_volumes_of_their_stacks(swarm, worker
     manager = VolumeCalls(swarm.store, worker)
     set_caller(Caller(Kind.CALLER_LOCAL))
     for stack in ("shop", "blog"):
-        volume = {"name": f"{stack}_data", "labels": {STACK: stack}}
-        await manager.CreateVolume(CreateNodeVolumeRequest(node_id="w1", request=volume), None)
+        fields = {"name": f"{stack}_data", "labels": {STACK: stack}}
+        await manager.CreateVolume(CreateNodeVolumeRequest(node_id="w1", request=fields), None)
     set_caller(SHOP_OPERATOR)
     await manager.PruneVolumes(PruneNodeVolumesRequest(node_id="w1", request={"all": True}), None)
     assert [volume.name for volume in worker.volumes.all()] == ["blog_data"]
+
+
+async def report_volume(swarm, name, **fields):
+    node = copy(swarm.cluster.node("m1"))
+    node.description.volumes.add(name=name, **fields)
+    await swarm.cluster.put(node)
+
+
+@pytest.mark.parametrize(
+    ("fields", "refusal"),
+    [
+        ({"name": "ledger"}, "the volume ledger is of the stack bank"),
+        ({"name": "data", "labels": {SHARED: "*"}}, f"the label {SHARED} needs the role admin"),
+        ({"name": "data", "accept": True}, "accepting other data"),
+    ],
+)
+async def test_only_an_admin_creates_a_foreign_or_shared_volume_or_accepts_other_data(swarm, fields, refusal):
+    await report_volume(swarm, "ledger", labels={STACK: "bank"})
+    with denied(refusal):
+        admit_volume(swarm.store.trial(), SHOP_OPERATOR, CreateVolumeRequest(**fields))
+    admit_volume(swarm.store.trial(), LOCAL, CreateVolumeRequest(**fields))
+
+
+async def test_a_new_volume_belongs_to_its_operators_stack(swarm):
+    request = CreateVolumeRequest(name="data")
+    admit_volume(swarm.store.trial(), SHOP_OPERATOR, request)
+    assert request.labels == {STACK: "shop"}
+
+
+@pytest.mark.parametrize(
+    ("options", "labels", "refusal"),
+    [
+        # A directory or device of the node must be shared with the operator's stack.
+        ({"type": "none", "o": "bind", "device": "/srv"}, {}, "is a path of the node"),
+        ({"type": "ext4", "device": "/dev/sdb"}, {SHARED: "blog"}, "is a path of the node"),
+        ({"type": "ext4", "device": "/dev/sdb"}, {SHARED: "blog, shop"}, None),
+        # A network share exposes nothing of the node.
+        ({"type": "nfs", "device": ":/export"}, {}, None),
+    ],
+)
+async def test_a_volumes_name_gives_no_access_to_the_nodes_files(swarm, options, labels, refusal):
+    await report_volume(swarm, "shop_data", options=options, labels=labels)
+    with denied(refusal):
+        await swarm.create("ben", "web", volume("shop_data"))
+
+
+@pytest.mark.parametrize(("label", "refusal"), [(STACK, "is of the stack bank"), (SHARED, "needs the role admin")])
+async def test_only_an_admins_mount_gives_a_volume_to_another_stack(swarm, label, refusal):
+    mount = volume("data", f"volume_labels {{ key: '{label}' value: 'bank' }}")
+    await swarm.create("ben", "web", volume("data"))
+    with denied(refusal):
+        await swarm.create("ben", "api", mount)
+    with denied(refusal):
+        await swarm.do("ben", services.update_service, "web", spec("web", mount))
+    await swarm.do("", services.update_service, "web", spec("web", mount, "shop"))
+    await swarm.update("ben", "web", "replicated { replicas: 2 }")
+
+
+@pytest.mark.parametrize(("source", "refusal"), [("ledger", None), ('{{index .Service.Labels "data"}}', "the volume ")])
+async def test_an_operator_cannot_redirect_an_admins_mount_by_a_label(swarm, source, refusal):
+    await report_volume(swarm, "ledger", labels={STACK: "bank"})
+    await swarm.create("", "web", volume(source) + " annotations { labels { key: 'data' value: 'own' } }", "shop")
+    await swarm.update("ben", "web", "replicated { replicas: 2 }")
+    with denied(refusal):
+        await swarm.update("ben", "web", "annotations { labels { key: 'data' value: 'ledger' } }")

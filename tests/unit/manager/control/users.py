@@ -1,10 +1,14 @@
 """A cluster with users of each role, and helpers that build specs for their requests."""
 
+from contextlib import nullcontext
+
+import pytest
 from google.protobuf import text_format
 
 from flota.manager.access.audit import Audit
 from flota.manager.access.owners import caller_of
 from flota.manager.operations import Operations, secrets_and_configs, services
+from flota.rpc.errors import PermissionDenied
 from flota.specs.ownership import STACK
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import Annotations
@@ -18,6 +22,11 @@ BIND = 'task { container { mounts { type: TYPE_BIND source: "/srv" target: "/srv
 
 def copy(message):
     return type(message).FromString(message.SerializeToString())
+
+
+def denied(words):
+    """Expect PermissionDenied with these words, or success if they are None."""
+    return nullcontext() if words is None else pytest.raises(PermissionDenied, match=words)
 
 
 def named(name, stack="", **labels):
