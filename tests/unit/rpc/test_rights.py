@@ -2,8 +2,8 @@
 
 import pytest
 
-from flota.rpc.auth.callers import Caller
-from flota.rpc.auth.rights import NEEDED, NEEDED_HERE, check_call
+from flota.rpc.auth.callers import LOCAL, Caller
+from flota.rpc.auth.rights import NEEDED, NEEDED_HERE, check_call, check_call_here, check_rights_kept
 from flota.rpc.contract import methods
 from flota.rpc.errors import PermissionDenied
 from flota.v1.auth_pb2 import Caller as Kind
@@ -13,8 +13,8 @@ VIEWER, OPERATOR, ADMIN = UserRole.USER_ROLE_VIEWER, UserRole.USER_ROLE_OPERATOR
 TARGET_SECRETS = "/flota.v1.Recoveries/GetRecoveryTargets"
 
 
-def user(role: "UserRole.ValueType") -> Caller:
-    return Caller(Kind.CALLER_USER, user="ann", serial="1", user_role=role)
+def user(role: "UserRole.ValueType", *stacks: str) -> Caller:
+    return Caller(Kind.CALLER_USER, user="ann", serial="1", user_role=role, stacks=frozenset(stacks))
 
 
 def test_every_leader_call_has_a_required_role() -> None:
@@ -62,3 +62,28 @@ def test_a_role_includes_the_permissions_of_lower_roles() -> None:
         if path in methods():
             with pytest.raises(PermissionDenied, match="is for this cluster's own machines"):
                 check_call(methods()[path], user(ADMIN))
+
+
+@pytest.mark.parametrize(
+    ("fewer", "more"),
+    [
+        (user(VIEWER), user(OPERATOR)),
+        (user(OPERATOR), user(ADMIN)),
+        (user(OPERATOR, "shop"), user(OPERATOR, "shop", "blog")),
+        # An operator without stacks may change all of them.
+        (user(OPERATOR, "shop"), user(OPERATOR)),
+    ],
+)
+def test_a_stream_ends_only_when_its_user_loses_rights(fewer: Caller, more: Caller) -> None:
+    check_rights_kept(before=fewer, now=fewer)
+    check_rights_kept(before=fewer, now=more)
+    with pytest.raises(PermissionDenied, match="were reduced"):
+        check_rights_kept(before=more, now=fewer)
+
+
+def test_only_root_and_admins_create_a_container_on_a_managers_machine() -> None:
+    path = "/flota.v1.Containers/CreateContainer"
+    check_call_here(path, LOCAL)
+    check_call_here(path, user(ADMIN))
+    with pytest.raises(PermissionDenied, match="needs the role admin"):
+        check_call_here(path, user(OPERATOR))

@@ -1,4 +1,4 @@
-"""A node that joins with a clock that is hours off gets an error that shows both clocks."""
+"""A joining node tells a clock that is hours off from a wrong token and from another cluster."""
 
 import asyncio
 import datetime
@@ -76,3 +76,9 @@ async def test_clock_at_returns_none_if_the_peer_does_not_answer() -> None:
         address = f"127.0.0.1:{listening.getsockname()[1]}"
         assert await asyncio.to_thread(clock_at, address) is None
         await answering
+
+
+async def test_a_manager_with_another_root_than_the_tokens_is_refused(manager: str) -> None:
+    expected = JoinToken.make(new_root().certificate)
+    with pytest.raises(FailedPrecondition, match="is of another cluster"):
+        await asyncio.to_thread(probe, manager, expected, *joiner_certificate(TOKEN))

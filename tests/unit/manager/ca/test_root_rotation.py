@@ -227,3 +227,22 @@ async def test_a_manager_with_a_lagging_store_trusts_both_roots_until_it_catches
 
     await store.update(catch_up)
     assert trust().root_pem == stages.new_root
+
+
+def test_the_newest_root_is_the_one_that_a_rotation_leads_to() -> None:
+    root = new_root()
+    trusted, other = (
+        CaConfig(signing_certificate=ca.certificate, signing_key=ca.private_key) for ca in (root, new_root())
+    )
+    assert [rotation.is_newest(root, asked, NOW) for asked in (trusted, other)] == [True, False]
+    rotation.begin(root, other, NOW)
+    assert [rotation.is_newest(root, asked, NOW) for asked in (trusted, other)] == [False, True]
+
+
+async def test_a_manager_trusts_both_roots_during_a_rotation() -> None:
+    root = new_root()
+    rotation.begin(root, CaConfig(), NOW)
+    store = Store()
+    LocalProposer(store)
+    await store.update(lambda tx: tx.create(Cluster(id="c1", root_ca=root)))
+    assert ClusterTrust(store, root.certificate)().root_pem == root.certificate + root.rotation.certificate

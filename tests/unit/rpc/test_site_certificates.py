@@ -1,0 +1,28 @@
+"""Which certificate the reverse proxy serves for a host, and when its expiry is announced."""
+
+import pytest
+
+from flota.rpc.auth.site_certificates import HANDOVER, Summary, preference, warning_time
+
+DAY = 86400
+HOST = "www.example.com"
+EXACT = Summary((HOST,), begin=10 * DAY, end=18 * DAY)
+WILDCARD = Summary(("*.example.com",), begin=0, end=365 * DAY)
+
+
+@pytest.mark.parametrize(
+    ("now", "served"),
+    [
+        (EXACT.begin - 1, WILDCARD),
+        (EXACT.begin, EXACT),
+        (EXACT.end - HANDOVER - 1, EXACT),
+        (EXACT.end - HANDOVER, WILDCARD),
+    ],
+)
+def test_the_hosts_own_certificate_is_served_until_shortly_before_it_expires(now, served):
+    assert max((WILDCARD, EXACT), key=lambda summary: preference(summary, HOST, now)) == served
+
+
+def test_warnings_cover_the_last_quarter_of_the_life_and_at_most_three_weeks():
+    assert warning_time(EXACT) == EXACT.end - 2 * DAY
+    assert warning_time(WILDCARD) == WILDCARD.end - 21 * DAY
