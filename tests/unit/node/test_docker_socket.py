@@ -7,6 +7,7 @@ import pytest
 
 from flota.base import socket_files
 from flota.node.docker_socket import Gateway
+from flota.node.paths import CannotStart
 
 
 @pytest.mark.parametrize("mask", [0o022, 0])
@@ -22,3 +23,13 @@ def test_the_socket_has_mode_0600_regardless_of_the_umask(
     finally:
         os.umask(before)
         gateway.close()
+
+
+def test_a_file_at_the_links_path_is_neither_replaced_nor_removed(tmp_path: Path) -> None:
+    foreign = tmp_path / "other.sock"
+    foreign.symlink_to("of-another-daemon")
+    gateway = Gateway((), tmp_path / "docker.sock", tmp_path / "flota.sock", link=foreign)
+    with pytest.raises(CannotStart, match="exists already"):
+        gateway.open()
+    gateway.close()
+    assert foreign.readlink() == Path("of-another-daemon")

@@ -1,95 +1,45 @@
-"""What a node keeps on its disk, and which processes it runs, as its membership changes.
+"""What a node keeps on its disk, and which processes it runs, as its membership changes."""
 
-The files, keys and certificates are real. The child processes only record their calls; tests/cluster/daemon runs them.
-"""
-
-from unittest.mock import AsyncMock, create_autospec
+from unittest.mock import AsyncMock
 
 import pytest
 
-from flota.manager.ca.certificates import Signer, create_request
-from flota.manager.ca.join import IssuedIdentity
-from flota.node import join, leave
+from flota.manager.raft.encryption import KeyRing
+from flota.node import clone, join, leave
 from flota.node import record as records
-from flota.node.autolock import is_sealed
-from flota.node.node import Node
-from flota.node.options import DaemonOptions
-from flota.node.paths import NodePaths
+from flota.node.autolock import Keys, is_sealed
+from flota.node.cluster_sync import ClusterSync
 from flota.node.process import ChildFailed
-from flota.node.supervisor import Child
+from flota.node.unlock import unlock
 from flota.rpc.auth.identity import Identity
-from flota.rpc.errors import FailedPrecondition
-from flota.v1.local_pb2 import AgentStatusResponse, InitRequest, ManagerReport
+from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
+from flota.rpc.errors import FailedPrecondition, PermissionDenied
+from flota.v1.dispatcher_pb2 import SessionMessage
+from flota.v1.local_pb2 import InitRequest, ManagerReport
 from flota.v1.process_pb2 import NodeRecord
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
 from tests.unit.manager.roots import new_root
-
-OWN, OTHER = "127.0.0.1:2377", "127.0.0.2:2377"
-
-
-def issued(role):
-    root = new_root()
-    request, key = create_request()
-    return IssuedIdentity("n1", "c1", role, Signer.of(root).sign(request, "n1", role, "c1"), key, root.certificate)
+from tests.unit.node.machines import ROOT, daemon, has_log, issued, restarted
 
 
-def daemon(paths):
-    node = Node(DaemonOptions(), paths)
-    for name in ("worker", "manager"):
-        child = create_autospec(Child, instance=True)
-        child.configure_mock(name=name, running=False, wanted=False)
-        setattr(node, name, child)
-    return node
-
-
-@pytest.fixture
-async def manager(tmp_path, monkeypatch):
-    """One of two managers, with a file in its Raft directory."""
-    monkeypatch.setattr("flota.node.clone.original_manager", AsyncMock(return_value=""))
-    node = daemon(NodePaths(tmp_path / "state", tmp_path / "run"))
-    node.paths.raft.mkdir(parents=True)
-    node.paths.run.mkdir()
-    (node.paths.raft / "entries").touch()
-    await node.take_identity(issued(NODE_ROLE_MANAGER))
-    peers = [{"node_id": "n1", "address": OWN}, {"node_id": "n2", "address": OTHER}]
-    node.record = NodeRecord(
-        listen_address=OWN, advertise_address=OWN, data_path_address="127.0.0.1", managers=peers, join_addresses=[OTHER]
-    )
-    await node.save_record()
-    return node
-
-
-async def restarted(node):
-    await node.stop()
-    successor = daemon(node.paths)
-    await successor.start()
-    return successor
-
-
-def has_log(node):
-    return (node.paths.raft / "entries").exists()
-
-
-async def test_a_restart_keeps_the_membership_and_the_log(manager):
+async def test_a_restart_keeps_the_membership_and_the_log(manager, swarm):
     node = await restarted(manager)
     assert node.require_manager() is node.manager
-    assert node.other_managers() == [OTHER]
+    assert node.other_managers() == [swarm.address]
     assert has_log(node)
 
 
-async def test_a_forced_new_cluster_forgets_the_other_managers_also_after_a_restart(manager, monkeypatch):
-    monkeypatch.setattr(join, "apply_settings", AsyncMock())
-    monkeypatch.setattr(join, "join_instructions", AsyncMock())
+async def test_a_forced_new_cluster_forgets_the_other_managers_also_after_a_restart(manager):
     await join.init(manager, InitRequest(force_new_cluster=True))
     assert manager.bootstrap is None
     assert (await restarted(manager)).other_managers() == []
 
 
-async def test_a_forced_new_cluster_that_fails_keeps_the_other_managers(manager):
+async def test_a_forced_new_cluster_that_fails_keeps_the_other_managers(manager, swarm):
     manager.manager.start.side_effect = ChildFailed("the log is damaged")
     with pytest.raises(ChildFailed):
         await join.init(manager, InitRequest(force_new_cluster=True))
-    assert manager.other_managers() == (await restarted(manager)).other_managers() == [OTHER]
+    assert manager.other_managers() == (await restarted(manager)).other_managers() == [swarm.address]
 
 
 async def test_init_on_a_member_is_refused_and_removes_nothing(manager):
@@ -122,8 +72,7 @@ async def test_an_unreadable_identity_keeps_log_and_containers_until_a_forced_le
     assert list(node.paths.state.iterdir()) == []
 
 
-async def test_a_manager_that_cannot_be_demoted_leaves_only_by_force(manager, monkeypatch):
-    monkeypatch.setattr(leave, "worker_status", AsyncMock(return_value=AgentStatusResponse()))
+async def test_a_manager_that_cannot_be_demoted_leaves_only_by_force(manager):
     manager.manager.channel_within.side_effect = TimeoutError
     with pytest.raises(FailedPrecondition, match="may lose the consensus"):
         await leave.leave(manager, force=False)
@@ -164,3 +113,130 @@ async def test_a_clone_stays_out_of_the_swarm_and_keeps_its_log(manager):
     assert node.identity is None
     node.manager.ensure_running.assert_not_called()
     assert has_log(node)
+
+
+async def test_a_node_that_the_leader_calls_a_clone_stops_its_tasks(manager):
+    await ClusterSync(manager)._apply(SessionMessage(clone_reason="the original runs"))
+    manager.worker.reconfigure.assert_awaited()
+    assert manager.worker_config().node_id == ""
+
+
+@pytest.mark.parametrize(("responder", "is_clone"), [("n1", True), ("n2", False)])
+async def test_a_manager_is_a_clone_only_if_its_own_id_answers_at_its_former_address(
+    manager, swarm, monkeypatch, responder, is_clone
+):
+    swarm.node_id = responder
+    former = NodeRecord(advertise_address=swarm.address)
+    assert bool(await clone.returned_original(manager.identity, former, manager.record)) == is_clone
+    manager.record.MergeFrom(former)
+    await manager.save_record()
+    monkeypatch.setattr("flota.node.addresses.interface_with", AsyncMock(return_value=""))
+    assert (await restarted(manager)).is_manager != is_clone
+
+
+def test_copies_of_a_disk_get_different_boot_ids_that_last_until_a_reboot(tmp_path):
+    for name in ("original", "copy"):
+        (tmp_path / name).write_text("earlier-boot 1234")
+    original = clone.boot_id(tmp_path / "original")
+    assert clone.boot_id(tmp_path / "original") == original != clone.boot_id(tmp_path / "copy")
+
+
+async def test_a_locked_manager_starts_nothing_until_it_gets_the_right_key(manager):
+    key = new_unlock_key()
+    ring = KeyRing.open(manager.paths.raft)
+    ring.renew(key)
+    await manager.apply_manager_report(ManagerReport(locked=True, identity_secrets=ring.identity_secrets))
+    # The daemon was killed, so it has left the decrypted key behind.
+    node = daemon(manager.paths, manager.worker.channel)
+    await node.start()
+    assert not node.paths.open_identity.exists()
+    with pytest.raises(PermissionDenied, match="invalid key"):
+        await unlock(node, unlock_key_text(new_unlock_key()))
+    for require in (node.require_manager, node.require_worker):
+        with pytest.raises(FailedPrecondition, match="needs to be unlocked"):
+            require()
+    node.worker.ensure_running.assert_not_called()
+
+    await unlock(node, unlock_key_text(key))
+    node.require_worker().ensure_running.assert_awaited()
+    node.require_manager().ensure_running.assert_awaited()
+    assert node.manager_config().unlock_keys == [key]
+    with pytest.raises(FailedPrecondition, match="is not locked"):
+        await unlock(node, unlock_key_text(key))
+
+
+async def test_after_a_rotation_of_the_unlock_key_only_the_new_secret_opens_the_nodes_key(manager):
+    for secrets in ([b"old"], [b"old", b"new"]):
+        await manager.apply_manager_report(ManagerReport(locked=True, identity_secrets=secrets))
+    stored = Identity(manager.paths.identity).key_pem
+    assert Keys(secrets=(b"new",)).opened(stored) == manager.identity.key_pem
+    with pytest.raises(ValueError, match="is sealed"):
+        Keys(secrets=(b"old",)).opened(stored)
+
+
+async def test_a_key_that_was_on_disk_before_autolock_is_replaced_once(manager):
+    sync = ClusterSync(manager)
+    await manager.apply_manager_report(ManagerReport(locked=True, identity_secrets=[b"secret"]))
+    keys = [manager.identity.key_pem]
+    for _ in range(2):
+        await sync._renew_if_due()
+        keys.append(manager.identity.key_pem)
+    assert keys[0] != keys[1] == keys[2]
+
+
+async def test_a_demoted_manager_restarts_without_the_unlock_key(manager):
+    await manager.apply_manager_report(ManagerReport(locked=True, identity_secrets=[b"secret"]))
+    await manager.renewed(issued(NODE_ROLE_WORKER))
+    assert (await restarted(manager)).identity.role == NODE_ROLE_WORKER
+
+
+async def test_a_node_trusts_a_new_root_only_if_that_root_has_signed_its_certificate(manager):
+    former = new_root().certificate
+    await manager.trust_root(manager.identity, former)
+    for announced, trusted in ((new_root().certificate, former), (ROOT.certificate, ROOT.certificate)):
+        await ClusterSync(manager)._apply(SessionMessage(node={"id": "n1"}, root_ca=announced))
+        assert Identity(manager.paths.identity).root_pem == trusted
+
+
+async def test_only_the_nodes_own_session_replaces_its_stored_managers(manager):
+    for node_id, managers in (("n1", [{"node_id": "n3"}]), ("n1", []), ("former", [{"node_id": "n4"}])):
+        await ClusterSync(manager)._apply(SessionMessage(node={"id": node_id}, managers=managers))
+        assert [peer.node_id for peer in records.load(manager.paths.record).managers] == ["n3"]
+
+
+async def test_a_manager_leaves_after_its_demotion_and_the_removal_of_its_tasks(manager, swarm):
+    await leave.leave(manager, force=False)
+    assert swarm.changes == ["demotion asked", "demoted", "tasks removed"]
+    manager.manager.stop.assert_awaited()
+    assert list(manager.paths.state.iterdir()) == []
+
+
+async def test_the_last_manager_erases_the_swarm_only_by_force(manager, swarm):
+    swarm.manager_ids = ["n1"]
+    with pytest.raises(FailedPrecondition, match="erases all current state"):
+        await leave.leave(manager, force=False)
+    assert has_log(manager)
+    assert swarm.changes == []
+    await leave.leave(manager, force=True)
+    assert not has_log(manager)
+
+
+async def test_a_node_stays_a_member_if_its_worker_refuses_to_leave(manager, swarm):
+    await manager.renewed(issued(NODE_ROLE_WORKER))
+    swarm.error = FailedPrecondition("a volume is being moved")
+    with pytest.raises(FailedPrecondition, match="being moved"):
+        await leave.leave(manager, force=False)
+    assert (await restarted(manager)).is_member
+
+
+async def test_a_forced_new_cluster_applies_the_given_settings_and_keeps_the_others(manager, swarm):
+    swarm.spec.encryption.auto_lock_managers = True
+    await join.init(manager, InitRequest(force_new_cluster=True, spec={"ca": {"node_cert_expiry": {"seconds": 7200}}}))
+    assert swarm.spec.encryption.auto_lock_managers
+    assert swarm.spec.ca.node_cert_expiry.seconds == 7200
+
+
+async def test_a_worker_cannot_force_a_new_cluster(manager):
+    await manager.renewed(issued(NODE_ROLE_WORKER))
+    with pytest.raises(FailedPrecondition, match="not a swarm manager"):
+        await join.init(manager, InitRequest(force_new_cluster=True))
