@@ -24,82 +24,99 @@ def release_task(case: Situation) -> str:
 
 def test_a_release_command_runs_once_and_within_its_limits():
     table = """
-        web=release task=old                                             | the release command runs
-        web=release,paused task=old                                      |
+        web=release-stage task=old                                             | the release command runs
+        web=release-stage,update-paused task=old                                      |
         web=gate.stage:STAGE_RELEASE task=old                            | update in progress
-        web=at-barrier task=old                                          | waits for the other services *
-        web=release,updating task=old task2=release                      |
-        web=release,updating task=old task2=release,stopped,with-service | the release command runs
-        web=release,updating task=old task2=release,failed               | * the release command failed: *
-        web=release,updating task=old task2=release,lost                 | * was lost with its node, and may have run
-        web=release,updating task=old task2=release,n2                   | * was lost with its node, and may have run
-        web=release,updating,spec.release.timeout.seconds:9 task=old task2=release | * did not end within 9s
-        web=release,updating,short-deadline task=old task2=release       |
-        web=release,updating,short-deadline task=old task2=release,unschedulable | * did not start within 10s: full
-        web=release,updating,short-deadline task=old task2=release,starting n1=unknown | * does not answer*
-        web=release,updating task=old task2=release,gate_attempt:9       | waits for the previous release command to end
-        web=release,updating,short-deadline task=old task2=release,gate_attempt:9 | * has not ended within 5m10s
-        web=release,updating task=old task2=release,unwanted                | * did not end within 5m0s
-        web=release,updating task=old task2=release,pending                 |
-        web=release,updating task=old task2=release,complete,gate_attempt:9 | the release command runs
-        web=release,updating,short-deadline task=old task2=release,starting | * did not start within 10s:
+        web=at-release-barrier task=old                                          | waits for the other services *
+        web=release-stage,updating task=old task2=release-command                      |
+        web=release-stage,updating task=old task2=release-command,stopped,by-service-stop | the release command runs
+        web=release-stage,updating task=old task2=release-command,failed               | * the release command failed: *
+        web=release-stage,updating task=old task2=release-command,lost | * was lost with its node, and may have run
+        web=release-stage,updating task=old task2=release-command,on-n2 | * was lost with its node, and may have run
+        web=release-stage,updating,spec.release.timeout.seconds:9 task=old task2=release-command
+            | * did not end within 9s
+        web=release-stage,updating,deadline-10s task=old task2=release-command       |
+        web=release-stage,updating,deadline-10s task=old task2=release-command,unschedulable
+            | * did not start within 10s: full
+        web=release-stage,updating,deadline-10s task=old task2=release-command,starting n1=unknown | * does not answer*
+        web=release-stage,updating task=old task2=release-command,of-other-attempt
+            | waits for the previous release command to end
+        web=release-stage,updating,deadline-10s task=old task2=release-command,of-other-attempt
+            | * has not ended within 5m10s
+        web=release-stage,updating task=old task2=release-command,told-to-stop | * did not end within 5m0s
+        web=release-stage,updating task=old task2=release-command,pending                 |
+        web=release-stage,updating task=old task2=release-command,complete,of-other-attempt | the release command runs
+        web=release-stage,updating,deadline-10s task=old task2=release-command,starting | * did not start within 10s:
     """
     check(table, Situation.update_message)
 
 
 def test_an_obsolete_release_command_is_cancelled_only_before_its_start():
     table = """
-        web=gate:{} task2=release                             |
-        web=gate:{} task2=release,preparing                   | task2 SHUTDOWN (it is not needed any longer)
-        web=gate:{} task2=release,complete                    | task2 SHUTDOWN (it succeeded)
-        web=release,updating task=old task2=release,preparing |
-        web=gate:{},short-deadline task2=release,preparing | task2 SHUTDOWN (it did not start within *)
-        web=gate:{} task2=release,starting                 |
+        web=gate:{} task2=release-command                             |
+        web=gate:{} task2=release-command,preparing                   | task2 SHUTDOWN (it is not needed any longer)
+        web=gate:{} task2=release-command,complete                    | task2 SHUTDOWN (it succeeded)
+        web=release-stage,updating task=old task2=release-command,preparing |
+        web=gate:{},deadline-10s task2=release-command,preparing | task2 SHUTDOWN (it did not start within *)
+        web=gate:{} task2=release-command,starting                 |
     """
     check(table, Situation.writes)
 
 
 def test_a_canary_step_starts_and_ends():
     table = """
-        web=canary,updating task=old                                           | the canary: its tasks start
-        web=canary,canary,updating task=old                                 | step 1 of 2 of the canary: its tasks start
-        web=canary,updating task=old task2=canary                        | the canary gets 10 % of the requests for 1m0s
-        web=manual-canary,counting,updating task=old task2=canary,confirmed    | * until: flota service promote web
-        web=canary,updating task=old task2=canary,failed                       | * task web.canary-1 failed: *
-        web=canary,updating task=old task2=canary,failed,gate_attempt:9        | the canary: its tasks start
-        web=canary,updating task=old task2=canary,old                          | the canary: its tasks start
-        web=canary,updating task=old task2=canary,n2 n2=drained                | the canary: its tasks start
-        web=canary,updating,short-deadline task=old task2=canary,unschedulable | * was not ready within 10s: full*
-        web=canary,paused,short-deadline task=old task2=canary,unschedulable   |
-        web=canary,updating,short-deadline task=old task2=canary n1=unknown    | * was not ready within 10s*
-        web=canary,updating,short-deadline task=old task2=canary n1=unknown,just-back | the canary: its tasks start
-        web=canary,counting,updating task=old task2=canary                     | the canary gets *
-        web=canary,counting,updating,short-deadline task=old task2=canary      | * was not confirmed as running *
-        web=canary,counting,updating task=old task2=canary,confirmed  | * too few requests to judge the canary: 0 of 100
-        web=canary,counting,paused task=old task2=canary,confirmed             |
-        web=canary,updating task=old task2=canary,on_trial               | the canary: its tasks start
-        web=canary,counting,updating task=old task2=canary,starting      |
-        web=canary,counting,updating,gate.canary:{requests:9;errors:9} task=old | * the canary is worse: *
-        web=canary,updating,gate.canary:{requests:9;errors:9} task=old   | the canary: its tasks start
-        web=canary,counting,updating,gate.canary:{requests:4;errors:4} task=old task2=canary,confirmed | * is worse: *
-        web=canary,counting,updating,spec.canary.min_requests:0 task=old task2=canary,confirmed | the canary gets *
-        web=canary,updating,gate.counted_since.seconds:999 task=old task2=canary,confirmed | the canary gets *
-        web=canary,updating task=old,failed,unwanted task2=old                             | the canary: its tasks start
-        web=canary,updating task=old task2=canary,complete                                 | the canary: its tasks start
-        web=canary,updating,spec.update.monitor:{} task=old task2=canary,exited-early      | * exited with status 0
-        web=canary,updating,spec.update.monitor.seconds:60 task=old task2=canary,complete  | * exited with status 0
-        web=canary,updating,from-old task=old,failed,unwanted task2=old task3=canary,failed
+        web=canary-stage,updating task=old                                           | the canary: its tasks start
+        web=canary-stage,canary-stage,updating task=old | step 1 of 2 of the canary: its tasks start
+        web=canary-stage,updating task=old task2=canary | the canary gets 10 % of the requests for 1m0s
+        web=manual-canary,counting-since-100s-ago,updating task=old task2=canary,confirmed
+            | * until: flota service promote web
+        web=canary-stage,updating task=old task2=canary,failed                       | * task web.canary-1 failed: *
+        web=canary-stage,updating task=old task2=canary,failed,of-other-attempt        | the canary: its tasks start
+        web=canary-stage,updating task=old task2=canary,old                          | the canary: its tasks start
+        web=canary-stage,updating task=old task2=canary,on-n2 n2=drained                | the canary: its tasks start
+        web=canary-stage,updating,deadline-10s task=old task2=canary,unschedulable | * was not ready within 10s: full*
+        web=canary-stage,update-paused,deadline-10s task=old task2=canary,unschedulable   |
+        web=canary-stage,updating,deadline-10s task=old task2=canary n1=unknown    | * was not ready within 10s*
+        web=canary-stage,updating,deadline-10s task=old task2=canary n1=unknown,since-10s-ago
             | the canary: its tasks start
-        web=canary,updating,short-deadline task=old task2=canary,on_trial,confirmation_asked_at:{} | * that it runs
-        web=canary,updating,two,spec.canary.steps.percent:100,gate.step:1 task=old task2=canary | *: its tasks start
-        web=canary,updating,two,spec.canary.steps.percent:100,gate.step:1,short-deadline task=old task2=canary
+        web=canary-stage,counting-since-100s-ago,updating task=old task2=canary                     | the canary gets *
+        web=canary-stage,counting-since-100s-ago,updating,deadline-10s task=old task2=canary
+            | * was not confirmed as running *
+        web=canary-stage,counting-since-100s-ago,updating task=old task2=canary,confirmed
+            | * too few requests to judge the canary: 0 of 100
+        web=canary-stage,counting-since-100s-ago,update-paused task=old task2=canary,confirmed             |
+        web=canary-stage,updating task=old task2=canary,on-trial               | the canary: its tasks start
+        web=canary-stage,counting-since-100s-ago,updating task=old task2=canary,starting      |
+        web=canary-stage,counting-since-100s-ago,updating,gate.canary:{requests:9;errors:9} task=old
+            | * the canary is worse: *
+        web=canary-stage,updating,gate.canary:{requests:9;errors:9} task=old   | the canary: its tasks start
+        web=canary-stage,counting-since-100s-ago,updating,gate.canary:{requests:4;errors:4} task=old
+            task2=canary,confirmed | * is worse: *
+        web=canary-stage,counting-since-100s-ago,updating,spec.canary.min_requests:0 task=old task2=canary,confirmed
+            | the canary gets *
+        web=canary-stage,updating,counting-since-1s-ago task=old task2=canary,confirmed | the canary gets *
+        web=canary-stage,updating task=old,failed,told-to-stop task2=old | the canary: its tasks start
+        web=canary-stage,updating task=old task2=canary,complete | the canary: its tasks start
+        web=canary-stage,updating,monitor-0s task=old task2=canary,exited-after-1s      | * exited with status 0
+        web=canary-stage,updating,monitor-60s task=old task2=canary,complete  | * exited with status 0
+        web=canary-stage,updating,previously-old task=old,failed,told-to-stop task2=old task3=canary,failed
+            | the canary: its tasks start
+        web=canary-stage,updating,deadline-10s task=old task2=canary,on-trial,asked-to-confirm | * that it runs
+        web=canary-stage,updating,2-replicas,spec.canary.steps.percent:100,gate.step:1 task=old task2=canary
             | *: its tasks start
-        web=canary,updating,two,spec.canary.steps.percent:100,gate.step:1,counting task=old task2=canary
+        web=canary-stage,updating,2-replicas,spec.canary.steps.percent:100,gate.step:1,deadline-10s task=old
+            task2=canary
+            | *: its tasks start
+        web=canary-stage,updating,2-replicas,spec.canary.steps.percent:100,gate.step:1,counting-since-100s-ago task=old
+            task2=canary
             | * gets 100 % *
-        web=canary,counting,updating,after-db db task=old task2=canary            | the canary gets *
-        web=canary,updating,short-deadline task=old task2=canary,on_trial n1=unknown,just-back | * was not ready *
-        web=canary,updating,short-deadline task=old task2=canary,young n1=unknown | the canary: its tasks start
-        web=canary,updating,from-old task=old,failed,unwanted task2=old task3=canary,failed,status.timestamp.seconds:925
+        web=canary-stage,counting-since-100s-ago,updating,needs-db-started db task=old task2=canary | the canary gets *
+        web=canary-stage,updating,deadline-10s task=old task2=canary,on-trial n1=unknown,since-10s-ago
+            | * was not ready *
+        web=canary-stage,updating,deadline-10s task=old task2=canary,just-started n1=unknown
+            | the canary: its tasks start
+        web=canary-stage,updating,previously-old task=old,failed,told-to-stop task2=old
+            task3=canary,failed,ended-75s-ago
             | the canary: its tasks start
     """
     check(table, Situation.update_message)
@@ -107,14 +124,14 @@ def test_a_canary_step_starts_and_ends():
 
 def test_a_one_off_task_ends_only_with_its_program_or_its_node():
     table = """
-        web=zero task=one-off                 |
-        web=zero task=one-off n1=down         |
-        web=zero task=one-off,complete        | task SHUTDOWN (it has ended)
-        web=zero task=one-off,pending         | task SHUTDOWN (it got no node within 60 s)
-        web=zero task=one-off,pending,young   |
-        web=zero task=one-off n1=none         | task SHUTDOWN (its node was lost)
-        web=zero task=one-off n1=down,drained | task SHUTDOWN (its node was lost)
-        web=zero task=one-off n1=drained      | task SHUTDOWN (its node is drained)
+        web=0-replicas task=one-off                 |
+        web=0-replicas task=one-off n1=down         |
+        web=0-replicas task=one-off,complete        | task SHUTDOWN (it has ended)
+        web=0-replicas task=one-off,pending         | task SHUTDOWN (it got no node within 60 s)
+        web=0-replicas task=one-off,pending,just-started   |
+        web=0-replicas task=one-off n1=none         | task SHUTDOWN (its node was lost)
+        web=0-replicas task=one-off n1=down,drained | task SHUTDOWN (its node was lost)
+        web=0-replicas task=one-off n1=drained      | task SHUTDOWN (its node is drained)
     """
     check(table, Situation.writes)
 
@@ -133,15 +150,15 @@ def test_the_runs_of_a_scheduled_job_do_not_overlap():
         web=job,scheduled task=none                                  |
         web=job,scheduled task=one-off                               |
         web=job,scheduled                                            | task REMOVE
-        web=job,ran                                                  | task SHUTDOWN (its run is over)
-        web=job,ran task=stopped                                     |
-        web=job,ran task=presumed-lost n1=down                       | task SHUTDOWN
-        web=job,runs                                                 |
-        web=job,runs task=none n2                                    | create new COMPLETE
-        web=job,runs task=removed,slot2,job_iteration.index:0        |
-        web=job,runs task=removed,slot2,job_iteration.index:0,failed | create new COMPLETE
-        web=two,runs task=none                                       | create new COMPLETE
-        web=global,runs task=none n2                                 | create new COMPLETE, create new COMPLETE
+        web=job,run-finished                                                  | task SHUTDOWN (its run is over)
+        web=job,run-finished task=stopped                                     |
+        web=job,run-finished task=presumed-lost n1=down                       | task SHUTDOWN
+        web=job,run-active                                                 |
+        web=job,run-active task=none n2                                    | create new COMPLETE
+        web=job,run-active task=removed,slot2,of-earlier-run        |
+        web=job,run-active task=removed,slot2,of-earlier-run,failed | create new COMPLETE
+        web=2-replicas,run-active task=none                                       | create new COMPLETE
+        web=global,run-active task=none n2                                 | create new COMPLETE, create new COMPLETE
     """
     check(table, Situation.writes)
 
@@ -150,25 +167,25 @@ def test_history_that_a_decision_needs_is_kept():
     table = """
         task=stopped task2=stopped                                    | task
         task=failed task2                                             |
-        task=unwanted task2                                           |
-        task=unwanted task2 n1=none                                   | task
-        task=unwanted,holds_lease:true task2 n1=none                  |
+        task=told-to-stop task2                                           |
+        task=told-to-stop task2 n1=none                                   | task
+        task=told-to-stop,holds_lease:true task2 n1=none                  |
         task=one-off,stopped                                          | task
         task=stopped task2 web=scheduled                              |
         task=stopped,resumed_at.seconds:990 task2                     |
-        task=unwanted,complete task2                                  | task
-        task=unwanted,complete task2 web=job                          |
-        task=unwanted,failed task2 web=updating                       |
-        task=unwanted,failed,moves task2                              | task
-        task=unwanted,failed,moves,status.timestamp.seconds:901 task2 |
-        task=unwanted,exited-early,failed,moves task2=young           |
-        task=unwanted,exited-early,failed,moves task2=meta.created_at.seconds:1250 | task
-        task=unwanted,exited-early task2                              | task
-        task=unwanted,pending task2                                        | task
-        task=unwanted,failed task2 web=job                                 | task
-        task=unwanted,failed,moves,status.timestamp.seconds:910 task2      | task
-        task=unwanted,failed task2 web=completed                           | task
-        task=unwanted,failed task2 web=update_status.failed_task_id:'task' |
+        task=told-to-stop,complete task2                                  | task
+        task=told-to-stop,complete task2 web=job                          |
+        task=told-to-stop,failed task2 web=updating                       |
+        task=told-to-stop,failed,moved task2                              | task
+        task=told-to-stop,failed,moved,ended-99s-ago task2 |
+        task=told-to-stop,exited-after-1s,failed,moved task2=just-started           |
+        task=told-to-stop,exited-after-1s,failed,moved task2=created-in-250s | task
+        task=told-to-stop,exited-after-1s task2                              | task
+        task=told-to-stop,pending task2                                        | task
+        task=told-to-stop,failed task2 web=job                                 | task
+        task=told-to-stop,failed,moved,ended-90s-ago task2      | task
+        task=told-to-stop,failed task2 web=update-completed                           | task
+        task=told-to-stop,failed task2 web=update_status.failed_task_id:'task' |
     """
     check(table, lambda case: " ".join(task.id for task in reaper.surplus(case.tasks, 0, case.tables)))
 
@@ -177,18 +194,18 @@ def test_a_new_version_closes_the_gate():
     table = """
         web                                                 | STAGE_OPEN 0 False
         web=gate.unpassed:'other'                           | STAGE_OPEN 1 False
-        web=step                                            | STAGE_RELEASE 1 True
-        web=canary                                          | STAGE_CANARY 1 True
-        web=canary,previous_spec.task.container.image:'new' | STAGE_CANARY 1 False
+        web=pre-start-step                                            | STAGE_RELEASE 1 True
+        web=canary-stage                                          | STAGE_CANARY 1 True
+        web=canary-stage,previous_spec.task.container.image:'new' | STAGE_CANARY 1 False
     """
     check(table, closed_gate)
 
 
 def test_the_stage_after_a_release_command():
     table = """
-        web=release                           | STAGE_OPEN
-        web=release,gate.barrier:STAGE_CANARY | STAGE_WAITING
-        web=canary,gate.barrier:STAGE_CANARY  | STAGE_CANARY
+        web=release-stage                           | STAGE_OPEN
+        web=release-stage,gate.barrier:STAGE_CANARY | STAGE_WAITING
+        web=canary-stage,gate.barrier:STAGE_CANARY  | STAGE_CANARY
     """
     check(table, lambda case: Gate.Stage.Name(gate_status.at_step(case.web, 0, "", 1000).gate.stage))
 
@@ -196,18 +213,18 @@ def test_the_stage_after_a_release_command():
 def test_a_canary_has_passed_after_its_last_step():
     table = """
         web                   | True
-        web=release           | False
-        web=at-barrier        | True
-        web=canary,at-barrier | False
+        web=release-stage           | False
+        web=at-release-barrier        | True
+        web=canary-stage,at-release-barrier | False
     """
     check(table, lambda case: gate_status.has_passed_canary(case.web))
 
 
 def test_the_release_task_runs_the_steps_of_its_service():
     table = """
-        task=none web=release,share                 | 0 0 False
-        task=none web=release,step,share,two        | 1 1 False
-        task=none web=gate.stage:STAGE_RELEASE,step | 1 0 True
+        task=none web=release-stage,nfs-volume                 | 0 0 False
+        task=none web=release-stage,pre-start-step,nfs-volume,2-replicas        | 1 1 False
+        task=none web=gate.stage:STAGE_RELEASE,pre-start-step | 1 0 True
     """
     check(table, release_task)
 
@@ -230,29 +247,33 @@ def test_a_run_keeps_its_spec_knows_its_name_and_has_limited_retries():
         return f"{task.container.image} {job.spec_version.index} {task.restart.max_attempts} {task.container.env[0]}"
 
     table = f"""
-        web=job,runs,one-attempt                                            | new 2 1 FLOTA_RUN=*
-        web=job,runs,schedule_status.active_spec.task.container.image:'old' | old 0 {RETRIES} FLOTA_RUN=*
+        web=job,run-active,max-1-restart                                            | new 2 1 FLOTA_RUN=*
+        web=job,run-active,schedule_status.active_spec.task.container.image:'old' | old 0 {RETRIES} FLOTA_RUN=*
     """
     check(table, job_of)
 
 
 def test_a_canary_says_why_it_stops():
     table = """
-        web=canary,failed task=old task2=canary                  | task2 SHUTDOWN (its update has ended)
-        web=canary,paused task=old task2=canary,old task3=canary | web, task2 SHUTDOWN (it cannot go on as a canary)
+        web=canary-stage,update-failed task=old task2=canary                  | task2 SHUTDOWN (its update has ended)
+        web=canary-stage,update-paused task=old task2=canary,old task3=canary
+            | web, task2 SHUTDOWN (it cannot go on as a canary)
     """
     check(table, Situation.writes)
 
 
 def test_a_new_canary_takes_an_unused_slot():
     table = """
-        web=canary,paused task=old                      | 1
-        web=canary,paused task=old task2=canary,stopped | 2
+        web=canary-stage,update-paused task=old                      | 1
+        web=canary-stage,update-paused task=old task2=canary,stopped | 2
     """
     check(table, lambda case: case.tables.decide().groups[0].create[0].slot - CANARY_SLOTS)
 
 
 def test_a_step_that_fails_starts_no_more_canaries():
-    case = Situation("web=canary,counting,updating,short-deadline,two task=old task2=old,slot2 task3=canary,starting")
+    case = Situation(
+        "web=canary-stage,counting-since-100s-ago,updating,deadline-10s,2-replicas task=old "
+        "task2=old,slot2 task3=canary,starting"
+    )
     case.web.spec.canary.steps[0].percent = 100
     assert case.task_writes() == "task3 SHUTDOWN"

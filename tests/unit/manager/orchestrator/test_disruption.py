@@ -243,40 +243,42 @@ def test_a_replica_that_has_closed_its_ports_is_not_available():
 
 def test_a_slot_that_is_being_added_counts_as_disrupted():
     table = """
-        web=serial n1=drained n2 task2=move,n2     | task SHUTDOWN
-        web=serial,two n1=drained n2 task2=move,n2 | create new
+        web=parallelism-1 n1=drained n2 task2=prepared-move,on-n2     | task SHUTDOWN
+        web=parallelism-1,2-replicas n1=drained n2 task2=prepared-move,on-n2 | create new
     """
     check(table, Situation.task_writes)
 
 
 def test_the_enforcer_adds_up_memory_reservations():
     table = """
-        web=two,memory task2=slot2 n1=description.resources.memory_bytes:2048 | []
-        web=two,memory task2=slot2 n1=description.resources.memory_bytes:2047 | ['task2']
+        web=2-replicas,reserves-1024-bytes task2=slot2 n1=description.resources.memory_bytes:2048 | []
+        web=2-replicas,reserves-1024-bytes task2=slot2 n1=description.resources.memory_bytes:2047 | ['task2']
     """
     check(table, lambda case: [group.update[0].id for group in evicted(case.n1, case.tables, case.world.now)])
 
 
 def test_the_remedy_for_a_stop_that_a_failed_update_blocks_does_not_resume_the_update():
-    case = Situation("web=two,failed,slot-volume,previous_spec:{} task=old task2=slot2,waiting")
+    case = Situation(
+        "web=2-replicas,update-failed,volume-per-slot,has-previous-spec task=old task2=slot2,waits-for-ports"
+    )
     assert waits_for([case.task], case.tables, case.world.now).endswith("(to go on: flota service rollback web)")
 
 
 def test_each_service_spares_only_its_own_tasks():
     table = """
-        web=slot-volume task2=slot2,n2 task3=slot:3,n2 n2 db db-task=slot2 |
-        web=slot-volume task2=slot2 task3=slot:3,n2 n2 | * 2 of its tasks (drain the node *; to go on: *)
+        web=volume-per-slot task2=slot2,on-n2 task3=slot3,on-n2 n2 db db-task=slot2 |
+        web=volume-per-slot task2=slot2 task3=slot3,on-n2 n2 | * 2 of its tasks (drain the node *; to go on: *)
         task2=slot2,removed                                                |
-        web=slot-volume,spec.update.parallelism:2 task2=slot2,starting task3=slot:3,n2 n2 |
+        web=volume-per-slot,parallelism-2 task2=slot2,starting task3=slot3,on-n2 n2 |
     """
     check(table, lambda case: waits_for(case.tables.tasks.by("node", "n1"), case.tables, 1000))
 
 
 def test_one_replica_but_every_task_of_a_job_says_what_its_stop_waits_for():
     table = """
-        n1=drained n2 web=three task2=slot2 task3=slot:3,n2,starting        | task
-        n1=drained n2 web=three task2=slot2 task3=slot:3,n2                 |
+        n1=drained n2 web=3-replicas task2=slot2 task3=slot3,on-n2,starting        | task
+        n1=drained n2 web=3-replicas task2=slot2 task3=slot3,on-n2                 |
         n1=drained web=job task2=slot2                                      | task task2
-        task=starting,n2 task2=slot2 n2 web=volume home=of-web,node_id:'n2' | task2
+        task=starting,on-n2 task2=slot2 n2 web=volume home=of-web,on-n2 | task2
     """
     check(table, lambda case: " ".join(case.tables.decide().blocked))

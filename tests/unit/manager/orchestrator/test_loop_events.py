@@ -79,35 +79,36 @@ def idle_rebalancer(tables, clock) -> Rebalancer:
 
 def test_the_orchestrator():
     table = """
-        web -> web=two                                                   | True
+        web -> web=2-replicas                                                   | True
         task -> task=none                                                | True
         task=none -> task                                                | True
-        task=none -> task=service_id:''                                  | False
+        task=none -> task=no-service                                  | False
         task=starting -> task                                            | False
         task -> task=failed                                              | True
-        task -> task=unwanted                                            | True
+        task -> task=told-to-stop                                            | True
         task -> task=evicted                                             | True
-        task=on_trial -> task                                            | True
+        task=on-trial -> task                                            | True
         task=canary -> task=canary,proven                                | True
-        task=starting,moves -> task=moves                                | True
+        task=starting,moved -> task=moved                                | True
         task=presumed-lost -> task=returned                              | True
-        task=presumed-lost task2=replacing,starting -> task=presumed-lost task2=replacing | True
-        task=presumed-lost n1=down task2=replacing,starting -> task=presumed-lost n1=down task2=replacing | False
-        task2=replacing,starting -> task2=replacing                      | False
-        web=updating -> web=updating task=closed                         | True
+        task=presumed-lost task2=replaces-task,starting -> task=presumed-lost task2=replaces-task | True
+        task=presumed-lost n1=down task2=replaces-task,starting -> task=presumed-lost n1=down task2=replaces-task
+            | False
+        task2=replaces-task,starting -> task2=replaces-task                      | False
+        web=updating -> web=updating task=ports-closed                         | True
         web=updating -> web=updating task=confirmed                      | True
         web=updating -> web=updating task=proven                         | False
         n1 -> n1=down                                                    | True
         n1 -> n1=none                                                    | True
         n1 -> n1=unknown                                                 | False
-        task=moves -> task=moves n1=unknown                              | True
+        task=moved -> task=moved n1=unknown                              | True
         task=canary -> task=canary n1=unknown                            | True
         task=presumed-lost -> task=presumed-lost n1=unknown              | True
         n1 -> n2                                                         | False
         web=global -> web=global n2                                      | True
         web=global n2 -> web=global n2=unknown                           | False
         cluster -> cluster=spec.lost_after.never:true                    | True
-        cluster -> cluster=feature_level:6                               | False
+        cluster -> cluster=feature-level-6                               | False
         cluster=none -> cluster                                          | False
     """
     check(table, wakes(Orchestrator, Random(0)))
@@ -123,8 +124,8 @@ def test_the_constraint_enforcer():
         n1=has-data -> n1=has-data home                                 | True
         n1=has-data home -> n1=has-data home=used_in_epoch:2            | True
         n1=has-data home -> n1=has-data home=moving                     | False
-        n1=has-data home -> n1=has-data home task=reader,n2             | True
-        n1=has-data home -> n1=has-data home task=reader,n2,starting | False
+        n1=has-data home -> n1=has-data home task=reads-replicated-volume,on-n2             | True
+        n1=has-data home -> n1=has-data home task=reads-replicated-volume,on-n2,starting | False
     """
     check(table, wakes(ConstraintEnforcer))
 
@@ -144,15 +145,15 @@ def test_the_reaper():
         task -> task2                                                    | True
         task -> task=failed                                              | True
         task -> task=removed                                             | True
-        task -> task=unwanted                                            | False
+        task -> task=told-to-stop                                            | False
         task=failed -> task=none                                         | False
         task=removed -> task=removed n1=none                             | True
         task=failed,attachment_of:'c' -> task=failed,attachment_of:'c' n1=none | True
         task=removed -> task=removed n1=down                             | False
-        web=updating -> web=completed                                    | True
-        web -> web=two                                                   | False
+        web=updating -> web=update-completed                                    | True
+        web -> web=2-replicas                                                   | False
         web -> db                                                        | False
-        cluster -> cluster=feature_level:6                               | True
+        cluster -> cluster=feature-level-6                               | True
         cluster=none -> cluster                                          | False
         task=attachment_of:'c',starting -> task=attachment_of:'c' | False
     """
@@ -163,12 +164,12 @@ def test_the_rebalancer():
     table = """
         task -> task2                   | True
         task=starting -> task=failed    | True
-        task -> task=closed             | True
+        task -> task=ports-closed             | True
         task -> task=needs-n1           | True
         task -> task=proven             | False
         task=preparing -> task=starting | False
-        web -> web=two                  | True
-        task=starting -> task=unhealthy | True
+        web -> web=2-replicas                  | True
+        task=starting -> task=unready | True
     """
     check(table, wakes(idle_rebalancer))
 
@@ -176,16 +177,16 @@ def test_the_rebalancer():
 async def test_the_rollout_recorder():
     table = """
         task -> task=proven                                | True
-        task=none -> task=service_id:''                    | False
-        web -> web=two                                     | True
+        task=none -> task=no-service                    | False
+        web -> web=2-replicas                                     | True
         n1 -> n1=down                                      | True
         n1 -> n1=none                                      | True
         n1 -> n1=unknown                                   | False
         n1 -> n2                                           | False
         web=global -> web=global n2                        | True
         web=global -> web=global n1=unknown                | False
-        cluster=feature_level:5 -> cluster                 | True
-        cluster=feature_level:4 -> cluster=feature_level:5 | False
+        cluster=feature-level-5 -> cluster                 | True
+        cluster=feature-level-4 -> cluster=feature-level-5 | False
         cluster=none -> cluster                            | False
         cluster -> cluster=spec.lost_after.never:true      | False
     """
@@ -196,13 +197,14 @@ def test_a_decision_names_the_events_that_it_waits_for():
     table = """
         n1=drained n2 -> n1=drained                                      | True
         n2 -> n1                                                         | False
-        web=after-db db task=none -> web=after-db db task=none db-task   | True
-        web=after-db db task=none -> web=after-db db task=none n2        | True
-        web=after-db db task=none -> web=after-db db task=none n1=unknown | False
-        web=after-db db -> web=after-db db db-task                       | False
-        web=two n1=drained n2 task2=slot2,n2,starting -> web=two n1=drained n2 task2=slot2,n2 | True
-        web=two task2=slot2,starting -> web=two task2=slot2              | False
-        web=after-db,waits_for:'db' db task=returned -> web=after-db,waits_for:'db' db task=returned db-task | True
+        web=needs-db-started db task=none -> web=needs-db-started db task=none db-task   | True
+        web=needs-db-started db task=none -> web=needs-db-started db task=none n2        | True
+        web=needs-db-started db task=none -> web=needs-db-started db task=none n1=unknown | False
+        web=needs-db-started db -> web=needs-db-started db db-task                       | False
+        web=2-replicas n1=drained n2 task2=slot2,on-n2,starting -> web=2-replicas n1=drained n2 task2=slot2,on-n2 | True
+        web=2-replicas task2=slot2,starting -> web=2-replicas task2=slot2              | False
+        web=needs-db-started,waits-for-db db task=returned -> web=needs-db-started,waits-for-db db task=returned db-task
+            | True
     """
     check(table, decides_again)
 
@@ -212,7 +214,7 @@ def test_only_a_new_phase_or_change_is_recorded_at_once():
         task=starting -> task=starting                          | rests
         task -> task                                            | looks again
         task=preparing -> task=starting                         | looks again
-        task=starting -> task=unhealthy                         | writes
-        task=starting -> task=starting web=spec_version.index:3 | writes
+        task=starting -> task=unready                         | writes
+        task=starting -> task=starting web=version-3 | writes
     """
     check(table, lambda before, after: asyncio.run(second_rollout(before, after)))

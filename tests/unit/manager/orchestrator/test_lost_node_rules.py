@@ -9,14 +9,14 @@ def test_the_time_until_a_task_counts_as_lost():
     table = """
         web                                                                                    | 15.0
         web cluster=none                                                                       | 15.0
-        web=two                                                                                | 0.0
+        web=2-replicas                                                                                | 0.0
         web=global                                                                             | 0.0
-        web=two,scheduled                                                                      | 15.0
+        web=2-replicas,scheduled                                                                      | 15.0
         web=never-lost                                                                         | inf
         cluster=spec.lost_after.duration.seconds:7                                             | 7.0
         web=volume cluster=spec.volume_on_loss:ON_LOSS_WAIT                                    | inf
-        web=volume,spec.lost_after.duration.seconds:7 cluster=spec.volume_on_loss:ON_LOSS_WAIT | 7.0
-        web=leased,spec.lost_after.duration.seconds:7                                          | inf
+        web=volume,lost-after-7s cluster=spec.volume_on_loss:ON_LOSS_WAIT | 7.0
+        web=failover-volume,lost-after-7s                                          | inf
     """
     check(table, lambda case: replacing.lost_after(case.web, case.cluster))
 
@@ -30,14 +30,14 @@ def test_a_task_says_what_happens_to_it():
         n1=down task=held          |
         n1=down task=failed        |
         n1=down                    | n1 is unreachable: the task counts as lost from 1970-01-01 00:16:45 UTC
-        n1=down task=unwanted      | * the task counts as stopped from *
+        n1=down task=told-to-stop      | * the task counts as stopped from *
         n1=down task=presumed-lost | n1 is unreachable: the task may still run*
         n1 task=presumed-lost      | n1 is back: *
         n1=restarting              | flota on n1 is stopped or restarts: *
         n1=down web=never-lost     | * until the node is drained or removed (lost-after is never)
         n1=down,status.drained_before:true web=never-lost | * made active and drained again (lost-after is never)
         n1=down web=volume cluster=spec.volume_on_loss:ON_LOSS_WAIT | * only writer of volume data
-        n1=down web=leased                                          | * when its lease of * has run out
+        n1=down web=failover-volume                                          | * when its lease of * has run out
     """
     check(table, lambda case: replacing.waiting_in_words(case.task, case.web, case.n1, case.cluster))
 
@@ -46,62 +46,62 @@ def test_a_returned_task_runs_on_unless_its_replacement_is_the_better_one():
     table = """
         task=returned                                             | task RUNNING (runs on: its node is back)
         task=presumed-lost                                        | task RUNNING (*)
-        task=presumed-lost n1=just-back task2=pending             | task2 READY
+        task=presumed-lost n1=back-10s-ago task2=pending             | task2 READY
         task=presumed-lost n1=unknown task2=pending               | task2 READY
-        task=presumed-lost n1=just-back task2=starting            |
-        task=presumed-lost,set_aside.reported_at.seconds:1 n1=just-back task2=starting |
-        task=returned n1=just-back task2=pending                  | task RUNNING (*), task2 REMOVE (not needed: *)
+        task=presumed-lost n1=back-10s-ago task2=starting            |
+        task=presumed-lost,set_aside.reported_at.seconds:1 n1=back-10s-ago task2=starting |
+        task=returned n1=back-10s-ago task2=pending                  | task RUNNING (*), task2 REMOVE (not needed: *)
         task=returned task2=starting                              | task RUNNING (*), task2 SHUTDOWN (*)
-        task=returned task2=unhealthy                             | task RUNNING (*), task2 SHUTDOWN (*)
-        task=returned task2=closed                                | task RUNNING (*), task2 SHUTDOWN (*)
-        task=returned,closed task2 web=two                        | task SHUTDOWN (* not known to be ready)
+        task=returned task2=unready                             | task RUNNING (*), task2 SHUTDOWN (*)
+        task=returned task2=ports-closed                                | task RUNNING (*), task2 SHUTDOWN (*)
+        task=returned,ports-closed task2 web=2-replicas                        | task SHUTDOWN (* not known to be ready)
         task=returned,preparing task2=starting                    | task SHUTDOWN (* has started before it)
         task=returned,preparing task2=held                        | task RUNNING (*), task2 REMOVE (*)
         task=returned task2=complete                              | task RUNNING (*), task2 SHUTDOWN (*)
         task=returned task2=stopped                               | task RUNNING (*)
-        task=returned task2=n2                                    | task RUNNING (*), task2 SHUTDOWN (*)
+        task=returned task2=on-n2                                    | task RUNNING (*), task2 SHUTDOWN (*)
         task=returned task2                                       | task SHUTDOWN (* it already serves the clients)
-        task=returned task2=n2 n2=unknown                         |
-        task=returned task2=n2 n2=restarting                      | task SHUTDOWN (*)
+        task=returned task2=on-n2 n2=unknown                         |
+        task=returned task2=on-n2 n2=restarting                      | task SHUTDOWN (*)
         task=presumed-lost task2                                  | task SHUTDOWN (* not known to be ready)
-        task=returned,unhealthy task2                             | task SHUTDOWN (* not known to be ready)
+        task=returned,unready task2                             | task SHUTDOWN (* not known to be ready)
         task=returned,old task2                                   | task SHUTDOWN (* it is newer)
-        task=returned,young task2                                 | task SHUTDOWN (* it was there first)
-        task=returned task2 web=two                               | task RUNNING (*), task2 SHUTDOWN (*)
-        task=returned,old task2=old web=two                       | task RUNNING (*), task2 SHUTDOWN (*)
-        task=returned,scaled task2 web=two                        | task RUNNING (*), task2 SHUTDOWN (*)
-        task=returned task2 web=two,volume n1=flapping            | task SHUTDOWN (* is flapping)
+        task=returned,just-started task2                                 | task SHUTDOWN (* it was there first)
+        task=returned task2 web=2-replicas                               | task RUNNING (*), task2 SHUTDOWN (*)
+        task=returned,old task2=old web=2-replicas                       | task RUNNING (*), task2 SHUTDOWN (*)
+        task=returned,older-spec-version task2 web=2-replicas | task RUNNING (*), task2 SHUTDOWN (*)
+        task=returned task2 web=2-replicas,volume n1=flapping            | task SHUTDOWN (* is flapping)
         task=returned task2 web=volume                            | task RUNNING (*), task2 SHUTDOWN (*)
-        task=returned task2 web=read-only                         | task SHUTDOWN (*)
+        task=returned task2 web=read-only-volume                         | task SHUTDOWN (*)
         task=returned task2 web=tmpfs                             | task SHUTDOWN (*)
         task=returned task2 web=job                               | task RUNNING (*), task2 SHUTDOWN (*)
         task=returned task2=complete web=job                      | task SHUTDOWN (* has done its work)
         task=returned,complete web=job                            | task RUNNING (has succeeded *)
-        task=returned,complete,old web=on-failure                 | task SHUTDOWN
+        task=returned,complete,old web=restart-on-failure                 | task SHUTDOWN
         task=returned,failed                                      | task SHUTDOWN
         task=returned web=stopped n1=down                         | task SHUTDOWN (the service was stopped*)
-        task=returned task2=starting task3=slot2 web=two n1=flapping,just-back |
-        task=returned task2=starting web=two n1=flapping          | task RUNNING (*), task2 SHUTDOWN (*)
-        task=returned task2=starting web=two n1=just-back         | task RUNNING (*), task2 SHUTDOWN (*)
-        task=returned task2=starting n1=flapping,just-back        | task RUNNING (*), task2 SHUTDOWN (*)
-        task=returned task2=held web=two n1=flapping,just-back    | task RUNNING (*), task2 REMOVE (*)
-        task=returned task2=pending web=two n1=flapping,just-back | task RUNNING (*), task2 REMOVE (*)
+        task=returned task2=starting task3=slot2 web=2-replicas n1=flapping,back-10s-ago |
+        task=returned task2=starting web=2-replicas n1=flapping          | task RUNNING (*), task2 SHUTDOWN (*)
+        task=returned task2=starting web=2-replicas n1=back-10s-ago         | task RUNNING (*), task2 SHUTDOWN (*)
+        task=returned task2=starting n1=flapping,back-10s-ago        | task RUNNING (*), task2 SHUTDOWN (*)
+        task=returned task2=held web=2-replicas n1=flapping,back-10s-ago    | task RUNNING (*), task2 REMOVE (*)
+        task=returned task2=pending web=2-replicas n1=flapping,back-10s-ago | task RUNNING (*), task2 REMOVE (*)
         task=returned,needs-n2                                    | task SHUTDOWN (* does not take the task any longer)
         task=returned n1=drained                                  | task SHUTDOWN (* does not take the task any longer)
         task=returned n1=drained n2                               | task RUNNING (runs on until it can be moved*)
-        task=returned n1=drained n2 task2=n2,starting             | task SHUTDOWN (*)
-        task=returned n1=drained n2 task2=n2,starting web=start-first | task RUNNING (*), task2 SHUTDOWN (*)
-        task=returned n1=drained n2 task2=n2 web=start-first      | task SHUTDOWN (*)
-        task=presumed-lost,preparing,young n1=just-back task2=pending | task RUNNING (*), task2 REMOVE (*)
-        task=presumed-lost,preparing n1=just-back task2=pending       | task2 READY
-        task=presumed-lost,young n1=just-back task2=pending           | task2 READY
-        task=presumed-lost n1=just-back task2=held,pending            |
+        task=returned n1=drained n2 task2=on-n2,starting             | task SHUTDOWN (*)
+        task=returned n1=drained n2 task2=on-n2,starting web=start-first | task RUNNING (*), task2 SHUTDOWN (*)
+        task=returned n1=drained n2 task2=on-n2 web=start-first      | task SHUTDOWN (*)
+        task=presumed-lost,preparing,just-started n1=back-10s-ago task2=pending | task RUNNING (*), task2 REMOVE (*)
+        task=presumed-lost,preparing n1=back-10s-ago task2=pending       | task2 READY
+        task=presumed-lost,just-started n1=back-10s-ago task2=pending           | task2 READY
+        task=presumed-lost n1=back-10s-ago task2=held,pending            |
         task=returned task2=returned                                  | task RUNNING (*)
         task=returned,starting task2=starting                         | task RUNNING (*), task2 SHUTDOWN (*)
-        task=presumed-lost,starting,young n1=just-back task2=pending  | task2 READY
-        task=returned task2=job_iteration.index:0,complete web=job    | task RUNNING (*)
+        task=presumed-lost,starting,just-started n1=back-10s-ago task2=pending  | task2 READY
+        task=returned task2=of-earlier-run,complete web=job    | task RUNNING (*)
         task=presumed-lost,failed n1=down         | task SHUTDOWN
-        task=presumed-lost,preparing,status.applied_at.seconds:990 n1=just-back task2=pending | task2 READY
+        task=presumed-lost,preparing,reported-10s-ago n1=back-10s-ago task2=pending | task2 READY
         task=returned n1=drained n2 task2=pending | task RUNNING (*), task2 REMOVE (*)
         task=returned task2 web=job n1=flapping   | task RUNNING (*), task2 SHUTDOWN (*)
         task=returned n1=unknown task2=pending    | task2 READY
@@ -111,19 +111,19 @@ def test_a_returned_task_runs_on_unless_its_replacement_is_the_better_one():
 
 def test_a_task_is_orphaned_when_no_report_can_matter():
     table = """
-        n1=just-back                                 | False
+        n1=back-10s-ago                                 | False
         n1=left                                      | False
         n1=none                                      | True
         n1=none task=failed                          | False
         n1=none task=holds_lease:true                | False
         n1=down                                      | False
         n1=down,drained                              | True
-        n1=down,drained,status.since.seconds:100000  | False
-        n1=down task=unwanted                        | True
-        n1=down task=service_id:''                   | True
+        n1=down,drained,since-in-99000s  | False
+        n1=down task=told-to-stop                        | True
+        n1=down task=no-service                   | True
         n1=down task=presumed-lost                   | False
-        n1=down task=presumed-lost task2=n2,starting | False
-        n1=down task=presumed-lost task2=n2          | True
+        n1=down task=presumed-lost task2=on-n2,starting | False
+        n1=down task=presumed-lost task2=on-n2          | True
     """
     check(table, lambda case: bool(orphans.orphaned("n1", case.tables, 2 * orphans.ORPHAN_AFTER)))
 
@@ -138,7 +138,7 @@ def test_only_some_changes_of_a_node_concern_its_tasks():
         n1=shutting-down                  | True
         n1=role:NODE_ROLE_MANAGER         | True
         n1=status.address:'192.0.2.1'     | True
-        n1=status.replace_after.seconds:1 | True
+        n1=replaceable-long-ago | True
     """
     check(table, lambda case: is_news_for_tasks(Situation("").n1, case.n1))
 

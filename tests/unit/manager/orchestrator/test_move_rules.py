@@ -21,8 +21,8 @@ def test_a_task_runs_on_only_if_it_can_be_moved():
         n2 n1=drained web=needs-n1                         | False
         n2 n1=drained web=needs-arm                        | False
         n2 n1=drained web=one-per-node                     | True
-        n2 n1=drained web=one-per-node task2=n2,slot2      | False
-        n2 n1=drained web=one-per-node db db-task=n2,slot2 | True
+        n2 n1=drained web=one-per-node task2=on-n2,slot2      | False
+        n2 n1=drained web=one-per-node db db-task=on-n2,slot2 | True
         n1=drained                                         | False
         n1=drained web=start-first                         | True
         n1=drained n2=paused                               | False
@@ -44,11 +44,11 @@ def test_a_task_runs_on_only_if_it_can_be_moved():
         n2 n1=rebooting web=beside-db                           | False
         n2 n1=rebooting task=bind_search.suitable_node_ids:'n1' | False
         n2 n1=rebooting task=bind_search.suitable_node_ids:'n2' | True
-        n2 n1=drained web=alone task2=n2,slot2                  | False
+        n2 n1=drained web=avoids-web task2=on-n2,slot2                  | False
         n2 n1=drained,has-data web=volume home=of-web           | False
-        n2 n1=drained,has-data web=bound                        | False
-        n2=has-data n1=drained,has-data web=bound               | True
-        n2 n1=drained web=bound                                 | True
+        n2 n1=drained,has-data web=reads-pinned-volume                        | False
+        n2=has-data n1=drained,has-data web=reads-pinned-volume               | True
+        n2 n1=drained web=reads-pinned-volume                                 | True
     """
     check(table, lambda case: relocation_policy.is_moved(case.web, case.task, case.tables))
 
@@ -56,28 +56,28 @@ def test_a_task_runs_on_only_if_it_can_be_moved():
 def test_the_steps_of_a_move():
     table = """
         n1=drained n2                                         | create new READY
-        n1=drained n2 task2=move,n2                           | task2 READY, task SHUTDOWN (moved: *)
-        n1=drained n2 task2=move,n2,preparing                 |
-        n1=drained n2 task2=move,n2,not_before.seconds:1001   |
-        n1=drained n2 task2=move,n2,failed,not_before.seconds:1001 |
-        n1=drained n2 task2=move,n2,failed                    | create new READY, task2 SHUTDOWN (the move failed: *)
-        n2 task2=move,n2,failed,not_before.seconds:1001       | task2 SHUTDOWN (the move failed: *)
-        n1=drained n2 task2=move,unschedulable                |
-        n2 task2=move,unschedulable                           | task2 SHUTDOWN (the move is cancelled: task may stay)
-        n2 task2=move,unschedulable,n2                        | task2 SHUTDOWN (the move is cancelled: full)
-        n2 task2=move,pending,n2                              |
-        n2 task2=move,n2,old web=failed                       | task2 SHUTDOWN (its spec is outdated)
-        n2 task2=move,n2,old task=old web=failed              | task2 READY, task SHUTDOWN (moved: *)
-        n2 task2=move,n2,on_trial                             | task2 RUNNING
-        n2 task2=move,pending,n2,on_trial                     |
-        n1=drained n2 task=old task2=starting,n2 web=failed   | task2 SHUTDOWN (its update is paused*)
-        n1=drained n2 task=old task2=unschedulable web=paused | task2 SHUTDOWN (its update is paused*)
-        n2 task2=move,n2,failed task3=slot2 web=two | task2 SHUTDOWN (the move failed: *)
-        n2 task2=move,needs-room                    | task2 READY, task SHUTDOWN (moved: *)
-        n2 task2=move,n2,scaled,needs-n2            | task2 READY, task SHUTDOWN (moved: *)
-        n2 task2=moves,replacing,on_trial,pending   |
-        n1=drained n2 task2=move,unschedulable,n2   | task2 SHUTDOWN (the move is cancelled: full)
-        n2 task=unschedulable,n2                    |
+        n1=drained n2 task2=prepared-move,on-n2                           | task2 READY, task SHUTDOWN (moved: *)
+        n1=drained n2 task2=prepared-move,on-n2,preparing                 |
+        n1=drained n2 task2=prepared-move,on-n2,delay-ends-in-1s   |
+        n1=drained n2 task2=prepared-move,on-n2,failed,delay-ends-in-1s |
+        n1=drained n2 task2=prepared-move,on-n2,failed | create new READY, task2 SHUTDOWN (the move failed: *)
+        n2 task2=prepared-move,on-n2,failed,delay-ends-in-1s       | task2 SHUTDOWN (the move failed: *)
+        n1=drained n2 task2=prepared-move,unschedulable                |
+        n2 task2=prepared-move,unschedulable | task2 SHUTDOWN (the move is cancelled: task may stay)
+        n2 task2=prepared-move,unschedulable,on-n2                        | task2 SHUTDOWN (the move is cancelled: full)
+        n2 task2=prepared-move,pending,on-n2                              |
+        n2 task2=prepared-move,on-n2,old web=update-failed                       | task2 SHUTDOWN (its spec is outdated)
+        n2 task2=prepared-move,on-n2,old task=old web=update-failed              | task2 READY, task SHUTDOWN (moved: *)
+        n2 task2=prepared-move,on-n2,on-trial                             | task2 RUNNING
+        n2 task2=prepared-move,pending,on-n2,on-trial                     |
+        n1=drained n2 task=old task2=starting,on-n2 web=update-failed   | task2 SHUTDOWN (its update is paused*)
+        n1=drained n2 task=old task2=unschedulable web=update-paused | task2 SHUTDOWN (its update is paused*)
+        n2 task2=prepared-move,on-n2,failed task3=slot2 web=2-replicas | task2 SHUTDOWN (the move failed: *)
+        n2 task2=prepared-move,needs-room-of-task                    | task2 READY, task SHUTDOWN (moved: *)
+        n2 task2=prepared-move,on-n2,older-spec-version,needs-n2            | task2 READY, task SHUTDOWN (moved: *)
+        n2 task2=moved,replaces-task,on-trial,pending   |
+        n1=drained n2 task2=prepared-move,unschedulable,on-n2   | task2 SHUTDOWN (the move is cancelled: full)
+        n2 task=unschedulable,on-n2                    |
     """
     check(table, Situation.writes)
 
@@ -87,16 +87,16 @@ def test_a_rebalance_touches_only_a_service_at_rest():
         task2=slot2          | 2
         task2=slot2,needs-n1 | 0
         task2                | 0
-        task2=unwanted       | 0
+        task2=told-to-stop       | 0
         task=starting        | 0
         n1=none              | 0
         n1=restarting        | 0
         web=global           | 0
         web=stopped          | 0
         web=updating         | 0
-        web=paused           | 0
-        web=release          | 0
-        web=failed           | 1
+        web=update-paused           | 0
+        web=release-stage          | 0
+        web=update-failed           | 1
     """
     check(table, lambda case: len(movable.settled_tasks(case.web, case.tables)))
 
@@ -104,11 +104,11 @@ def test_a_rebalance_touches_only_a_service_at_rest():
 def test_a_move_lasts_until_the_old_task_has_stopped_and_the_new_one_is_ready():
     table = """
         task=starting                               | False
-        task=moves                                  | False
-        task2=move                                  | True
-        task=unwanted task2=moves,replacing         | True
-        task=unwanted task2=moves,replacing,stopped | False
-        task=stopped task2=moves,replacing          | False
+        task=moved                                  | False
+        task2=prepared-move                                  | True
+        task=told-to-stop task2=moved,replaces-task         | True
+        task=told-to-stop task2=moved,replaces-task,stopped | False
+        task=stopped task2=moved,replaces-task          | False
     """
     check(table, lambda case: movable.is_moving(case.web, case.tables))
 
@@ -118,9 +118,9 @@ def test_a_replacement_keeps_its_version_while_that_can_be_created():
         task=old                                                        | old
         task=old web=job                                                | new
         task=old web=rolling-back                                       | new
-        task=old,secret                                                 | new
-        task=old,config                                                 | new
-        task=old,network                                                | new
+        task=old,missing-secret                                                 | new
+        task=old,missing-config                                                 | new
+        task=old,missing-network                                                | new
         task=old web=spec.endpoint.ports.target_port:80                 | old
         task=old web=spec.endpoint.ports.publish_mode:PUBLISH_MODE_HOST | new
     """
@@ -131,8 +131,8 @@ def test_a_task_says_why_it_is_replaced():
     table = """
         task=complete                                               | exited with status 0
         task=failed                                                 | failed: no reason given
-        task=failed,status.container.exit_code:2                    | failed: exit code 2
-        task=failed,status.container.exit_code:2,status.error:'oom' | failed: exit code 2, oom
+        task=failed,exit-code-2                    | failed: exit code 2
+        task=failed,exit-code-2,error-oom | failed: exit code 2, oom
         task=evicted                                                | is evicted: label
         n1=none                                                     | lost its node, which is gone
         n1=down                                                     | is on n1, which is down
@@ -150,9 +150,9 @@ def test_a_task_leaves_with_its_volume_if_another_node_suits_it():
         web=volume home=of-web n1=has-data,drained          | False
         web=volume home=of-web,moving n1=has-data,drained   | True
         web=volume,job home=of-web n2 n1=has-data,drained   | False
-        web=volume home=of-web n2 n1=has-data task=n2       | False
-        web=read-only home n2 n1=has-data                   | False
-        web=read-only home n2 n1=has-data,drained           | True
+        web=volume home=of-web n2 n1=has-data task=on-n2       | False
+        web=read-only-volume home n2 n1=has-data                   | False
+        web=read-only-volume home n2 n1=has-data,drained           | True
     """
     check(table, lambda case: relocation_policy.leaves_with_its_volume(case.task, case.tables))
 
@@ -198,24 +198,24 @@ def test_a_move_says_why_it_happens():
 
 def test_a_followed_service_returns_to_the_data_of_its_follower():
     table = """
-        web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true db db-task=stopped | 1
-        web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true db db-task | 0
-        web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true | 0
+        web=volume,beside-db home=of-web n1=has-data task=keeps-affinities db db-task=stopped | 1
+        web=volume,beside-db home=of-web n1=has-data task=keeps-affinities db db-task | 0
+        web=volume,beside-db home=of-web n1=has-data task=keeps-affinities | 0
         web=volume,beside-db home=of-web n1=has-data db db-task=stopped  | 0
-        web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true,stopped db db-task=stopped | 0
-        web=volume,beside-db home=of-web n1=has-data task=keeps_affinities:true,canary db db-task=stopped | 0
-        web=volume,beside-db home=of-web n1=has-data task=follows db db-task=stopped,n2 | 0
-        web=volume,beside-db home=of-web n1=has-data task=follows,n2 n2 db db-task=stopped | 0
-        web=beside-db task=follows db db-task=stopped                     | 0
-        web=volume,avoids-db home=of-web n1=has-data task=follows db db-task=stopped | 0
-        web=volume,together home=of-web n1=has-data task=follows,unplaced | 0
+        web=volume,beside-db home=of-web n1=has-data task=keeps-affinities,stopped db db-task=stopped | 0
+        web=volume,beside-db home=of-web n1=has-data task=keeps-affinities,canary db db-task=stopped | 0
+        web=volume,beside-db home=of-web n1=has-data task=keeps-affinities db db-task=stopped,on-n2 | 0
+        web=volume,beside-db home=of-web n1=has-data task=keeps-affinities,on-n2 n2 db db-task=stopped | 0
+        web=beside-db task=keeps-affinities db db-task=stopped                     | 0
+        web=volume,avoids-db home=of-web n1=has-data task=keeps-affinities db db-task=stopped | 0
+        web=volume,beside-web home=of-web n1=has-data task=keeps-affinities,unschedulable-from-n1 | 0
     """
     check(table, lambda case: len(requests_to_return(case.tables)))
 
 
 def test_only_a_volume_of_its_slot_moves_a_replica_alone():
     table = """
-        web=slot-volume,two n1=description.volumes.name:'data1' home=of-web,name:'data1' | data1
+        web=volume-per-slot,2-replicas n1=description.volumes.name:'data1' home=of-web,of-slot1 | data1
         web=volume n1=has-data home=of-web                                               |
     """
     check(table, lambda case: movable.own_volume(case.task, case.tables))
@@ -223,10 +223,10 @@ def test_only_a_volume_of_its_slot_moves_a_replica_alone():
 
 def test_a_move_pairs_a_new_task_with_the_running_task_that_it_replaces():
     table = """
-        task2=move                  | True
-        task2=replacing             | False
-        task2=move,replaces:'other' | False
-        task2=move task=held        | False
-        task2=move task=failed      | False
+        task2=prepared-move                  | True
+        task2=replaces-task             | False
+        task2=prepared-move,replaces:'other' | False
+        task2=prepared-move task=held        | False
+        task2=prepared-move task=failed      | False
     """
     check(table, lambda case: bool(relocation.pair_of(by_slot(case.web, case.tasks, per_node=False)[1])))

@@ -129,27 +129,29 @@ def test_a_drain_stops_a_task_once_its_replacement_has_the_image() -> None:
 def test_only_a_running_outdated_task_needs_the_image_on_its_node():
     table = """
         web=updating task=old n1=prefetches                                  | n1
-        web=failed task=old n1=prefetches                                    |
-        web=updating task=old n1=prefetches cluster=feature_level:1          |
+        web=update-failed task=old n1=prefetches                                    |
+        web=updating task=old n1=prefetches cluster=feature-level-1          |
         web=updating task=old,starting n1=prefetches                         |
         web=updating n1=prefetches                                           |
         web=updating task=old n1=none                                        |
         web=updating task=old n1=prefetches,restarting                       |
-        web=updating,pull-failed task=old n1=prefetches                      |
-        web=updating,pull-failed,spec_version.index:3 task=old n1=prefetches | n1
+        web=updating,pull-failed-on-n1 task=old n1=prefetches                      |
+        web=updating,pull-failed-on-n1,version-3 task=old n1=prefetches | n1
     """
     check(table, lambda case: " ".join(prefetch.missing(case.web, case.tables)))
 
 
 def test_a_failed_pull_counts_unless_the_new_task_can_try_for_itself():
     table = """
-        web=updating,pull-failed task=old task2=needs-room | update paused as n1 cannot get the image: full
-        web=updating,pull-failed,continues task=old task2=needs-room          | update paused as n1 *
-        web=paused,pull-failed task=old task2=needs-room                      |
-        web=updating,pull-failed task=old task2=preparing                     | update in progress
-        web=updating,pull-failed task=old task2=held,standby                  | update in progress
-        web=long-updating,pull-failed task=old task2=held,standby             | update in progress
-        web=updating,pull-failed task=old,n2 n2 task2=needs-room,node_id:'n1' | update in progress
-        web=updating,pull-failed,continues,two task=old task2=held,standby task3=old,slot2 | update in progress
+        web=updating,pull-failed-on-n1 task=old task2=needs-room-of-task
+            | update paused as n1 cannot get the image: full
+        web=updating,pull-failed-on-n1,continues-on-failure task=old task2=needs-room-of-task | update paused as n1 *
+        web=update-paused,pull-failed-on-n1 task=old task2=needs-room-of-task                      |
+        web=updating,pull-failed-on-n1 task=old task2=preparing                     | update in progress
+        web=updating,pull-failed-on-n1 task=old task2=held,standby                  | update in progress
+        web=updating-past-deadline,pull-failed-on-n1 task=old task2=held,standby             | update in progress
+        web=updating,pull-failed-on-n1 task=old,on-n2 n2 task2=needs-room-of-task,on-n1 | update in progress
+        web=updating,pull-failed-on-n1,continues-on-failure,2-replicas task=old task2=held,standby task3=old,slot2
+            | update in progress
     """
     check(table, Situation.update_message)

@@ -112,11 +112,11 @@ def test_the_orchestrator_acts_on_the_store_on_events_and_at_deadlines():
     table = """
         task=none                               | 0 +task
         task2=service_id:'removed'              | 0 task
-        task=delayed                            | 5 task
+        task=in-restart-delay                            | 5 task
         task -> task=failed                     | 100 +task, 100 task, 105 task
         n1=down web=global                      | 30 task
         n1 web=global -> n1=down web=global     | 100 task
-        web=after-db task=none -> web=after-db task=none db=asleep | 0 service, 100 +task, 100 service
+        web=needs-db-started task=none -> web=needs-db-started task=none db=asleep | 0 service, 100 +task, 100 service
     """
     check(table, writes_of(Orchestrator, Random(0)))
 
@@ -124,8 +124,8 @@ def test_the_orchestrator_acts_on_the_store_on_events_and_at_deadlines():
 def test_the_enforcer_evicts_a_task_once():
     table = """
         web=needs-n2                                             | 0 task
-        web=needs-n2 -> web=needs-n2 n1=roomy                    | 0 task
-        web=cpu n1=roomy -> web=cpu -> web=cpu n1=roomy          | 100 task, 200 task
+        web=needs-n2 -> web=needs-n2 n1=has-8-cpus                    | 0 task
+        web=reserves-cpu n1=has-8-cpus -> web=reserves-cpu -> web=reserves-cpu n1=has-8-cpus | 100 task, 200 task
     """
     check(table, writes_of(ConstraintEnforcer))
 
@@ -136,8 +136,8 @@ def test_the_reaper_deletes_a_task_once_it_has_stopped():
         task=removed,failed                                        | 0 -task
         task=removed -> task=removed,failed                        | 100 -task
         task=stopped task2 -> task=stopped task2 {short}           | 100 -task
-        task=stopped task2 {short} web=one-attempt                 |
-        task=stopped task2 cluster=spec.orchestration.task_history_retention_limit:0 web=one-attempt |
+        task=stopped task2 {short} web=max-1-restart                 |
+        task=stopped task2 cluster=spec.orchestration.task_history_retention_limit:0 web=max-1-restart |
     """
     check(table, writes_of(TaskReaper))
 
@@ -146,7 +146,7 @@ def test_the_tasks_of_a_down_node_are_orphaned_after_a_day():
     table = """
         n1                                                               |
         task=node_id:''                                                  |
-        n1=down task=unwanted                                            | 86395 task
+        n1=down task=told-to-stop                                            | 86395 task
         n1 -> n1=none                                                    | 100 task
     """
     check(table, writes_of(Orphans, seconds=ORPHAN_AFTER))
@@ -154,7 +154,7 @@ def test_the_tasks_of_a_down_node_are_orphaned_after_a_day():
 
 def test_the_rebalancer_waits_for_a_node_to_settle_and_for_earlier_moves():
     n1, n2 = "n1=arrival_handled:true", "n2=arrival_handled:true"
-    on_join, two = "web=spec.rebalance:REBALANCE_POLICY_ON_JOIN", f"{n1} task2=slot2 web=two"
+    on_join, two = "web=spec.rebalance:REBALANCE_POLICY_ON_JOIN", f"{n1} task2=slot2 web=2-replicas"
     table = f"""
         {on_join}                                         | 3 service, 3 node, 3 service
         {n1} {on_join}                                    |
@@ -164,14 +164,21 @@ def test_the_rebalancer_waits_for_a_node_to_settle_and_for_earlier_moves():
         n1=flapping -> n1=flapping,paused                 |
         n1=flapping {on_join} -> n1=none {on_join}        |
         n1=unknown                                        |
-        {n2} {two},asked                                  | 0 +task
-        {n2} {two},asked task=moves,young                 | 4 +task
-        {n2} {two},asked,spec.update.delay.seconds:200 task=moves | 100 +task
-        {n2} {two},always task=starting -> {n2} {two},always | 100 +task
-        {n2} {two},always task3=n2,exited-early,failed,unwanted,earlier,stale,running_since.seconds:909 | 300 +task
-        {n2} {two},asked,slow task=moves,young db=asked db-task=n2 | 59 +task
-        {n2} {two},asked task=moves,young db=two,asked,slow db-task=moves,young db-task2=slot2 | 4 +task, 59 +task
-        {n2} {two},asked task=moves,running_since.seconds:997 db=two,asked db-task=moves,young db-task2=slot2
+        {n2} {two},rebalance-requested                                  | 0 +task
+        {n2} {two},rebalance-requested task=moved,just-started                 | 4 +task
+        {n2} {two},rebalance-requested,spec.update.delay.seconds:200 task=moved | 100 +task
+        {n2} {two},rebalances-always task=starting -> {n2} {two},rebalances-always | 100 +task
+        {n2} {two},rebalances-always
+            task3=on-n2,exited-after-1s,failed,told-to-stop,created-300s-ago,unchanged-since-90s-ago,
+            running-since-91s-ago | 300 +task
+        {n2} {two},rebalance-requested,parallelism-1,update-delay-60s task=moved,just-started
+            db=rebalance-requested db-task=on-n2 | 59 +task
+        {n2} {two},rebalance-requested task=moved,just-started
+            db=2-replicas,rebalance-requested,parallelism-1,update-delay-60s
+            db-task=moved,just-started db-task2=slot2 | 4 +task, 59 +task
+        {n2} {two},rebalance-requested task=moved,running-since-3s-ago
+            db=2-replicas,rebalance-requested db-task=moved,just-started
+            db-task2=slot2
             | 2 +task, 4 +task
     """
     check(table, writes_of(Rebalancer, Random(0), seconds=400))
@@ -180,9 +187,9 @@ def test_the_rebalancer_waits_for_a_node_to_settle_and_for_earlier_moves():
 def test_a_rollout_is_stored_for_as_long_as_its_service():
     table = """
         web=stopped task=none                                            | 0.1 +rollout
-        web=stopped task=none -> web=zero,spec_version.index:3 task=none | 0.1 +rollout, 100.1 rollout
-        web=zero task=none db=zero -> web=zero task=none                 | 0.1 +rollout, 0.1 +rollout, 100.1 -rollout
-        task=young                                                       | 0.1 +rollout, 5.1 rollout
+        web=stopped task=none -> web=0-replicas,version-3 task=none | 0.1 +rollout, 100.1 rollout
+        web=0-replicas task=none db=0-replicas -> web=0-replicas task=none | 0.1 +rollout, 0.1 +rollout, 100.1 -rollout
+        task=just-started                                                       | 0.1 +rollout, 5.1 rollout
         task=preparing -> task=starting                                  | 0.1 +rollout, 100.1 rollout
     """
     check(table, writes_of(RolloutRecorder))
@@ -202,7 +209,7 @@ def test_a_stored_rollout_is_used_only_for_its_own_change():
     ("make_loop", "row"),
     [
         (partial(Orchestrator, rng=Random(0)), "task=none | 0.2 +task"),
-        (partial(Rebalancer, rng=Random(0)), "web=asked n1=arrival_handled:true | 1.2 service"),
+        (partial(Rebalancer, rng=Random(0)), "web=rebalance-requested n1=arrival_handled:true | 1.2 service"),
         (partial(Rebalancer, rng=Random(0)), "web=spec.rebalance:REBALANCE_POLICY_ON_JOIN | 4.2 service, 4.2 node, *"),
         (ConstraintEnforcer, "web=needs-n2 | 0.2 task"),
         (TaskReaper, "task=removed,failed | 0.2 -task"),
@@ -245,12 +252,16 @@ SETTLED = "n1=arrival_handled:true n2=arrival_handled:true"
     ("make_loop", "interval", "row"),
     [
         (ORCHESTRATOR, 0.1, "task -> task=none | 0.1 +task"),
-        (ConstraintEnforcer, 0.1, "web=cpu n1=roomy -> web=cpu | 0.1 task"),
+        (ConstraintEnforcer, 0.1, "web=reserves-cpu n1=has-8-cpus -> web=reserves-cpu | 0.1 task"),
         (Orphans, 0.1, "n1 -> n1=none | 0.1 task"),
-        (REBALANCER, 0.1, f"{SETTLED} -> {SETTLED} web=asked | 1 service"),
-        (REBALANCER, 2, f"{SETTLED} web=two task2=slot2 -> {SETTLED} web=two,always task2=slot2 | 5 +task"),
+        (REBALANCER, 0.1, f"{SETTLED} -> {SETTLED} web=rebalance-requested | 1 service"),
+        (
+            REBALANCER,
+            2,
+            f"{SETTLED} web=2-replicas task2=slot2 -> {SETTLED} web=2-replicas,rebalances-always task2=slot2 | 5 +task",
+        ),
         (RolloutRecorder, 0.5, "task=preparing -> task=starting | 0.1 +rollout, 1.1 rollout"),
-        (RolloutRecorder, 0.01, "web=zero task=none db -> web=zero task=none | 0.1 +rollout"),
+        (RolloutRecorder, 0.01, "web=0-replicas task=none db -> web=0-replicas task=none | 0.1 +rollout"),
         (TaskReaper, 0.1, "task -> task=removed,failed -> task=none |"),
     ],
 )
@@ -259,7 +270,7 @@ def test_only_work_that_can_wait_is_delayed_after_a_recent_pass(make_loop, inter
 
 
 def test_a_task_that_was_kept_beyond_a_day_is_orphaned_within_an_hour_of_its_replacement():
-    row = "n1=down task=presumed-lost -> n1=down task=presumed-lost task2=n2 n2 | 89995 task"
+    row = "n1=down task=presumed-lost -> n1=down task=presumed-lost task2=on-n2 n2 | 89995 task"
     check(row, writes_of(Orphans, interval=ORPHAN_AFTER, seconds=7200))
 
 
@@ -268,7 +279,7 @@ def test_a_task_that_was_kept_beyond_a_day_is_orphaned_within_an_hour_of_its_rep
     [
         (ORCHESTRATOR, "loop._TASK_BATCH_SIZE", 1, "task=none db"),
         (ORCHESTRATOR, "loop._TASK_BATCH_SIZE", 2, "task=stopped task2=held db"),
-        (ConstraintEnforcer, "enforcer._TASK_BATCH_SIZE", 2, "web=cpu n2 task2=n2"),
+        (ConstraintEnforcer, "enforcer._TASK_BATCH_SIZE", 2, "web=reserves-cpu n2 task2=on-n2"),
         (RolloutRecorder, "rollout.results._TASK_BATCH_SIZE", 6, "task=starting db db-task=starting"),
         (RolloutRecorder, "rollout.results.MAX_CHANGES_PER_TRANSACTION", 1, "task=starting db db-task=starting"),
     ],
@@ -283,7 +294,7 @@ def test_the_orchestrator_asks_whether_a_rollback_is_possible():
     def status(writes):
         return next(event.object.update_status.message for _, event in writes if isinstance(event.object, Service))
 
-    row = "web=updating,rolls-back,previous_spec:{} task=failed | update paused *: its secret is gone"
+    row = "web=updating,rolls-back-on-failure,has-previous-spec task=failed | update paused *: its secret is gone"
     check(row, writes_of(partial(ORCHESTRATOR, rollback_refusal=lambda _: "its secret is gone"), describe=status))
 
 
@@ -314,10 +325,10 @@ def placements(writes) -> str:
 
 def test_the_orchestrator_uses_the_scheduler_once_it_has_read_the_store(monkeypatch):
     monkeypatch.setattr("flota.manager.orchestrator.loop._INLINE_BATCH_SIZE", 2)
-    followed = "n2 task2=slot2,n2 db=spec.task.placement.constraints:'service.web==same-node' db-task=n2,follows"
+    followed = "n2 task2=slot2,on-n2 db=beside-web db-task=on-n2,keeps-affinities"
     table = f"""
-        web=three task=none           | n1 n1; n1
-        web=network task=none         | none
+        web=3-replicas task=none           | n1 n1; n1
+        web=missing-network task=none         | none
         web=one-per-node task=evicted | n1
         {followed}                    | n1
     """
@@ -334,9 +345,10 @@ def test_the_pause_between_complete_decisions_grows_with_the_tasks_that_they_rea
     monkeypatch.setattr("flota.manager.orchestrator.replicated.BATCH_SIZE", 1)
     table = """
         task -> task=held                               | 10 task
-        web=two task2=slot2 -> web=two task2=slot2,held | 20 task
-        web=two task=none                               | 0 +task, 0 +task
-        web=after-db task=none db db-task=pending -> web=after-db task=none db db-task | 0 service, 10 +task, 10 service
+        web=2-replicas task2=slot2 -> web=2-replicas task2=slot2,held | 20 task
+        web=2-replicas task=none                               | 0 +task, 0 +task
+        web=needs-db-started task=none db db-task=pending -> web=needs-db-started task=none db db-task
+            | 0 service, 10 +task, 10 service
     """
     check(table, writes_of(ORCHESTRATOR, interval=1))
 

@@ -4,7 +4,7 @@ from flota.manager.orchestrator import passive_replicas, slots
 from flota.manager.orchestrator.update.verdicts import usual_run
 from tests.unit.manager.orchestrator.situations import check
 
-WAITS = "to-serve,waiting,awaited_ports:80"
+WAITS = "slot-served-80,waits-for-ports,awaited_ports:80"
 
 
 def expectations(task):
@@ -22,33 +22,33 @@ def of_amended_tasks(case):
 
 def test_a_slot_keeps_its_served_ports_until_they_are_unpublished():
     table = f"""
-        web=published task=old,serving                        | serves must-listen
-        web=published task=old,http                           | serves must-listen
-        web=published task=old,{WAITS}                        | serves must-listen
-        web=published task=old,to-serve                       | serves
-        web=published task=old,serves,metrics                 |
-        task=old,serving                                      |
+        web=publishes-80 task=old,serves-80                        | serves must-listen
+        web=publishes-80 task=old,listens-on-80                           | serves must-listen
+        web=publishes-80 task=old,{WAITS}                        | serves must-listen
+        web=publishes-80 task=old,slot-served-80                       | serves
+        web=publishes-80 task=old,publishes-80,listens-on-9100                 |
+        task=old,serves-80                                      |
     """
     check(table, of_new_task)
 
 
 def test_a_version_must_listen_until_it_has_served_in_this_update_or_rollback():
     table = """
-        web=published,rolling-back task=old,serving                               | serves must-listen
-        web=published,rolling-back task=stopped,serving,earlier task2=old,serving | serves must-listen
-        web=published,rolling-back task=old,serving task2=serving,slot2,earlier   | serves
-        web=published,updating task=stopped,serving task2=old,serving             | serves
+        web=publishes-80,rolling-back task=old,serves-80                               | serves must-listen
+        web=publishes-80,rolling-back task=stopped,serves-80,created-300s-ago task2=old,serves-80 | serves must-listen
+        web=publishes-80,rolling-back task=old,serves-80 task2=serves-80,slot2,created-300s-ago   | serves
+        web=publishes-80,updating task=stopped,serves-80 task2=old,serves-80             | serves
     """
     check(table, of_new_task)
 
 
 def test_only_a_slot_that_has_run_without_serving_is_passive():
     table = f"""
-        web=published task=old,serves task2=old,slot2,serving                       | passive
-        web=published task=old,serves,starting,passive:true task2=old,slot2,serving | passive
-        web=published task=old,serves,starting task2=old,slot2,serving              | serves must-listen
-        web=published task=old,serves,exited-early task2=old,slot2,serving          | serves must-listen
-        web=published task=old,{WAITS} task2=old,slot2,serving                      | serves must-listen
+        web=publishes-80 task=old,publishes-80 task2=old,slot2,serves-80                       | passive
+        web=publishes-80 task=old,publishes-80,starting,passive:true task2=old,slot2,serves-80 | passive
+        web=publishes-80 task=old,publishes-80,starting task2=old,slot2,serves-80              | serves must-listen
+        web=publishes-80 task=old,publishes-80,exited-after-1s task2=old,slot2,serves-80          | serves must-listen
+        web=publishes-80 task=old,{WAITS} task2=old,slot2,serves-80                      | serves must-listen
     """
     check(table, of_new_task)
 
@@ -56,22 +56,22 @@ def test_only_a_slot_that_has_run_without_serving_is_passive():
 def test_a_task_that_may_need_a_lock_may_start_without_its_ports():
     late = "status.container.started_at.seconds:1"
     table = f"""
-        web=published task=old,serving task2=old,slot2,serves                          | serves
-        web=published task=old,serving,{late},status.error:'late'                      | serves
-        web=published task=old,serving,{late},status.error:'late',predecessor_ports:81 | serves must-listen
-        web=published task=old,serving,{late}                                          | serves must-listen
-        web=published task=old,serving,status.error:'late'                             | serves must-listen
+        web=publishes-80 task=old,serves-80 task2=old,slot2,publishes-80                          | serves
+        web=publishes-80 task=old,serves-80,{late},error-late                      | serves
+        web=publishes-80 task=old,serves-80,{late},error-late,predecessor_ports:81 | serves must-listen
+        web=publishes-80 task=old,serves-80,{late}                                          | serves must-listen
+        web=publishes-80 task=old,serves-80,error-late                             | serves must-listen
     """
     check(table, of_new_task)
 
 
 def test_a_replica_becomes_passive_only_while_its_version_serves_in_another_slot():
     table = """
-        task=to-serve task2=slot2,serving            | passive
-        task=to-serve task2=slot2,serving,old        |
-        task=to-serve task2=serving                  |
-        task=to-serve task2=slot2,serving,n2 n2=down |
-        task=to-serve task2=slot2,serves             |
+        task=slot-served-80 task2=slot2,serves-80            | passive
+        task=slot-served-80 task2=slot2,serves-80,old        |
+        task=slot-served-80 task2=serves-80                  |
+        task=slot-served-80 task2=slot2,serves-80,on-n2 n2=down |
+        task=slot-served-80 task2=slot2,publishes-80             |
     """
     check(table, of_amended_tasks)
 
@@ -79,10 +79,10 @@ def test_a_replica_becomes_passive_only_while_its_version_serves_in_another_slot
 def test_a_waiting_replica_becomes_passive_after_a_minute_if_its_version_has_completed():
     unproven = "web=updating,standing:STANDING_UNPROVEN"
     table = f"""
-        task={WAITS},stale task2=slot2,serving                                                   | passive
-        task={WAITS},young task2=slot2,serving                                                   |
-        {unproven} task={WAITS},stale task2=slot2,serving                                        |
-        {unproven} task={WAITS},stale,must_listen:true,status.error:'closed' task2=slot2,serving | serves
+        task={WAITS},unchanged-since-90s-ago task2=slot2,serves-80 | passive
+        task={WAITS},just-started task2=slot2,serves-80                                                   |
+        {unproven} task={WAITS},unchanged-since-90s-ago task2=slot2,serves-80                                        |
+        {unproven} task={WAITS},unchanged-since-90s-ago,must_listen:true,error-closed task2=slot2,serves-80 | serves
     """
     check(table, of_amended_tasks)
 
@@ -93,10 +93,10 @@ def test_only_the_crashes_of_the_last_completed_version_are_usual():
         case.web.previous_spec.task.container.image = "old"
         return usual_run(case.web, case.tasks)
 
-    crashed = "failed,old,status.timestamp.seconds:940"
+    crashed = "failed,old,ended-60s-ago"
     table = f"""
         web=updating task={crashed}                                         | 20.0
         web=updating task={crashed},spec.container.image:'bad'              | inf
-        web=rolling-back,previous_standing:STANDING_UNPROVEN task={crashed} | inf
+        web=rolling-back,previous-unproven task={crashed} | inf
     """
     check(table, usual)

@@ -63,14 +63,14 @@ def test_a_new_task_has_the_settings_of_its_service():
     assert changes(Task().status, first.status) == "applied_at=1000 timestamp=1000"
     assert (first.status.message, first.decisions[0].by) == ("created", "orchestrator")
     table = """
-        task=none web=published                            | ports=1 target_ports=1
+        task=none web=publishes-80                            | ports=1 target_ports=1
         task=none web=image_limits.key:'nofile'            | image_limits=1
         task=none web=job                                  | desired_state=COMPLETE index=1
         task=none web=global                               | node_id=n1 -slot
-        task=old web=canary,gate.attempt:4,spec.autoscale.target_cpu:50 | gate_attempt=4 kind=CANARY on_trial slot=*
-        task=none web=release,gate.attempt:4,spec.task.container.post_start:{}
+        task=old web=canary-stage,gate.attempt:4,scales-by-cpu | gate_attempt=4 kind=CANARY on_trial slot=*
+        task=none web=release-stage,gate.attempt:4,post-start-hook
             | args=['migrate'] condition=NONE desired_state=COMPLETE gate_attempt=4 kind=COMMAND slot=* test=['NONE']
-        task=none web=gate.stage:STAGE_RELEASE,step,spec.task.container.args:'serve' | args=['serve'] *
+        task=none web=gate.stage:STAGE_RELEASE,pre-start-step,spec.task.container.args:'serve' | args=['serve'] *
     """
     check(table, lambda case: changes(first, new_task(case)))
 
@@ -81,27 +81,27 @@ def test_a_replacement_records_why_it_exists():
     table = """
         task=failed                               | attempts=1 not_before=1005
         task=complete                             | after_success attempts=1 not_before=1005
-        task=exited-early,failed,moves            | attempts=1 failed_move not_before=1005 short_runs=1
-        task=exited-early,failed,restarts.short_runs:20 | attempts=1 backoff not_before=1060 short_runs=21
+        task=exited-after-1s,failed,moved            | attempts=1 failed_move not_before=1005 short_runs=1
+        task=exited-after-1s,failed,after-20-short-runs | attempts=1 backoff not_before=1060 short_runs=21
         task=failed,status.container.local_restarts:2   | attempts=3 not_before=1005
-        task=failed web=one-attempt               | attempts=1 max_attempts=1 not_before=1005
-        task=failed web=spec.task.restart.window.seconds:9 | attempts=1 not_before=1005 seconds=9
+        task=failed web=max-1-restart               | attempts=1 max_attempts=1 not_before=1005
+        task=failed web=restart-window-9s | attempts=1 not_before=1005 seconds=9
         task=lost,standby                         | standby
-        task=lost,young                           | early_losses=1
-        task=lost,not_before.seconds:999          | early_losses=1
+        task=lost,just-started                           | early_losses=1
+        task=lost,delay-ends-1s-ago          | early_losses=1
         task=lost,restarts.recent:900             | recent=[900.0]
-        task=lost,node_id:'',former_node_id:'n2'  | former_node_id=n2
+        task=lost,node_id:'',formerly-on-n2  | former_node_id=n2
         task=lost,old                             | image=old spec_version=1
-        task=lost,old web=published               | image=old ports=1 spec_version=0 target_ports=1
-        task=lost,scaled,needs-n1                 |
-        task=lost,scaled web=published            | ports=1 target_ports=1
-        task=lost,exited-early,replaces_running   | replaces_running
-        task=lost,replaces_running,status.timestamp.seconds:910 |
-        task=old,pending,n2 n2                    | -former_node_id -not_before
+        task=lost,old web=publishes-80               | image=old ports=1 spec_version=0 target_ports=1
+        task=lost,older-spec-version,needs-n1                 |
+        task=lost,older-spec-version web=publishes-80            | ports=1 target_ports=1
+        task=lost,exited-after-1s,must-keep-running   | replaces_running
+        task=lost,must-keep-running,ended-90s-ago |
+        task=old,pending,on-n2 n2                    | -former_node_id -not_before
         task=old                                  | replaces_running standby -not_before
         task=old web=start-first                  | desired_state=RUNNING on_trial replaces_running -not_before
         n1=drained n2                             | moves replaces_running standby -not_before
-        n1=drained n2 task=restarts:{attempts:2;recent:900} task2=move,n2,failed,standby:false
+        n1=drained n2 task=restarts:{attempts:2;recent:900} task2=prepared-move,on-n2,failed,standby:false
             | attempts=2 former_node_id=n2 moves not_before=1005 recent=[900.0] standby
     """
     check(table, lambda case: changes(after_loss, new_task(case)))
@@ -132,44 +132,46 @@ def test_a_task_records_each_step():
         task=held web=stopped                | task desired_state=SHUTDOWN interrupted
         task=failed web=no-restart           | task desired_state=SHUTDOWN
         task=failed task2=stopped            | task desired_state=SHUTDOWN
-        task=exited-early,failed,moves web=no-restart | task desired_state=SHUTDOWN failed_move
+        task=exited-after-1s,failed,moved web=no-restart | task desired_state=SHUTDOWN failed_move
         task=failed task2=stopped,meta.version.index:7 web=no-restart
             | task desired_state=SHUTDOWN resumed_at=1000 resumed_index=8
-        task=failed task2=stopped web=no-restart cluster=feature_level:1 | task desired_state=SHUTDOWN resumed_at=1000
-        task=returned,on_trial,interrupted:true
+        task=failed task2=stopped web=no-restart cluster=feature-level-1 | task desired_state=SHUTDOWN resumed_at=1000
+        task=returned,on-trial,interrupted:true
             | task desired_state=RUNNING resumed_at=1000 resumed_index=1
             -desired_state -interrupted -on_trial -reported_at
         task=returned,failed                 | task -desired_state -reported_at
-        task=presumed-lost n1=down web=job,ran | task -desired_state
-        task=held,on_trial web=global n1=paused | task -on_trial
-        task=old,on_trial task2=on_trial web=failed | task -on_trial, task2 -on_trial
-        n2 task2=move,n2                     | task2 released_at=1000 -standby, task desired_state=SHUTDOWN interrupted
+        task=presumed-lost n1=down web=job,run-finished | task -desired_state
+        task=held,on-trial web=global n1=paused | task -on_trial
+        task=old,on-trial task2=on-trial web=update-failed | task -on_trial, task2 -on_trial
+        n2 task2=prepared-move,on-n2 | task2 released_at=1000 -standby, task desired_state=SHUTDOWN interrupted
         web=updating task=old task2=starting | task desired_state=SHUTDOWN interrupted
-        web=updating,start-first task=old task2=needs-room,on_trial
+        web=updating,start-first task=old task2=needs-room-of-task,on-trial
             | task desired_state=SHUTDOWN interrupted, task2 released_at=1000 -on_trial
         web=updating task=confirmed          | task proven
         web=updating task=proven             |
         web=updating                         | task confirmation_asked_at=1000
-        web=updating,spec.autoscale.target_cpu:50 | task confirmation_asked_at=1000
-        web=updating task=confirmation_asked_at:{} |
-        web=updating,no-restart task=complete,unwanted |
-        web=canary,updating task=old task2=canary,on_trial,confirmed | task2 -on_trial
-        web=canary,updating task=old task2=canary,on_trial,young |
-        web=canary,updating task=old task2=canary,confirmed |
-        task=scaled,alone,follows            | task -constraints -keeps_affinities
-        task=serves,awaited_ports:80,scaled | task -awaited_ports -target_ports
-        web=updating,two task=confirmed task2=slot2,young               | task proven
-        web=updating task=young                                         |
-        web=updating,on-failure task=complete,unwanted,replaces_running | task proven
-        task=old,unhealthy task2=on_trial web=failed                    |
-        task=old,n2 task2=on_trial web=failed,no-restart                | task2 -on_trial
-        n2 task=starting task2=move,pending,n2,on_trial                 |
+        web=updating,scales-by-cpu | task confirmation_asked_at=1000
+        web=updating task=asked-to-confirm |
+        web=updating,no-restart task=complete,told-to-stop |
+        web=canary-stage,updating task=old task2=canary,on-trial,confirmed | task2 -on_trial
+        web=canary-stage,updating task=old task2=canary,on-trial,just-started |
+        web=canary-stage,updating task=old task2=canary,confirmed |
+        task=older-spec-version,avoids-web,keeps-affinities            | task -constraints -keeps_affinities
+        task=publishes-80,awaited_ports:80,older-spec-version | task -awaited_ports -target_ports
+        web=updating,2-replicas task=confirmed task2=slot2,just-started               | task proven
+        web=updating task=just-started                                         |
+        web=updating,restart-on-failure task=complete,told-to-stop,must-keep-running | task proven
+        task=old,unready task2=on-trial web=update-failed                    |
+        task=old,on-n2 task2=on-trial web=update-failed,no-restart                | task2 -on_trial
+        n2 task=starting task2=prepared-move,pending,on-n2,on-trial                 |
     """
     check(table, task_changes)
 
 
 def test_a_new_way_to_apply_configs_needs_no_restart():
-    case = Situation("web=config,spec.task.container.on_config_change:CONFIG_CHANGE_SIGNAL task=scaled")
+    case = Situation(
+        "web=missing-config,spec.task.container.on_config_change:CONFIG_CHANGE_SIGNAL task=older-spec-version"
+    )
     case.web.spec.task.container.on_config_change = "CONFIG_CHANGE_NOTHING"
     case.web.spec.task.container.configs[0].config_id = "next"
     assert task_version.updated_in_place(case.web, case.task, case.tables).spec == case.web.spec.task
@@ -178,44 +180,50 @@ def test_a_new_way_to_apply_configs_needs_no_restart():
 def test_a_service_records_each_step_of_its_update():
     table = """
         task=old                       | started_at=1000 state=UPDATING
-        task=old web=completed         | started_at=1000 state=UPDATING
+        task=old web=update-completed         | started_at=1000 state=UPDATING
         task=old web=rolled-back       | started_at=1000 state=STARTED
         task=old web=updating          |
         task=old web=updating,update_status.started_at.seconds:2000 | started_at=1000
-        task=old web=updating,after-db db | resumed_at=1000 waits_for=service db to start
-        task=young web=updating,after-db db | resumed_at=1000 waits_for=service db to start
-        task=old web=after-db db       | started_at=1000 state=UPDATING waits_for=service db to start
-        task=old,stopped task2 web=after-db db |
+        task=old web=updating,needs-db-started db | resumed_at=1000 waits_for=service db to start
+        task=just-started web=updating,needs-db-started db | resumed_at=1000 waits_for=service db to start
+        task=old web=needs-db-started db       | started_at=1000 state=UPDATING waits_for=service db to start
+        task=old,stopped task2 web=needs-db-started db |
         task=proven web=updating       | completed_at=1000 state=COMPLETED
-        task=none web=updating,zero    | -started_at -state
+        task=none web=updating,0-replicas    | -started_at -state
         task=failed web=updating       | cause=FAILED failed_task_id=task failure=task web.1 * state=PAUSED
-        task=starting web=updating,short-deadline | cause=DEADLINE failed_task_id=task failure=task web.1 * state=PAUSED
-        task=old web=gate.stage:STAGE_RELEASE,step,counting,updating | resumed_at=1000 since=1000 -counted_since
-        task=old web=release           | resumed_at=1000 since=1000 started_at=1000 state=UPDATING
-        task=old task2=release,complete web=release,updating | resumed_at=1000 verdict=the release * succeeded -stage
-        task=none task2=release,complete web=release,updating | verdict=* -stage -started_at -state
-        task=old task2=release web=release,updating,after-db db | waits_for=service db to start
+        task=starting web=updating,deadline-10s | cause=DEADLINE failed_task_id=task failure=task web.1 * state=PAUSED
+        task=old web=gate.stage:STAGE_RELEASE,pre-start-step,counting-since-100s-ago,updating
+            | resumed_at=1000 since=1000 -counted_since
+        task=old web=release-stage           | resumed_at=1000 since=1000 started_at=1000 state=UPDATING
+        task=old task2=release-command,complete web=release-stage,updating
+            | resumed_at=1000 verdict=the release * succeeded -stage
+        task=none task2=release-command,complete web=release-stage,updating | verdict=* -stage -started_at -state
+        task=old task2=release-command web=release-stage,updating,needs-db-started db | waits_for=service db to start
         task=old web=updating,gate:{stage:STAGE_WAITING;since:{}} | resumed_at=1000 -stage
-        task=old web=canary,updating,gate.step:1 | resumed_at=1000 verdict=the canary's steps were removed -stage
-        task=old task2=canary web=canary,updating,gate:{canary:{requests:1};baseline:{errors:1}}
+        task=old web=canary-stage,updating,gate.step:1 | resumed_at=1000 verdict=the canary's steps were removed -stage
+        task=old task2=canary web=canary-stage,updating,gate:{canary:{requests:1};baseline:{errors:1}}
             | counted_since=1000 percent=10 resumed_at=1000 -errors -requests
-        task=old task2=canary,failed web=canary,updating,gate.percent:10
+        task=old task2=canary,failed web=canary-stage,updating,gate.percent:10
             | cause=FAILED failed_task_id=task2 failure=task * state=PAUSED verdict=task * -percent
-        task=old task2=release,failed web=release,updating | cause=FAILED failed_task_id=task2 failure=the release *
-        task=old task2=canary web=canary,counting,updating,gate.canary:{requests:9;errors:9} | * failed_task_id=task2 *
-        task=old task2=canary,starting web=canary,counting,updating,short-deadline | * failed_task_id=task2 *
-        task=old task2=release,complete,unwanted,with-service web=release,updating | * succeeded -stage
+        task=old task2=release-command,failed web=release-stage,updating
+            | cause=FAILED failed_task_id=task2 failure=the release *
+        task=old task2=canary web=canary-stage,counting-since-100s-ago,updating,gate.canary:{requests:9;errors:9}
+            | * failed_task_id=task2 *
+        task=old task2=canary,starting web=canary-stage,counting-since-100s-ago,updating,deadline-10s
+            | * failed_task_id=task2 *
+        task=old task2=release-command,complete,told-to-stop,by-service-stop web=release-stage,updating
+            | * succeeded -stage
     """
     check(table, service_changes)
 
 
 def test_a_canary_step_ends_with_a_verdict():
     def at_end(case):
-        case.web.MergeFrom(Situation("web=canary,counting,updating").web)
+        case.web.MergeFrom(Situation("web=canary-stage,counting-since-100s-ago,updating").web)
         return service_changes(case)
 
     table = """
-        task=old task2=canary,confirmed web=canary,gate.canary.requests:100
+        task=old task2=canary,confirmed web=canary-stage,gate.canary.requests:100
             | resumed_at=1000 since=1000 step=1 verdict=step 1 of 2 of the canary passed: * -counted_since
         task=old task2=canary,confirmed web=gate.canary.requests:100,gate.percent:10,gate.barrier:STAGE_CANARY
             | resumed_at=1000 stage=WAITING step=1 verdict=* -counted_since -percent
@@ -228,7 +236,7 @@ def test_a_canary_step_ends_with_a_verdict():
 
 def test_a_rollback_restores_the_previous_version_unless_it_is_refused():
     previous = "previous_spec:{stopped:true;task:{container:{image:'old'}}},previous_spec_version.index:1"
-    web = Situation(f"web=updating,canary,previous_standing:STANDING_UNPROVEN,gate.percent:10,{previous}").web
+    web = Situation(f"web=updating,canary-stage,previous-unproven,gate.percent:10,{previous}").web
     back = update_status.failed(web, "for a reason", "crash", "task", 1000, roll_back=True)
     assert (back.spec.task, back.spec.stopped, back.spec_version.index) == (web.previous_spec.task, False, 1)
     assert (back.gate.stage, back.gate.percent, back.update_status.started_at.seconds) == (0, 0, 1000)
@@ -240,10 +248,11 @@ def test_a_rollback_restores_the_previous_version_unless_it_is_refused():
         return case.update_message()
 
     table = """
-        web=updating,rolls-back,previous_spec:{} task=failed | update paused *; it cannot be rolled back: its secret *
+        web=updating,rolls-back-on-failure,has-previous-spec task=failed
+            | update paused *; it cannot be rolled back: its secret *
         web=updating task=failed                             | update paused * of task task
-        web=updating,canary task=old task2=canary,failed     | update paused *; it cannot be rolled back: its secret *
-        web=updating,release task=old task2=release,failed   | update paused *: no reason given
+        web=updating,canary-stage task=old task2=canary,failed | update paused *; it cannot be rolled back: its secret *
+        web=updating,release-stage task=old task2=release-command,failed   | update paused *: no reason given
     """
     check(table, if_refused)
 
@@ -252,17 +261,17 @@ def test_a_resumed_update_forgets_its_failure():
     web = Situation("web=updating").web
     assert changes(web, update_status.paused(web, 1000)) == "paused_by_user state=PAUSED"
     table = """
-        web=paused,asleep,canary   | resumed_at=1000 state=UPDATING -asleep_since -paused_by_user
-        web=failed,canary,counting
+        web=update-paused,asleep,canary-stage   | resumed_at=1000 state=UPDATING -asleep_since -paused_by_user
+        web=update-failed,canary-stage,counting-since-100s-ago
             | attempt=1 resumed_at=1000 retried_at=1000 state=UPDATING -counted_since -failure -since
-        web=failed,update_status:{cause:ROLLOUT_CAUSE_DEADLINE;failed_task_id:'task';prefetch:{fetched:'n1'}}
+        web=update-failed,update_status:{cause:ROLLOUT_CAUSE_DEADLINE;failed_task_id:'task';prefetch:{fetched:'n1'}}
             | resumed_at=1000 retried_at=1000 state=UPDATING -cause -failed_task_id -failure -fetched
     """
     check(table, lambda case: changes(case.web, update_status.resumed(case.web, 1000)))
 
 
 def test_a_version_is_remembered_until_it_passes_its_gate():
-    web = Situation("web=canary,secret,config,gate.unpassed:'other'").web
+    web = Situation("web=canary-stage,missing-secret,missing-config,gate.unpassed:'other'").web
     gate_status.close(web)
     web.previous_spec.CopyFrom(web.spec)
     web.spec.task.force_update = 1
@@ -292,15 +301,15 @@ def test_the_decision_log_names_who_created_and_who_stopped_a_task():
         task=failed                                        | restart restart
         task=old                                           | update
         n1=drained n2                                      | move
-        n2 task2=move,n2                                   | move
-        n1=drained n2 task2=move,n2,failed                 | move move
+        n2 task2=prepared-move,on-n2                                   | move
+        n1=drained n2 task2=prepared-move,on-n2,failed                 | move move
         web=updating task=old task2=starting               | update
-        web=updating,start-first task=old task2=needs-room | update update
-        web=failed task=old task2=unschedulable            | update
-        web=canary,failed task=old task2=canary            | update
+        web=updating,start-first task=old task2=needs-room-of-task | update update
+        web=update-failed task=old task2=unschedulable            | update
+        web=canary-stage,update-failed task=old task2=canary            | update
         web=gate:{} task2=canary                           | update
-        web=release task=old          | update
-        web=canary task=old           | update
+        web=release-stage task=old          | update
+        web=canary-stage task=old           | update
         web=stopped task=returned     | stop
         web=updating task=old,pending | update update
     """

@@ -60,23 +60,23 @@ def test_a_wait_times_out_unless_work_is_under_way():
         task=proven                          | 0 s
         task=unschedulable                   | 10 s: * web.1 is pending: full*
         task=pending,status.message:'queued' | 10 s: * web.1 is pending: queued
-        task=failed,unwanted task2=starting  | 10 s: * web.1 is starting: 1 failed: *
-        task=starting web=checked            | 50 s: *
+        task=failed,told-to-stop task2=starting  | 10 s: * web.1 is starting: 1 failed: *
+        task=starting web=health-check            | 50 s: *
         task=preparing                       | never
         web=job                              | never
-        web=release                          | never
+        web=release-stage                          | never
         web=updating                         | 15 s: * waits for the monitor time *
-        web=paused                           | 0 s: * paused:
+        web=update-paused                           | 0 s: * paused:
         web=rolled-back                      | 0 s: * rolled back: crash
-        task=held,looping                    | 0 s: * failed 3 times
+        task=held,crash-looping                    | 0 s: * failed 3 times
     """
     check(table, end_of_wait)
 
 
 def test_one_task_starts_a_job_but_all_have_to_complete():
     table = """
-        web=two                                         | [2, 2]
-        web=job,spec.replicated_job.total_completions:2 | [1, 2]
+        web=2-replicas                                         | [2, 2]
+        web=job,2-completions | [1, 2]
     """
     check(
         table,
@@ -91,8 +91,8 @@ def test_a_wait_explains_itself_once_it_stalls():
         task                                              | 5.0 / 3.0
         task=starting                                     | None / None task web.1 on n1 is starting
         task=unschedulable                             | None * has no node: full / To see why * / None * / To see why *
-        web=failed                                        | None / None
-        web=release,updating,update_status.message:'runs' | None runs / None runs
+        web=update-failed                                        | None / None
+        web=release-stage,updating,update_status.message:'runs' | None runs / None runs
         web=no-restart task=complete                      | 0.0 1 of 1 tasks have exited * / 0.0 *
         web=global,needs-n2 task=none                     | web: no node takes * / web: *
     """
@@ -104,11 +104,11 @@ def test_the_line_of_a_slot():
         task=status.message:'started'                         | tasks: 1 running [n1]
         web=global                                            | tasks: n1 running []
         web=job                                               | job tasks: 1 running [n1]
-        task=confirmation_asked_at:{}                         | tasks: 1 unconfirmed [n1] its node *
-        task=confirmation_asked_at:{},unhealthy               | tasks: 1 running [n1]
-        task=confirmation_asked_at:{},complete web=no-restart | tasks: 1 complete [n1]
-        task=failed,status.error:'oom'                        | tasks: 1 failed [n1] oom
-        task=starting,looping                                 | tasks: 1 starting [n1]
+        task=asked-to-confirm                         | tasks: 1 unconfirmed [n1] its node *
+        task=asked-to-confirm,unready               | tasks: 1 running [n1]
+        task=asked-to-confirm,complete web=no-restart | tasks: 1 complete [n1]
+        task=failed,error-oom                        | tasks: 1 failed [n1] oom
+        task=starting,crash-looping                                 | tasks: 1 starting [n1]
     """
     check(table, first_line)
 
@@ -118,7 +118,7 @@ def test_only_ready_tasks_with_a_monitor_time_are_confirmed():
         task                         | ['task']
         task=starting                | []
         task=complete web=no-restart | []
-        web=spec.update.monitor:{}   | []
+        web=monitor-0s   | []
     """
     check(table, lambda case: observed(case).to_confirm())
 
@@ -126,22 +126,22 @@ def test_only_ready_tasks_with_a_monitor_time_are_confirmed():
 def test_advice_names_what_no_node_offers():
     table = """
         task=starting                       |
-        web=cpu,needs-n2 task=unschedulable | To see why *
-        web=cpu,needs-n2 task=excluded      | * a node with node.id==n2. To see why *
-        web=cpu,needs-n2 task=too-large     | * a node with 1 unreserved CPUs. To see why *
-        web=memory task=too-large           | * a node with 1* of unreserved memory. To see why *
+        web=reserves-cpu,needs-n2 task=unschedulable | To see why *
+        web=reserves-cpu,needs-n2 task=unmet-constraints      | * a node with node.id==n2. To see why *
+        web=reserves-cpu,needs-n2 task=too-large     | * a node with 1 unreserved CPUs. To see why *
+        web=reserves-1024-bytes task=too-large           | * a node with 1* of unreserved memory. To see why *
     """
     check(table, lambda case: " ".join(observed(case).placement_advice()))
 
 
 def test_a_success_warns_of_closed_ports_and_unkept_files():
     table = """
-        web=published task=proven,pid                            | service web: task web.1: does not listen *
-        web=published task=proven,pid,http                       |
-        web=published task=proven,pid,http,closed                | * does not listen *
-        web=published task=proven                                |
-        web=published task=pid                                   |
-        web=published,two task=proven,pid task2=proven,pid,slot2 | * web.1 and 1 more: *
+        web=publishes-80 task=proven,has-process                            | service web: task web.1: does not listen *
+        web=publishes-80 task=proven,has-process,listens-on-80                       |
+        web=publishes-80 task=proven,has-process,listens-on-80,ports-closed                | * does not listen *
+        web=publishes-80 task=proven                                |
+        web=publishes-80 task=has-process                                   |
+        web=publishes-80,2-replicas task=proven,has-process task2=proven,has-process,slot2 | * web.1 and 1 more: *
         web=in-stack task=proven,image-volume                    | * a VOLUME at /data, *
         web=in-stack task=proven                                 |
         web task=proven,image-volume                             |

@@ -1,0 +1,41 @@
+"""Traits of the nodes `n1` and `n2`. Normally a node is ready and active, and has no resources to reserve."""
+
+TRAITS = r"""
+# Reachability
+down: was last heard 10s ago, and has been down for 5s
+    status={state:NODE_STATE_DOWN,since:<5s-ago>,silent_since:<10s-ago>}
+left: has left the swarm
+    status.state=NODE_STATE_DOWN
+unknown: has not reported to the new leader yet
+    status.state=NODE_STATE_UNKNOWN
+restarting: restarts its daemon, and is due back in 200s
+    status={state:NODE_STATE_DISCONNECTED,back_by:<in-200s>}
+since-<time>: entered its state <time>
+    status.since=<time>
+back-<time>: became ready again <time>
+    status={state:NODE_STATE_READY,since:<time>}
+flapping: was lost twice in a row, and last returned 10s ago
+    status={losses:2,returned_at:<10s-ago>}
+replaceable-<time>: may have its tasks replaced <time> at the earliest
+    status.replace_after=<time>
+
+# Maintenance
+drained: is drained
+    spec.availability=NODE_AVAILABILITY_DRAIN
+paused: takes no new tasks
+    spec.availability=NODE_AVAILABILITY_PAUSE
+shutting-down: is shutting down
+    description.shutting_down=true
+rebooting: moves its tasks away for a reboot
+    reboot.phase=PHASE_MOVING
+rebooted: is back from a reboot, before which web had one ready task
+    reboot={phase:PHASE_RETURNING,restores_spread:true,ready_before:{key:'web',value:1}}
+
+# Resources and abilities
+prefetches: can pull images ahead of an update
+    description.prefetches_images=true
+has-8-cpus: has eight CPUs
+    description.resources.nano_cpus=8000000000
+has-data: has the volume `data`
+    description.volumes={name:'data'}
+"""

@@ -1,0 +1,121 @@
+"""Traits of the services `web` and `db`. Normally a service has one replica, the image `new` and spec version 2."""
+
+TRAITS = r"""
+# Mode and size
+<n>-replicas: wants <n> replicas
+    spec.replicated.replicas=<n>
+global: is a global service
+    spec.global={}
+stopped: was stopped by the user
+    spec.stopped=true
+asleep: has scaled to zero for lack of requests
+    asleep_since={}
+sleeps-when-idle: scales to zero when it gets no requests
+    spec.sleep_after={}
+scales-by-cpu: is autoscaled by its CPU use
+    spec.autoscale.target_cpu=50
+in-stack: belongs to the stack `shop`
+    spec.annotations.labels={key:'com.docker.stack.namespace',value:'shop'}
+publishes-80: publishes port 80
+    spec.endpoint.ports={target_port:80}
+
+# Jobs
+job: is a job in its first run, and needs one completion
+    spec.replicated_job.total_completions=1 job_status.iteration.index=1
+<n>-completions: needs <n> completions
+    spec.replicated_job.total_completions=<n>
+global-job: is a global job in its first run
+    spec.global_job={} job_status.iteration.index=1
+scheduled: runs on a schedule
+    schedule_status={}
+run-active: has a scheduled run in progress
+    schedule_status.active.iteration=1
+run-finished: has a scheduled run in its history
+    schedule_status.history={iteration:1,started_at:{}}
+
+# Update settings
+start-first: starts a new task before it stops the old one
+    spec.update.order=ORDER_START_FIRST
+parallelism-<n>: updates <n> at a time
+    spec.update.parallelism=<n>
+update-delay-<duration>: waits <duration> between the batches of an update
+    spec.update.delay=<duration>
+monitor-<duration>: monitors a new task for <duration>
+    spec.update.monitor=<duration>
+deadline-<duration>: fails an update after <duration> without progress
+    spec.update.deadline=<duration>
+continues-on-failure: continues an update that fails
+    spec.update.failure_action=FAILURE_ACTION_CONTINUE
+rolls-back-on-failure: rolls back an update that fails
+    spec.update.failure_action=FAILURE_ACTION_ROLLBACK
+
+# The state of the update
+updating: began an update 200s ago
+    update_status={state:STATE_UPDATING,started_at:<200s-ago>}
+updating-past-deadline: began an update 1000s ago, which exceeds the default deadline of 600s
+    update_status.state=STATE_UPDATING
+rolling-back: began a rollback 200s ago
+    update_status={state:STATE_ROLLBACK_STARTED,started_at:<200s-ago>}
+update-failed: has an update that was paused by a crash
+    update_status={state:STATE_PAUSED,failure:'crash'}
+update-paused: has an update that the user has paused
+    update_status={state:STATE_PAUSED,paused_by_user:true}
+update-completed: completed an update 10s ago
+    update_status={state:STATE_COMPLETED,completed_at:<10s-ago>}
+rolled-back: has completed a rollback after a crash
+    update_status={state:STATE_ROLLBACK_COMPLETED,failure:'crash'}
+rollback-paused: has a paused rollback
+    update_status.state=STATE_ROLLBACK_PAUSED
+completed-before: had already completed this update 300s ago
+    update_status.completed_at=<300s-ago>
+resumed-<time>: had its update resumed <time>
+    update_status.resumed_at=<time>
+retried-<time>: had its failed update resumed <time>
+    update_status.retried_at=<time>
+pull-failed-on-n1: could not pull the image of version 2 on n1, with the error `full`
+    update_status.prefetch={spec_version:2,failed:{key:'n1',value:'full'}}
+
+# Versions
+version-<n>: has spec version <n>
+    spec_version.index=<n>
+has-previous-spec: has a version to roll back to
+    previous_spec={}
+previously-old: had the image `old` in its previous version
+    previous_spec.task.container.image='old'
+previous-unproven: has a previous version that never completed its update
+    previous_standing=STANDING_UNPROVEN
+
+# Gates
+release-stage: has been at the stage of its release command for 400s
+    gate={stage:STAGE_RELEASE,since:<400s-ago>} spec.release.command='migrate'
+canary-stage: has been at a canary step for 400s, which takes 10% of the requests for 60s
+    gate={stage:STAGE_CANARY,since:<400s-ago>} spec.canary.steps={percent:10,duration:{seconds:60}}
+manual-canary: has been at a canary step for 400s, which lasts until the user promotes it
+    gate={stage:STAGE_CANARY,since:<400s-ago>} spec.canary.steps={percent:10}
+stage-began-<time>: entered the stage of its gate <time>
+    gate.since=<time>
+counting-since-<time>: began to count the canary's requests <time>
+    gate.counted_since=<time>
+at-release-barrier: waits at its gate for the release commands of its stack
+    gate={stage:STAGE_WAITING,barrier:STAGE_RELEASE,since:{}}
+
+# Dependencies
+needs-db-started: depends on db having started
+    spec.depends_on={service:'db',condition:CONDITION_STARTED}
+needs-db-healthy: depends on db being healthy
+    spec.depends_on={service:'db',condition:CONDITION_HEALTHY}
+needs-db-completed: depends on the job db having completed
+    spec.depends_on={service:'db',condition:CONDITION_COMPLETED}
+waits-for-<name>: is recorded as waiting for <name>
+    waits_for='<name>'
+
+# Lost nodes and rebalancing
+never-lost: never replaces the tasks of an unreachable node
+    spec.lost_after.never=true
+lost-after-<duration>: replaces a task whose node is unreachable for <duration>
+    spec.lost_after.duration=<duration>
+rebalance-requested: was asked to rebalance
+    rebalance_asked={}
+rebalances-always: has the rebalance policy `always`
+    spec.rebalance=REBALANCE_POLICY_ALWAYS
+"""
