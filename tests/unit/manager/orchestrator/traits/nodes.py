@@ -38,4 +38,8 @@ has-8-cpus: has eight CPUs
     description.resources.nano_cpus=8000000000
 has-data: has the volume `data`
     description.volumes={name:'data'}
+enforces-policy: can enforce network policies
+    description.enforces_policy=true
+arm: has an arm64 processor
+    description.platform.architecture='aarch64'
 """

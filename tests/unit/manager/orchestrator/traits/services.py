@@ -18,6 +18,20 @@ in-stack: belongs to the stack `shop`
     spec.annotations.labels={key:'com.docker.stack.namespace',value:'shop'}
 publishes-80: publishes port 80
     spec.endpoint.ports={target_port:80}
+scales-up-to-<n>: is autoscaled to at most <n> replicas
+    spec.autoscale.max_replicas=<n>
+autoscaled-to-<n>: was last given <n> replicas by the autoscaler
+    scale.replicas=<n>
+allows-only-<name>: has a network policy that admits only <name>
+    spec.allow_from='<name>'
+route-without-host: has a route that names no host
+    spec.routes={}
+route-for-<name>: has a route for the host `<name>`
+    spec.routes.host='<name>'
+wildcard-route: has a route for the hosts `*.a`
+    spec.routes.host='*.a'
+has-image-limit: restricts which stacks' builds its image may come from
+    image_limits.key='new'
 
 # Jobs
 job: is a job in its first run, and needs one completion
@@ -48,6 +62,12 @@ continues-on-failure: continues an update that fails
     spec.update.failure_action=FAILURE_ACTION_CONTINUE
 rolls-back-on-failure: rolls back an update that fails
     spec.update.failure_action=FAILURE_ACTION_ROLLBACK
+half-may-fail: tolerates the failure of half of the slots in an update
+    spec.update.max_failure_ratio=0.5
+rollback-delay-<duration>: waits <duration> between the batches of a rollback
+    spec.rollback.delay=<duration>
+rollback-rolls-back: has the failure action `rollback` for its rollbacks
+    spec.rollback.failure_action=FAILURE_ACTION_ROLLBACK
 
 # The state of the update
 updating: began an update 200s ago
@@ -74,6 +94,18 @@ retried-<time>: had its failed update resumed <time>
     update_status.retried_at=<time>
 pull-failed-on-n1: could not pull the image of version 2 on n1, with the error `full`
     update_status.prefetch={spec_version:2,failed:{key:'n1',value:'full'}}
+update-starts-<time>: has an update whose start time is <time>
+    update_status.started_at=<time>
+update-message-<name>: has the update message `<name>`
+    update_status.message='<name>'
+rolled-back-by-user: has completed a rollback that no failure caused
+    update_status.state=STATE_ROLLBACK_COMPLETED
+paused-by-dependency: has an update that a leader before 0.4.0 paused for an unmet dependency
+    update_status={state:STATE_PAUSED,failure:'it\x20waited'}
+task-missed-deadline: records that `task` missed the update's deadline
+    update_status={cause:ROLLOUT_CAUSE_DEADLINE,failed_task_id:'task'}
+prefetched-on-n1: records that n1 has pulled the update's images
+    update_status.prefetch.fetched='n1'
 
 # Versions
 version-<n>: has spec version <n>
@@ -84,6 +116,10 @@ previously-old: had the image `old` in its previous version
     previous_spec.task.container.image='old'
 previous-unproven: has a previous version that never completed its update
     previous_standing=STANDING_UNPROVEN
+previously-stopped: was stopped in its previous version
+    previous_spec.stopped=true
+previous-version-<n>: had spec version <n> before
+    previous_spec_version.index=<n>
 
 # Gates
 release-stage: has been at the stage of its release command for 400s
@@ -98,6 +134,30 @@ counting-since-<time>: began to count the canary's requests <time>
     gate.counted_since=<time>
 at-release-barrier: waits at its gate for the release commands of its stack
     gate={stage:STAGE_WAITING,barrier:STAGE_RELEASE,since:{}}
+gate-open: has passed its gate
+    gate={}
+gate-waiting: waits at its gate, though no barrier is left
+    gate={stage:STAGE_WAITING,since:{}}
+gate-attempt-<n>: is at attempt <n> to pass its gate
+    gate.attempt=<n>
+enters-release-stage: is at the release stage, which has no start time yet
+    gate.stage=STAGE_RELEASE
+other-version-unpassed: remembers that the version `other` has not passed its gate
+    gate.unpassed='other'
+barrier-after-canary: has to wait for the rest of its stack after its canary
+    gate.barrier=STAGE_CANARY
+<n>-steps-passed: has passed <n> steps of its canary
+    gate.step=<n>
+canary-gets-<n>-percent: sends <n>% of its requests to the canary
+    gate.percent=<n>
+<n>-canary-requests: has counted <n> requests to the canary
+    gate.canary.requests=<n>
+<n>-canary-errors: has counted <n> errors of the canary
+    gate.canary.errors=<n>
+<n>-baseline-errors: has counted <n> errors of the old version
+    gate.baseline.errors=<n>
+continues-on-few-requests: passes a canary step that had too few requests
+    spec.canary.too_few=TOO_FEW_CONTINUE
 
 # Dependencies
 needs-db-started: depends on db having started

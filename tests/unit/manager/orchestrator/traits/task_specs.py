@@ -30,6 +30,10 @@ failover-volume: writes to `data`, which fails over to a copy and therefore need
     container.mounts={type:TYPE_VOLUME,source:'data',volume_on_loss:ON_LOSS_COPY}
 tmpfs: mounts a tmpfs
     container.mounts={type:TYPE_TMPFS}
+mounts-image-<name>: mounts the image `<name>`
+    container.mounts={type:TYPE_IMAGE,source:'<name>'}
+writable-image-mount: has an image mount that it may write to
+    container.mounts.image_writable=true
 
 # The container
 pre-start-step: has a pre_start step that runs once for the service
@@ -44,6 +48,20 @@ http-check: has an HTTP health check
     container.healthcheck.http='80'
 logs-to-<name>: has the log driver <name>
     log_driver.name='<name>'
+tcp-check: has a TCP health check
+    container.healthcheck.tcp=80
+pre-stop-hook: has a pre_stop hook
+    container.pre_stop={}
+step-with-image-<name>: has a pre_start step with the image `<name>`
+    container.pre_start.image='<name>'
+argument-<name>: passes the argument `<name>` to its program
+    container.args='<name>'
+old-credentials: has registry credentials that have since been changed
+    container.registry_auth='old'
+variant-1-for-<name>: knows that its image has the id 1 on <name>
+    container.image_variants={image:'new',architecture:'<name>',id:'1'}
+signals-config-change: gets a signal instead of a restart when a config changes
+    container.on_config_change=CONFIG_CHANGE_SIGNAL
 
 # References to other objects
 missing-secret: uses a secret that has been removed

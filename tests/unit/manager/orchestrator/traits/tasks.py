@@ -20,12 +20,24 @@ of-earlier-run: belongs to an earlier run of its job
     job_iteration.index=0
 of-other-attempt: belongs to another attempt to pass the gate
     gate_attempt=9
+without-node: names no node
+    node_id=''
+of-other-run: belongs to another run than its service's current one
+    job_iteration.index=9
+runs-service-steps: was chosen to run the pre_start steps that run once for the service
+    runs_service_steps=true
+measured: has its CPU use reported for autoscaling
+    measured=true
 
 # Version
 old: has spec version 1 with the image `old`
     spec_version.index=1 spec.container.image='old'
 older-spec-version: has spec version 1 but the current image, as after a change of scale
     spec_version.index=1
+allows-only-<name>: was created with a network policy that admits only <name>
+    allow_from='<name>'
+store-index-<n>: was last written at index <n> of the store
+    meta.version.index=<n>
 
 # Before it runs
 pending: has no node yet
@@ -66,6 +78,14 @@ exit-code-<n>: has the exit code <n>
     status.container.exit_code=<n>
 error-<name>: reports the error `<name>`
     status.error='<name>'
+healthy: passes its health check
+    status.container.healthy=true
+was-unhealthy-after-1s: first failed its health check one second after its start
+    unhealthy_at_on_node=<99s-ago>
+message-<name>: reports the message `<name>`
+    status.message='<name>'
+node-out-of-memory: has an error that was caused by its node's lack of memory
+    status.causes=CAUSE_OOM_ON_NODE
 
 # Stops
 told-to-stop: has the desired state SHUTDOWN
@@ -80,6 +100,10 @@ by-service-stop: was last changed by `service stop`
     decisions={by:'stop'}
 evicted: must leave its node, for the reason `label`
     evicted='label'
+interrupted: was told to stop before it had ended
+    interrupted=true
+stop-waits-for-<name>: has a planned stop that waits for <name>
+    blocked_by='<name>'
 
 # Lost nodes
 lost: was lost with its machine, as in a reboot
@@ -92,6 +116,8 @@ confirmed: was just confirmed as running by its node
     confirmed_until=<now>
 asked-to-confirm: awaits its node's confirmation that it still runs
     confirmation_asked_at={}
+of-earlier-boot: last reported before its node rebooted
+    status.boot_id='earlier'
 
 # Restarts
 crash-looping: follows three short runs in its slot, which used three restarts
@@ -102,6 +128,10 @@ after-<n>-restarts: follows <n> restarts in its slot
     restarts.attempts=<n>
 after-<n>-short-runs: follows <n> short runs in its slot
     restarts.short_runs=<n>
+<n>-local-restarts: was restarted <n> times in place by its node
+    status.container.local_restarts=<n>
+slot-restarted-100s-ago: remembers a restart of its slot 100s ago
+    restarts.recent=900
 
 # Replacements and moves
 replaces-task: replaces `task`
@@ -122,6 +152,8 @@ retries-move: restarts a moved task that ended within the monitor time
     failed_move=true
 keeps-affinities: moves if it breaks an affinity
     keeps_affinities=true
+off-standby: is no longer on standby
+    standby=false
 
 # Ports
 listens-on-<n>: listens on port <n>, or did when it ended
@@ -140,6 +172,10 @@ ports-closed: reported 100s ago that none of the ports that its service served i
     status.container.served_ports_closed=true status.applied_at=<100s-ago>
 listen-timed-out: did not open its awaited ports in time
     status.container.listen_timed_out=true
+predecessor-port-<n>: follows tasks that listened on port <n>
+    predecessor_ports=<n>
+awaits-port-<n>: has to open port <n> before it counts as running
+    awaited_ports=<n>
 
 # Volumes
 image-volume: has data in a VOLUME of its image that no mount keeps
@@ -162,4 +198,20 @@ ended-<time>: ended <time>, by its node's clock
     status.timestamp=<time>
 delay-ends-<time>: has a restart delay that ends <time>
     not_before=<time>
+ran-0s: ended at the moment of its start
+    running_since_on_node=<50s-ago>
+ran-1s: ended 1s after its start
+    status.timestamp=<99s-ago>
+ran-9s: ended 9s after its start
+    status.timestamp=<91s-ago>
+ran-10s: ended 10s after its start
+    status.timestamp=<90s-ago>
+ran-24s: ended 24s after its start
+    status.timestamp=<76s-ago>
+ran-25s: ended 25s after its start
+    status.timestamp=<75s-ago>
+ran-60s: ended 60s after its start
+    status.timestamp=<40s-ago>
+ran-over-15m: ended more than 15 minutes after its start
+    running_since_on_node=<999s-ago>
 """
