@@ -1,4 +1,4 @@
-"""When a wait ends, as tables of situations."""
+"""When a command's wait for a service ends, and what it shows meanwhile."""
 
 from types import SimpleNamespace
 
@@ -24,14 +24,20 @@ def observed(case: Situation) -> Convergence:
 
 def shown(case: Situation) -> str:
     """Return what a wait shows at its start and two seconds later."""
-    lines = []
-    observer = SimpleNamespace(
-        note=lines.append, show=lambda _, progress, left: lines.append(f"{left} {progress.message}".strip())
-    )
     wait = Stability({"web": convergence_of(case)}, 0.0, None)
-    for now in (0.0, 2.0):
-        at_once(wait.observe(now, observer))
-    return " / ".join(lines)
+    lines = []
+
+    def show(_name, progress, seconds_left):
+        lines.append("waiting" if seconds_left is None else f"{seconds_left:g}s left")
+        if progress.message:
+            lines.append(progress.message)
+
+    def shown_at(now):
+        lines.clear()
+        at_once(wait.observe(now, SimpleNamespace(note=lines.append, show=show)))
+        return ", ".join(lines)
+
+    return f"at first: {shown_at(0.0)}; after 2s: {shown_at(2.0)}"
 
 
 def first_line(case: Situation) -> str:
@@ -48,87 +54,110 @@ def end_of_wait(case: Situation) -> str:
     try:
         while not wait.check(now):
             if (pause := wait.next_check(now)) is None or now > 60:
-                return "never"
+                return "keeps waiting"
             now += pause
     except Stuck as stuck:
-        return f"{now:g} s: {stuck}"
-    return f"{now:g} s"
+        return f"fails after {now:g}s: {stuck}"
+    return f"succeeds after {now:g}s"
+
+
+def needed_tasks(case: Situation) -> str:
+    to_start = convergence_of(case, slots.Goal.STARTED).progress().wanted
+    to_complete = convergence_of(case, slots.Goal.COMPLETED).progress().wanted
+    return f"{to_start} to start, {to_complete} to complete"
 
 
 def test_a_wait_times_out_unless_work_is_under_way():
     table = """
-        task=proven                          | 0 s
-        task=unschedulable                   | 10 s: * web.1 is pending: full*
-        task=pending,status.message:'queued' | 10 s: * web.1 is pending: queued
-        task=failed,told-to-stop task2=starting  | 10 s: * web.1 is starting: 1 failed: *
-        task=starting web=health-check            | 50 s: *
-        task=preparing                       | never
-        web=job                              | never
-        web=release-stage                          | never
-        web=updating                         | 15 s: * waits for the monitor time *
-        web=update-paused                           | 0 s: * paused:
-        web=rolled-back                      | 0 s: * rolled back: crash
-        task=held,crash-looping                    | 0 s: * failed 3 times
+        # A wait ends at once if the service is stable, paused, rolled back or in a crash loop.
+        task=proven             | succeeds after 0s
+        web=update-paused       | fails after 0s: * paused:
+        web=rolled-back         | fails after 0s: * rolled back: crash
+        task=held,crash-looping | fails after 0s: * failed 3 times
+
+        # Without progress, the wait fails at its timeout of 10s, and says why the first task is not running.
+        task=unschedulable                      | fails after 10s: * web.1 is pending: full*
+        task=pending,message-queued             | fails after 10s: * web.1 is pending: queued
+        task=failed,told-to-stop task2=starting | fails after 10s: * web.1 is starting: 1 failed: *
+
+        # A health check's start period of 40s, or an update's monitor time of 5s, extends the timeout.
+        task=starting web=health-check | fails after 50s: *
+        web=updating                   | fails after 15s: * waits for the monitor time *
+
+        # A wait does not time out while a task is being prepared, or a job or a release command runs.
+        task=preparing    | keeps waiting
+        web=job           | keeps waiting
+        web=release-stage | keeps waiting
     """
     check(table, end_of_wait)
 
 
 def test_one_task_starts_a_job_but_all_have_to_complete():
     table = """
-        web=2-replicas                                         | [2, 2]
-        web=job,2-completions | [1, 2]
+        # A service has started when all of its tasks have, but a job when one has. Both need all tasks to complete.
+        web=2-replicas        | 2 to start, 2 to complete
+        web=job,2-completions | 1 to start, 2 to complete
     """
-    check(
-        table,
-        lambda case: [
-            convergence_of(case, goal).progress().wanted for goal in (slots.Goal.STARTED, slots.Goal.COMPLETED)
-        ],
-    )
+    check(table, needed_tasks)
 
 
 def test_a_wait_explains_itself_once_it_stalls():
     table = """
-        task                                              | 5.0 / 3.0
-        task=starting                                     | None / None task web.1 on n1 is starting
-        task=unschedulable                             | None * has no node: full / To see why * / None * / To see why *
-        web=update-failed                                        | None / None
-        web=release-stage,updating,update_status.message:'runs' | None runs / None runs
-        web=no-restart task=complete                      | 0.0 1 of 1 tasks have exited * / 0.0 *
-        web=global,needs-n2 task=none                     | web: no node takes * / web: *
+        # A converged service counts down its monitor time, or says why it has no task to monitor.
+        task                          | at first: 5s left; after 2s: 3s left
+        web=no-restart task=complete  | at first: 0s left, 1 of 1 tasks have exited *; after 2s: 0s left, *
+        web=global,needs-n2 task=none | at first: web: no node takes *; after 2s: web: *
+
+        # A wait explains a starting task only once it stalls, but a blocked task or a release command at once.
+        task=starting      | at first: waiting; after 2s: waiting, task web.1 on n1 is starting
+        task=unschedulable | at first: waiting, * has no node: full, To see why *; after 2s: waiting, *, To see why *
+        web=release-stage,updating,update-message-runs | at first: waiting, runs; after 2s: waiting, runs
+
+        # A failure is not shown as progress, because the wait's error reports it.
+        web=update-failed | at first: waiting; after 2s: waiting
     """
     check(table, shown)
 
 
 def test_the_line_of_a_slot():
     table = """
-        task=status.message:'started'                         | tasks: 1 running [n1]
-        web=global                                            | tasks: n1 running []
-        web=job                                               | job tasks: 1 running [n1]
+        # A line shows the slot, the state and the [node]. The slot of a global task is its node.
+        task=message-started | tasks: 1 running [n1]
+        web=global           | tasks: n1 running []
+        web=job              | job tasks: 1 running [n1]
+
+        # A task whose node owes a confirmation is shown as unconfirmed, but only if it seems to be running and ready.
         task=asked-to-confirm                         | tasks: 1 unconfirmed [n1] its node *
-        task=asked-to-confirm,unready               | tasks: 1 running [n1]
+        task=asked-to-confirm,unready                 | tasks: 1 running [n1]
         task=asked-to-confirm,complete web=no-restart | tasks: 1 complete [n1]
-        task=failed,error-oom                        | tasks: 1 failed [n1] oom
-        task=starting,crash-looping                                 | tasks: 1 starting [n1]
+
+        # A line adds the task's error, but no failures of tasks that are no longer stored.
+        task=failed,error-oom       | tasks: 1 failed [n1] oom
+        task=starting,crash-looping | tasks: 1 starting [n1]
     """
     check(table, first_line)
 
 
 def test_only_ready_tasks_with_a_monitor_time_are_confirmed():
     table = """
-        task                         | ['task']
-        task=starting                | []
-        task=complete web=no-restart | []
-        web=monitor-0s   | []
+        # Before a wait succeeds, nodes confirm the tasks that are running, unless the monitor is off.
+        task                         | confirm task
+        task=starting                | nothing
+        task=complete web=no-restart | nothing
+        web=monitor-0s               | nothing
     """
-    check(table, lambda case: observed(case).to_confirm())
+    check(table, lambda case: ", ".join(f"confirm {task_id}" for task_id in observed(case).to_confirm()))
 
 
 def test_advice_names_what_no_node_offers():
     table = """
-        task=starting                       |
+        # Only a task that finds no node gets the hint at `service explain`.
+        task=starting                                | nothing
         web=reserves-cpu,needs-n2 task=unschedulable | To see why *
-        web=reserves-cpu,needs-n2 task=unmet-constraints      | * a node with node.id==n2. To see why *
-        web=reserves-cpu,needs-n2 task=too-large     | * a node with 1 unreserved CPUs. To see why *
+
+        # The advice names the constraint or the reservation, whichever the scheduler found lacking.
+        web=reserves-cpu,needs-n2 task=unmet-constraints | * a node with node.id==n2. To see why *
+        web=reserves-cpu,needs-n2 task=too-large         | * a node with 1 unreserved CPUs. To see why *
         web=reserves-1024-bytes task=too-large           | * a node with 1* of unreserved memory. To see why *
     """
     check(table, lambda case: " ".join(observed(case).placement_advice()))
@@ -136,16 +165,23 @@ def test_advice_names_what_no_node_offers():
 
 def test_a_success_warns_of_closed_ports_and_unkept_files():
     table = """
+        # A successful wait warns once of all tasks that do not listen on a published port, or have closed it.
         web=publishes-80 task=proven,has-process                            | service web: task web.1: does not listen *
-        web=publishes-80 task=proven,has-process,listens-on-80                       |
-        web=publishes-80 task=proven,has-process,listens-on-80,ports-closed                | * does not listen *
-        web=publishes-80 task=proven                                |
-        web=publishes-80 task=has-process                                   |
         web=publishes-80,2-replicas task=proven,has-process task2=proven,has-process,slot2 | * web.1 and 1 more: *
-        web=in-stack task=proven,image-volume                    | * a VOLUME at /data, *
-        web=in-stack task=proven                                 |
-        web task=proven,image-volume                             |
-        web=in-stack,global task=proven,image-volume             |
-        web=in-stack,no-restart task=complete,image-volume       |
+        web=publishes-80 task=proven,has-process,listens-on-80,ports-closed | * does not listen *
+        web=publishes-80 task=proven,has-process,listens-on-80              | nothing
+
+        # Ports are not judged before the worker has reported a process, or before the monitor time is over.
+        web=publishes-80 task=proven      | nothing
+        web=publishes-80 task=has-process | nothing
+
+        # A stack's new service is warned if its image has a VOLUME that no mount keeps.
+        web=in-stack task=proven,image-volume | * a VOLUME at /data, *
+        web=in-stack task=proven              | nothing
+
+        # That warning is only for a single running replica in a stack.
+        web task=proven,image-volume                       | nothing
+        web=in-stack,global task=proven,image-volume       | nothing
+        web=in-stack,no-restart task=complete,image-volume | nothing
     """
     check(table, lambda case: " ".join(observed(case).warnings()))
