@@ -19,8 +19,8 @@ from itertools import groupby
 from random import Random
 from textwrap import dedent
 
+from flota.manager.orchestrator.decisions import World
 from flota.manager.orchestrator.loop import decide
-from flota.manager.orchestrator.slots import World
 from flota.v1.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.task_states import short_name
@@ -56,6 +56,11 @@ class Situation:
             self._task("db-task2", self.db)
         self.tasks, self.nodes = tables.tasks.by("service", "web"), tables.nodes
         assert not self._traits, f"unknown objects in {text!r}"
+
+    def created_task(self) -> Task:
+        """Return the only task that the next decision creates."""
+        [task] = [task for group in decide("web", self.world).groups for task in group.create]
+        return task
 
     def writes(self) -> str:
         """Describe the orchestrator's next decision for `web`."""

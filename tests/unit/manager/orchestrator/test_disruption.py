@@ -14,6 +14,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, RolloutCause, TaskState
 from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.tables import COMPLETE, FAILED, READY, RUNNING, SHUTDOWN, Tables
+from tests.unit.manager.orchestrator.traits import NOW
 
 DRAIN = NodeAvailability.NODE_AVAILABILITY_DRAIN
 STARTING = {"state": TaskState.TASK_STATE_STARTING}
@@ -243,7 +244,8 @@ def test_a_replica_that_has_closed_its_ports_is_not_available():
 
 def test_a_slot_that_is_being_added_counts_as_disrupted():
     table = """
-        web=parallelism-1 n1=drained n2 task2=prepared-move,on-n2     | task SHUTDOWN
+        # A move stops its old task, unless the start of a missing replica uses up the parallelism.
+        web=parallelism-1 n1=drained n2 task2=prepared-move,on-n2            | task SHUTDOWN
         web=parallelism-1,2-replicas n1=drained n2 task2=prepared-move,on-n2 | create new
     """
     check(table, Situation.task_writes)
@@ -251,10 +253,11 @@ def test_a_slot_that_is_being_added_counts_as_disrupted():
 
 def test_the_enforcer_adds_up_memory_reservations():
     table = """
-        web=2-replicas,reserves-1024-bytes task2=slot2 n1=description.resources.memory_bytes:2048 | []
-        web=2-replicas,reserves-1024-bytes task2=slot2 n1=description.resources.memory_bytes:2047 | ['task2']
+        # The newer task is evicted if the node's memory is less than the sum of the reservations.
+        web=2-replicas,reserves-1024-bytes task2=slot2 n1=has-2048-bytes | nothing
+        web=2-replicas,reserves-1024-bytes task2=slot2 n1=has-2047-bytes | evicts task2
     """
-    check(table, lambda case: [group.update[0].id for group in evicted(case.n1, case.tables, case.world.now)])
+    check(table, lambda case: " ".join(f"evicts {group.update[0].id}" for group in evicted(case.n1, case.tables, NOW)))
 
 
 def test_the_remedy_for_a_stop_that_a_failed_update_blocks_does_not_resume_the_update():
@@ -266,19 +269,28 @@ def test_the_remedy_for_a_stop_that_a_failed_update_blocks_does_not_resume_the_u
 
 def test_each_service_spares_only_its_own_tasks():
     table = """
-        web=volume-per-slot task2=slot2,on-n2 task3=slot3,on-n2 n2 db db-task=slot2 |
-        web=volume-per-slot task2=slot2 task3=slot3,on-n2 n2 | * 2 of its tasks (drain the node *; to go on: *)
-        task2=slot2,removed                                                |
-        web=volume-per-slot,parallelism-2 task2=slot2,starting task3=slot3,on-n2 n2 |
+        # Two members of a quorum on n1 may stop together only if the parallelism allows two.
+        web=volume-per-slot task2=slot2 task3=slot3,on-n2 n2          | * 2 of its tasks (drain the node *; to go on: *)
+        web=volume-per-slot,parallelism-2 task2=slot2,starting task3=slot3,on-n2 n2 | nothing
+
+        # A task of another service, or a removed one, does not count among the replicas that stop with n1.
+        web=volume-per-slot task2=slot2,on-n2 task3=slot3,on-n2 n2 db db-task=slot2 | nothing
+        task2=slot2,removed                                                         | nothing
     """
-    check(table, lambda case: waits_for(case.tables.tasks.by("node", "n1"), case.tables, 1000))
+    check(table, lambda case: waits_for(case.tables.tasks.by("node", "n1"), case.tables, NOW))
 
 
 def test_one_replica_but_every_task_of_a_job_says_what_its_stop_waits_for():
     table = """
-        n1=drained n2 web=3-replicas task2=slot2 task3=slot3,on-n2,starting        | task
-        n1=drained n2 web=3-replicas task2=slot2 task3=slot3,on-n2                 |
-        n1=drained web=job task2=slot2                                      | task task2
+        # Only the first replica of a drained node says that it waits for a missing one. Waiting for a turn is not
+        # reported.
+        n1=drained n2 web=3-replicas task2=slot2 task3=slot3,on-n2,starting | task
+        n1=drained n2 web=3-replicas task2=slot2 task3=slot3,on-n2          | nothing
+
+        # Each task of a job says that the drain waits for it, because each has its own time limit.
+        n1=drained web=job task2=slot2 | task task2
+
+        # In a scale-down, the surplus task says that it waits for the start of the replica that has the volume.
         task=starting,on-n2 task2=slot2 n2 web=volume home=of-web,on-n2 | task2
     """
     check(table, lambda case: " ".join(case.tables.decide().blocked))

@@ -128,14 +128,21 @@ def test_a_drain_stops_a_task_once_its_replacement_has_the_image() -> None:
 
 def test_only_a_running_outdated_task_needs_the_image_on_its_node():
     table = """
-        web=updating task=old n1=prefetches                                  | n1
-        web=update-failed task=old n1=prefetches                                    |
-        web=updating task=old n1=prefetches cluster=feature-level-1          |
-        web=updating task=old,starting n1=prefetches                         |
-        web=updating n1=prefetches                                           |
-        web=updating task=old n1=none                                        |
-        web=updating task=old n1=prefetches,restarting                       |
-        web=updating,pull-failed-on-n1 task=old n1=prefetches                      |
+        # An update waits for the image on a node that runs an outdated task.
+        web=updating task=old n1=prefetches          | n1
+        web=updating task=old,starting n1=prefetches | nothing
+        web=updating n1=prefetches                   | nothing
+
+        # Nothing is pulled for an update that has failed, or in a swarm whose feature level has no standby tasks.
+        web=update-failed task=old n1=prefetches                    | nothing
+        web=updating task=old n1=prefetches cluster=feature-level-1 | nothing
+
+        # A node that was removed, or whose daemon restarts, is not waited for.
+        web=updating task=old n1=none                  | nothing
+        web=updating task=old n1=prefetches,restarting | nothing
+
+        # A node's answer, even a failure, ends the wait only for the version that it was about, which is 2.
+        web=updating,pull-failed-on-n1 task=old n1=prefetches           | nothing
         web=updating,pull-failed-on-n1,version-3 task=old n1=prefetches | n1
     """
     check(table, lambda case: " ".join(prefetch.missing(case.web, case.tables)))
@@ -143,14 +150,23 @@ def test_only_a_running_outdated_task_needs_the_image_on_its_node():
 
 def test_a_failed_pull_counts_unless_the_new_task_can_try_for_itself():
     table = """
+        # A failed pull fails the update if the new task cannot try before the old one stops. An update that the user
+        # has paused gets no new message.
         web=updating,pull-failed-on-n1 task=old task2=needs-room-of-task
             | update paused as n1 cannot get the image: full
         web=updating,pull-failed-on-n1,continues-on-failure task=old task2=needs-room-of-task | update paused as n1 *
-        web=update-paused,pull-failed-on-n1 task=old task2=needs-room-of-task                      |
-        web=updating,pull-failed-on-n1 task=old task2=preparing                     | update in progress
-        web=updating,pull-failed-on-n1 task=old task2=held,standby                  | update in progress
-        web=updating-past-deadline,pull-failed-on-n1 task=old task2=held,standby             | update in progress
+        web=update-paused,pull-failed-on-n1 task=old task2=needs-room-of-task                 | nothing
+
+        # A failed pull does not count, even after the deadline, if the new task is pulling for itself or is already
+        # prepared.
+        web=updating,pull-failed-on-n1 task=old task2=preparing                  | update in progress
+        web=updating,pull-failed-on-n1 task=old task2=held,standby               | update in progress
+        web=updating-past-deadline,pull-failed-on-n1 task=old task2=held,standby | update in progress
+
+        # A failed pull counts only on the node of an old task.
         web=updating,pull-failed-on-n1 task=old,on-n2 n2 task2=needs-room-of-task,on-n1 | update in progress
+
+        # An update that continues on failure tolerates a failed pull for a slot that it has not begun.
         web=updating,pull-failed-on-n1,continues-on-failure,2-replicas task=old task2=held,standby task3=old,slot2
             | update in progress
     """

@@ -1,34 +1,26 @@
-"""How tasks are created, evicted, replaced and removed, as tables of situations."""
+"""How tasks are created, restarted and replaced, as tables of situations."""
 
 from flota.manager.orchestrator import (
-    disruption,
-    enforcer,
-    first_move,
     replacement,
     restart,
     slots,
     task_version,
     tasks,
 )
-from flota.manager.orchestrator.loop import decide
-from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import short_name
 from tests.unit.manager.orchestrator.situations import Situation, check
-
-
-def created(case: Situation) -> Task:
-    [task] = [task for group in decide("web", case.world).groups for task in group.create]
-    return task
-
-
-def evictions(case: Situation) -> str:
-    changed = (task for group in enforcer.evicted(case.n1, case.tables, 1000) for task in group.update)
-    return ", ".join(f"{short_name(task.desired_state)} {task.evicted}" for task in changed)
+from tests.unit.manager.orchestrator.traits import NOW
 
 
 def changed_in_place(case: Situation) -> str:
     task = task_version.updated_in_place(case.web, case.task, case.tables)
-    return f"{task.spec == case.web.spec.task} {task.measured} {task.evicted}" if task else ""
+    if task is None:
+        return "nothing"
+    facts = ["current spec" if task.spec == case.web.spec.task else "another spec"]
+    if task.measured:
+        facts.append("CPU measured")
+    if task.evicted:
+        facts.append(f"evicted for {task.evicted}")
+    return ", ".join(facts)
 
 
 def command_of(case: Situation) -> str:
@@ -36,418 +28,297 @@ def command_of(case: Situation) -> str:
     return f"{len(case.task.spec.container.mounts)} mounts, {len(case.task.spec.placement.constraints)} constraints"
 
 
-def test_a_task_that_no_longer_fits_is_evicted():
-    table = """
-        web=needs-n1                                                     |
-        web=needs-n2                                                     | RUNNING * no longer meets constraints
-        web=needs-n2 task=starting                                       | SHUTDOWN *
-        web=needs-n2 task=failed                                         |
-        web=needs-n2 task=told-to-stop                                       |
-        web=needs-n2 task=one_off.target_id:'other'                      |
-        web=needs-n2 n1=paused                                           |
-        web=needs-n2 n1=down                                             |
-        web=needs-n2 task=no-service                                  | SHUTDOWN *
-        task=needs-n2,older-spec-version                                             |
-        task=needs-n2,old                                                | RUNNING *
-        n1=spec.reserved_for:'db'                                        | RUNNING * is reserved for db
-        web=reserves-cpu | RUNNING * the resources reserved for it
-        web=reserves-1024-bytes | RUNNING * the resources reserved for it
-        task=assigned_generic:{kind:'gpu';count:2} n1=description.resources.generic:{kind:'gpu';count:1} | RUNNING *
-        task=assigned_generic:{kind:'gpu';name:'a'}                      | RUNNING * the resources reserved for it
-        task=evicted                                                     | RUNNING
-        n2=has-data home=on-n2 web=reads-replicated-volume                      | RUNNING volume data, which it reads, *
-        n2=has-data home=on-n2 web=reads-replicated-volume,no-restart           |
-        n2=has-data home=on-n2 web=reads-replicated-volume,avoids-web                |
-        n1=has-data home web=reads-replicated-volume                                   |
-        task=assigned_generic.count:1 task2=assigned_generic.count:1 n1=description.resources.generic.count:1
-            | RUNNING *
-        web=needs-n2 task=evicted                               | RUNNING * no longer meets constraints
-        n2=has-data home=on-n2 web=reads-replicated-volume task=host-port |
-        n2=has-data home=on-n2 web=reads-replicated-volume,beside-web | RUNNING *
-    """
-    check(table, evictions)
-
-
 def test_the_log_driver_of_a_new_task():
     table = """
-        task=none cluster=none                                           |
-        task=none web=logs-to-syslog                 | syslog
-        task=none cluster=logs-to-syslog          | syslog
-        task=none cluster=logs-to-syslog,recovery-drill |
-        task=none cluster=logs-to-local,recovery-drill | local
+        # A task gets the log driver of its service, or else the swarm's default.
+        task=none web=logs-to-syslog     | syslog
+        task=none cluster=logs-to-syslog | syslog
+        task=none cluster=none           | nothing
+
+        # A recovery drill drops a remote log driver, so that its logs do not reach the production collector.
+        task=none cluster=logs-to-syslog,recovery-drill | nothing
+        task=none cluster=logs-to-local,recovery-drill  | local
     """
-    check(table, lambda case: created(case).log_driver.name)
+    check(table, lambda case: case.created_task().log_driver.name)
 
 
 def test_a_command_leaves_the_volumes_and_the_affinity_of_its_service():
     table = """
-        web=volume,avoids-web    | 0 mounts, 0 constraints
-        web=tmpfs,beside-db | 1 mounts, 1 constraints
+        # A command drops volumes and constraints about its own service, and keeps other mounts and constraints.
+        web=volume,avoids-web | 0 mounts, 0 constraints
+        web=tmpfs,beside-db   | 1 mounts, 1 constraints
     """
     check(table, command_of)
 
 
-def test_only_a_server_awaits_ports():
-    table = """
-        task=failed,listens-on-80         | [80]
-        task=failed,listens-on-80 web=job | []
-    """
-    check(table, lambda case: created(case).awaited_ports)
-
-
 def test_the_replacement_of_a_program_that_kept_running_must_keep_running():
     table = """
-        task=old                                                       | True
-        task=old,crash-looping                                               | True
-        task=old,crash-looping,just-started                                         | True
-        task=old,crash-looping,restarts.after_success:true                   | True
-        task=old,crash-looping,restarts.after_success:true,just-started             | False
-        task=old,in-restart-delay                                               | False
-        task=old,in-restart-delay,must-keep-running                              | True
-        task=old,in-restart-delay,must-keep-running,crash-looping                      | False
-        task=old,exited-after-1s,told-to-stop,must-keep-running web=no-restart | False
-        task=exited-after-1s,told-to-stop,must-keep-running                    | True
-        task=exited-after-1s,removed,must-keep-running                     | False
-        task=exited-after-1s,told-to-stop,must-keep-running,lost               | False
-        task=old,crash-looping,restarts.after_success:true,running-since-10s-ago | True
-        task=old,in-restart-delay,must-keep-running,crash-looping task2=slot2,created-300s-ago web=2-replicas  | True
-    """
-    check(table, lambda case: created(case).replaces_running)
+        # The replacement of a running task must keep running, even if the slot has crashed before.
+        task=old                            | must keep running
+        task=old,crash-looping              | must keep running
+        task=old,crash-looping,just-started | must keep running
+        task=old,in-restart-delay           | may exit
 
+        # A program that keeps exiting with status 0 counts as long-running only once it has run for 10s.
+        task=old,crash-looping,after-success,just-started          | may exit
+        task=old,crash-looping,after-success,running-since-10s-ago | must keep running
+        task=old,crash-looping,after-success                       | must keep running
 
-def test_an_old_task_stops_first_only_for_a_task_that_is_sure_to_start():
-    table = """
-        task2=pending                                     | False
-        task2=pending,room_after:'task'                   | True
-        task2=preparing                                   | True
-        task2=preparing,on-n2                                | False
-        task2=preparing,on-n2 n1=shutting-down               | True
-        task2=preparing,on-n2 task=starting                  | True
-        task2=preparing,nfs-volume task=volume                 | False
-        task2=preparing,nfs-volume task=nfs-volume                  | True
-        task2=preparing,volume task=nfs-volume                 | True
-        task2=held,nfs-volume task=volume                      | True
-        task2=pending,room_after:'task',nfs-volume task=volume | True
+        # A task that does not run passes the expectation on. After an exit in its slot, it does so only while another
+        # replica runs.
+        task=old,in-restart-delay,must-keep-running                            | must keep running
+        task=old,in-restart-delay,must-keep-running,crash-looping              | may exit
+        task=old,exited-after-1s,told-to-stop,must-keep-running web=no-restart | may exit
+        task=old,in-restart-delay,must-keep-running,crash-looping task2=slot2,created-300s-ago web=2-replicas
+            | must keep running
+
+        # A refilled slot keeps the expectation if its last task exited early, but not if that was removed or lost.
+        task=exited-after-1s,told-to-stop,must-keep-running      | must keep running
+        task=exited-after-1s,removed,must-keep-running           | may exit
+        task=exited-after-1s,told-to-stop,must-keep-running,lost | may exit
     """
-    check(table, lambda case: replacement.may_stop_first(case.task2, [case.task], case.world))
+    check(table, lambda case: "must keep running" if case.created_task().replaces_running else "may exit")
 
 
 def test_replaced_tasks_may_free_resources():
     table = """
-        task=old                                        | False
-        task=told-to-stop                                   | False
-        task=old,told-to-stop                               | True
-        task=old,stopped                                | False
-        task=old,stopped,reported-now | True
+        # Only a task of an earlier version that is stopping is about to free resources for the update.
+        task=old,told-to-stop | may free resources
+        task=old              | frees nothing
+        task=told-to-stop     | frees nothing
+
+        # A task that has stopped counts for one more second, which the scheduler needs to use its resources.
+        task=old,stopped,reported-now | may free resources
+        task=old,stopped              | frees nothing
     """
-    check(table, lambda case: replacement.may_free_resources(case.web, case.world, slots.Decision()))
+    check(
+        table,
+        lambda case: (
+            "may free resources"
+            if replacement.may_free_resources(case.web, case.world, slots.Decision())
+            else "frees nothing"
+        ),
+    )
 
 
 def test_a_restart_says_when_it_happens():
     table = """
-        task=failed                                     | starts 5 s later
-        task=failed,max-1-restart                         | starts 5 s later, restart 1 of 1
-        task=lost,max-1-restart                           | starts at once
-        task=lost,just-started,restarts.early_losses:20        | starts 60 s later
+        # A failure causes the restart delay of 5s and uses an attempt. The loss of a machine does neither.
+        task=failed               | starts 5 s later
+        task=failed,max-1-restart | starts 5 s later, restart 1 of 1
+        task=lost,max-1-restart   | starts at once
+
+        # Repeated early losses or short runs raise the delay up to 60s, but only short runs are called a crash loop.
+        task=lost,just-started,after-20-early-losses    | starts 60 s later
         task=exited-after-1s,failed,after-20-short-runs | starts 60 s later (crash loop: 21 short runs in a row)
     """
-    check(table, lambda case: restart.restarts_in_words(case.task, case.tasks, 1000))
+    check(table, lambda case: restart.restarts_in_words(case.task, case.tasks, NOW))
 
 
 def test_a_task_says_why_it_is_not_restarted():
     table = """
-        web=no-restart task=complete                              | it has done its work
-        web=no-restart task=failed                                | * its restart condition is none
-        web=max-1-restart task=failed                               | * used up (1)
-        web=max-1-restart task=failed,restart-window-9s | * used up (1 within 9 s)
-        web=max-1-restart task=failed,spec.restart.window.nanos:500000000 | * used up (1 within 0.5 s)
+        # Without restarts, a task that succeeds is done, and one that fails names the restart condition.
+        web=no-restart task=complete | it has done its work
+        web=no-restart task=failed   | * its restart condition is none
+
+        # A task that has used up its attempts names their number and their window.
+        web=max-1-restart task=failed                     | * used up (1)
+        web=max-1-restart task=failed,restart-window-9s   | * used up (1 within 9 s)
+        web=max-1-restart task=failed,restart-window-0.5s | * used up (1 within 0.5 s)
     """
     check(table, lambda case: restart.no_restart_in_words(case.web, case.task))
 
 
 def test_attempts_are_counted_from_the_history_if_an_older_release_stored_none():
     table = """
-        web=max-1-restart task=failed task2=failed,is-restart           | False
-        web=max-1-restart task=failed task2=failed,is-restart,restarts:{} | True
-        web=max-1-restart task=failed task2=failed                         | True
-        web=max-1-restart task=failed,old task2=failed,is-restart       | True
-        web=max-1-restart task=stopped task2=failed,is-restart          | True
+        # Earlier failures in the slot count as attempts only for a restart that has no stored counters.
+        web=max-1-restart task=failed task2=failed,is-restart                      | task2 is given up
+        web=max-1-restart task=failed task2=failed,is-restart,has-restart-counters | task2 is restarted
+        web=max-1-restart task=failed task2=failed                                 | task2 is restarted
+
+        # A task of another version, or one that was stopped, has used no attempt.
+        web=max-1-restart task=failed,old task2=failed,is-restart | task2 is restarted
+        web=max-1-restart task=stopped task2=failed,is-restart    | task2 is restarted
     """
-    check(table, lambda case: restart.should_restart(case.web, case.task2, case.tasks))
-
-
-def test_a_move_fails_only_within_the_monitor_time():
-    table = """
-        task=exited-after-1s                                                | False
-        task=exited-after-1s,moved                                          | True
-        task=exited-after-1s,retries-move                                    | True
-        task=failed,moved                                                | False
-        task=failed,moved,asked-to-confirm web=monitor-0s | False
-    """
-    check(table, lambda case: first_move.has_failed_move(case.web, case.task))
-
-
-def test_an_unproven_move_holds_up_the_others():
-    table = """
-        task=just-started                                       | False
-        task=just-started,moved                                 | True
-        task=held,retries-move                            | True
-        task=held,retries-move web=monitor-0s | False
-        task=just-started,moved task2=slot2,moved,running-since-5s-ago | False
-        task=just-started,moved task2=slot2,moved,running-since-69s-ago | False
-        task=just-started,moved task2=slot2,moved,running-since-70s-ago | True
-    """
-    check(table, lambda case: bool(first_move.unproven_moves(case.web, case.tasks, 1000).slots))
-
-
-def test_a_stop_waits_for_a_slot_that_is_back_soon():
-    table = """
-        task2=slot2,starting                             | task web.2, which is not ready (* --update-parallelism 2 web)
-        task2=slot2,starting web=rolling-back                            | * (* --rollback-parallelism 2 web)
-        task2=slot2,starting n1=shutting-down                            |
-        task2=slot2,starting,crash-looping                                     |
-        task2=slot2,starting,crash-looping,moved | service web to be able to spare 1 of its tasks (to go on: *)
-        task2=slot2,starting,replaces-task                                   | task web.2, * (*)
-        task2=slot2,starting,replaces-task web=updating                      | service web * (*)
-        task2=slot2,starting web=updating                                | task web.2, * (*)
-        task2=slot2,starting,replaces-task,old web=updating                  | task web.2, * (*)
-        task2=slot2,starting,replaces-task,is-restart web=updating        | task web.2, * (*)
-        task2=slot2,starting,replaces-task,created-long-ago web=updating | task web.2, * (*)
-        task2=slot2,complete web=no-restart                              |
-        task2=slot2,on-n2 n2=down | task web.2, which is on an unreachable node (*)
-        task2=slot2,on-n2 n2=down web=never-lost                            |
-        task2=slot2,on-n2 n2=left web=never-lost                            | task web.2, * (*)
-        task2=slot2,on-n2,presumed-lost n2=down web=no-restart              |
-        task2=on-n2 n2=down web=global                                      |
-        task2=slot2,on-n2 n2 web=volume-per-slot                                |
-        task2=slot2,on-n2 web=volume-per-slot                                   | task web.2, * (*)
-        task2=slot2,on-n2 n2=unknown web=volume-per-slot                        | task web.2, * (*)
-        task2=slot2,on-n2 n2=back-10s-ago web=volume-per-slot                      | task web.2, * (*)
-        task2=slot2,on-n2,confirmed n2=back-10s-ago web=volume-per-slot            |
-        task2=slot2,on-n2,reported-9s-ago n2=back-10s-ago web=volume-per-slot |
-        task2=slot2,on-n2 n2=since-40s-ago web=volume-per-slot       |
-        task2=slot2,starting web=update-failed                                  | * (* --update-parallelism 2 web)
-        web=job task=held                                                         |
-        web=job                                                                   | its job to end, * (*)
-        task2=slot2,moved web=volume-per-slot                                         |
-        task2=slot2,complete web=volume-per-slot,no-restart                           |
-        task2=slot2 web=parallelism-1,update-delay-200s                      |
-        task2=slot2,on-n2,reported-10s-ago n2=back-10s-ago web=volume-per-slot |
-        task2=slot2,starting,replaces-task,meta.created_at:{seconds:800;nanos:0} web=updating | service web * (*)
-        task2=slot2,starting web=has-previous-spec                                 | * (* --update-parallelism 2 web)
-        task2=slot2,starting task3=slot3,starting                                | * (* --update-parallelism 3 web)
-        task2=slot2,starting web=parallelism-18446744073709551615     |
-        task2=slot2 task3=slot2,prepared-move                                              |
-        task2=slot2,on-n2,presumed-lost web=no-restart                               |
-    """
-    check(table, lambda case: disruption.waits_for([case.task], case.tables, 1000))
-
-
-def test_a_scale_down_removes_the_least_useful_slot():
-    table = """
-        task2=slot2                                   | task2 REMOVE (*)
-        task2=slot2 task=unready                    | task REMOVE (*)
-        task2=slot2 task=ports-closed                       | task REMOVE (*)
-        task2=slot2 task=evicted                      | task REMOVE (*)
-        task2=slot2 task=crash-looping,just-started                | task REMOVE (*)
-        task2=slot2 task=crash-looping                      | task2 REMOVE (*)
-        task2=slot2 task=just-started                        | task2 REMOVE (*)
-        task2=slot2 task=on-n2 n2=unknown                | task REMOVE (*)
-        task2=slot2,starting task=failed              | task REMOVE (*)
-        task2=slot2,starting task=starting,crash-looping    | task REMOVE (*)
-        task2=slot2,starting task=pending             | task REMOVE (*)
-        task2=slot2,starting task=unschedulable,on-n2 n2 | task REMOVE (*)
-        task2=slot2 task=crash-looping,running-since-10s-ago                      | task2 REMOVE (*)
-        task2=slot2,unready task=starting                                     | task REMOVE (*)
-        task2=slot2,starting task=on-n2,held                                       | task REMOVE (*)
-        task2=slot2,pending task=pending                                        | task2 REMOVE (*)
-        task2=slot2 web=volume                                                  | task2 REMOVE (*)
-        task2=slot2,on-n2 n2 web=volume-per-slot home=of-web,of-slot2,on-n2 | task2 REMOVE (*)
-        task2=slot2 task=old task3=slot3,on-n2 n2 web=2-replicas                         | task REMOVE (*)
-    """
-    check(table, Situation.writes)
+    check(
+        table,
+        lambda case: (
+            "task2 is restarted" if restart.should_restart(case.web, case.task2, case.tasks) else "task2 is given up"
+        ),
+    )
 
 
 def test_an_empty_slot_waits_for_its_earlier_task():
     table = """
-        task=told-to-stop                                | create new READY
-        task=stopped                                 | create new RUNNING
-        task=told-to-stop n1=down                        | create new READY
+        # The new task of a slot is held at READY until the earlier one has stopped.
+        task=told-to-stop | create new READY
+        task=stopped      | create new RUNNING
+
+        # A task on an unreachable node counts as stopped after the lost-after time. n1 was last heard 10s ago, and the
+        # default is 15s.
+        task=told-to-stop n1=down                    | create new READY
+        task=told-to-stop n1=down web=lost-after-10s | create new RUNNING
+
+        # A service that sleeps when idle starts at once, because a request may be waiting, unless both tasks would
+        # write to a volume.
         task=told-to-stop web=sleeps-when-idle        | create new RUNNING
         task=told-to-stop web=sleeps-when-idle,volume | create new READY
-        task=told-to-stop n1=down web=lost-after-10s | create new RUNNING
     """
     check(table, Situation.writes)
 
 
 def test_a_resumed_update_retries_the_slots_that_failed_in_it():
     table = """
-        web=no-restart,updating task=failed,told-to-stop                     | False
-        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop             | True
-        web=no-restart,update-completed,retried-10s-ago task=failed,told-to-stop            | False
-        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop,old         | False
-        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop,proven      | True
-        web=no-restart,updating,retried-10s-ago task=complete,told-to-stop           | False
-        web=no-restart,updating,retried-10s-ago task=complete,told-to-stop,must-keep-running | True
-        web=no-restart,updating,retried-10s-ago task=complete,told-to-stop,must-keep-running,proven | False
-        web=no-restart,rolling-back task=failed,told-to-stop                 | False
-        web=no-restart,rolling-back task=failed,told-to-stop,old             | True
-        web=no-restart,rolling-back task=stopped                         | True
-        web=no-restart,rolling-back,retried-10s-ago task=failed,told-to-stop         | True
-        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop,created-300s-ago | False
-        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop,created-200s-ago | True
-        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop,reported-10s-ago | False
-        web=no-restart,rolling-back task=failed,told-to-stop,reported-200s-ago | False
-        web=no-restart,rolling-back task=failed,told-to-stop,reported-201s-ago | True
+        # A slot whose task failed for good is refilled when the user retries the update, until that completes.
+        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop         | refilled
+        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop,proven  | refilled
+        web=no-restart,updating task=failed,told-to-stop                         | stays empty
+        web=no-restart,update-completed,retried-10s-ago task=failed,told-to-stop | stays empty
+
+        # A retry covers only tasks of the new version that were created since the update began 200s ago, and failed
+        # before the retry.
+        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop,created-200s-ago | refilled
+        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop,created-300s-ago | stays empty
+        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop,old              | stays empty
+        web=no-restart,updating,retried-10s-ago task=failed,told-to-stop,reported-10s-ago | stays empty
+
+        # An exit with status 0 is retried only if the task had to keep running, and had not passed the monitor time.
+        web=no-restart,updating,retried-10s-ago task=complete,told-to-stop,must-keep-running        | refilled
+        web=no-restart,updating,retried-10s-ago task=complete,told-to-stop                          | stays empty
+        web=no-restart,updating,retried-10s-ago task=complete,told-to-stop,must-keep-running,proven | stays empty
+
+        # A rollback refills a slot, unless the version that it restores has failed there.
+        web=no-restart,rolling-back task=failed,told-to-stop,old | refilled
+        web=no-restart,rolling-back task=stopped                 | refilled
+        web=no-restart,rolling-back task=failed,told-to-stop     | stays empty
+
+        # A failure does not keep the slot empty if it came before the rollback began 200s ago, or before its retry.
+        web=no-restart,rolling-back task=failed,told-to-stop,reported-200s-ago | stays empty
+        web=no-restart,rolling-back task=failed,told-to-stop,reported-201s-ago | refilled
+        web=no-restart,rolling-back,retried-10s-ago task=failed,told-to-stop   | refilled
     """
-    check(table, lambda case: not slots.by_slot(case.web, case.tasks, False)[1].live)
+    check(table, lambda case: "stays empty" if slots.by_slot(case.web, case.tasks, False)[1].live else "refilled")
 
 
 def test_a_task_whose_version_cannot_be_created_waits_for_the_gate():
     table = """
-        web=release-stage task=old,missing-secret       | True
-        web task=old,missing-secret               | False
-        web=release-stage task=old              | False
-        web=release-stage,publishes-80 task=older-spec-version | False
-        web=release-stage task=older-spec-version,needs-n1  | False
+        # A replacement waits for the release command only if the task's own version cannot be created any more.
+        web=release-stage task=old,missing-secret | waits for the gate
+        task=old,missing-secret                   | can be replaced
+        web=release-stage task=old                | can be replaced
+
+        # A task that differs only in ports, or in constraints that change in place, does not wait for the gate.
+        web=release-stage,publishes-80 task=older-spec-version | can be replaced
+        web=release-stage task=older-spec-version,needs-n1     | can be replaced
     """
-    check(table, lambda case: task_version.awaits_gate(case.web, case.task, case.tables))
+    check(
+        table,
+        lambda case: (
+            "waits for the gate" if task_version.awaits_gate(case.web, case.task, case.tables) else "can be replaced"
+        ),
+    )
 
 
 def test_changes_that_need_no_restart_apply_in_place():
     table = """
-        task=older-spec-version,needs-n1                  | True False
-        task=older-spec-version,needs-n1 web=one-per-node | True False
-        task=older-spec-version,needs-n2,evicted          | True False
-        task=older-spec-version,needs-n1,evicted          | True False label
-        task=older-spec-version,needs-n1,told-to-stop         |
-        task=older-spec-version,needs-n1 n1=none          |
-        task=old,needs-n1                     |
-        web=scales-by-cpu      | True True
+        # A constraint that the service has dropped is removed from the running task, whose other placement settings
+        # stay.
+        task=older-spec-version,needs-n1                  | current spec
+        task=older-spec-version,needs-n1 web=one-per-node | current spec
+
+        # Dropping a constraint cancels an eviction only if the task's node broke that constraint.
+        task=older-spec-version,needs-n2,evicted | current spec
+        task=older-spec-version,needs-n1,evicted | current spec, evicted for label
+
+        # A task keeps its constraints if it is stopping, has lost its node or has to be replaced anyway.
+        task=older-spec-version,needs-n1,told-to-stop | nothing
+        task=older-spec-version,needs-n1 n1=none      | nothing
+        task=old,needs-n1                             | nothing
+
+        # A running task begins to report its CPU use when its service is autoscaled.
+        web=scales-by-cpu | current spec, CPU measured
     """
     check(table, changed_in_place)
 
 
-def test_a_version_that_ended_early_awaits_the_ports_that_are_in_use():
-    table = """
-        task=stopped,listens-on-9100 task2=old,listens-on-80,listens-on-9100                              | [80, 9100]
-        task=stopped,listens-on-9100,ended-10s-ago task2=old,listens-on-80,listens-on-9100 | [9100]
-        task=told-to-stop,lost,listens-on-9100,ended-10s-ago task2=old,listens-on-80,listens-on-9100 | [80, 9100]
-        task=told-to-stop,lost,ended-in-8000s task2=listens-on-80,slot2 web=2-replicas | []
-        task=told-to-stop,lost,proven task2=listens-on-80,slot2 web=2-replicas                  | []
-        task=told-to-stop,lost task2=listens-on-80,slot2 web=2-replicas                              | [80]
-        task=listens-on-9100,slot2 task2=old,listens-on-80,listens-on-9100 web=2-replicas | [9100]
-        task=stopped,listens-on-9100,ended-40s-ago task2=old,listens-on-80,listens-on-9100 | [9100]
-        task=told-to-stop,complete,listens-on-9100 task2=old,listens-on-80,listens-on-9100                    | [9100]
-        task=told-to-stop,lost,proven,listens-on-9100 task2=listens-on-80,slot2 web=2-replicas                | [80]
-        task=told-to-stop,lost,ended-in-1100s task2=listens-on-80,slot2 web=2-replicas | []
-        task=told-to-stop,changed-40s-ago task2=listens-on-80,slot2 web=2-replicas        | []
-        task=told-to-stop,changed-41s-ago task2=listens-on-80,slot2 web=2-replicas        | [80]
-        task=presumed-lost,on-n2,changed-10s-ago n2=down task2=listens-on-80,slot2 web=2-replicas | [80]
-        task=stopped,old,ended-10s-ago task2=listens-on-80,slot2 web=2-replicas    | [80]
-        task=stopped,publishes-80,listens-on-80 task2=old,listens-on-80,listens-on-9100 web=publishes-80 | [80]
-    """
-    check(table, lambda case: created(case).awaited_ports)
-
-
-def test_the_ports_of_a_service_are_those_of_its_current_replicas():
-    table = """
-        web=2-replicas task=listens-on-80,must_listen:true,awaited_ports:9100            | [80]
-        web=2-replicas task=listens-on-80,listens-on-9100 task2=listens-on-9100,told-to-stop | [80, 9100]
-        web=2-replicas task=listens-on-80 task2=listens-on-9100,starting,slot2,told-to-stop          | [80]
-        web=2-replicas,never-lost task=listens-on-80,listens-on-9100 task2=listens-on-9100,on-n2 n2=down    | [80, 9100]
-        task=old,listens-on-80,stopped task2=stopped,status:{container:{listen_timed_out:true};timestamp:{seconds:990}}
-            | []
-    """
-    check(table, lambda case: created(case).awaited_ports)
-
-
 def test_a_replacement_inherits_the_attempts_of_its_version():
     table = """
-        task=lost,crash-looping          | 3
-        task=failed,crash-looping        | 4
-        task=failed,crash-looping,older-spec-version | 1
-        task=old,crash-looping           | 0
+        # A failure adds an attempt to the three of the crash loop, and the loss of a machine adds none.
+        task=failed,crash-looping | 4 attempts used
+        task=lost,crash-looping   | 3 attempts used
+
+        # The count begins anew with another spec version.
+        task=failed,crash-looping,older-spec-version | 1 attempts used
+        task=old,crash-looping                       | 0 attempts used
     """
-    check(table, lambda case: created(case).restarts.attempts)
+    check(table, lambda case: f"{case.created_task().restarts.attempts} attempts used")
 
 
 def test_the_restart_of_a_task_on_trial_is_on_trial():
     table = """
-        web=update-failed,start-first task=old task2=failed,on-trial | True
-        task=failed                                           | False
+        # A restart is on trial only if the failed task was.
+        web=update-failed,start-first task=old task2=failed,on-trial | on trial
+        task=failed                                                  | gets traffic
     """
-    check(table, lambda case: created(case).on_trial)
+    check(table, lambda case: "on trial" if case.created_task().on_trial else "gets traffic")
 
 
 def test_restarts_on_the_node_count_within_the_window():
-    def is_restarted(case):
-        case.task.spec.restart.max_attempts, case.task.spec.restart.window.seconds = 2, 50
-        return restart.should_restart(case.web, case.task, case.tasks)
-
     table = """
-        task=failed,status.container:{local_restarts:1;first_ended_at:{seconds:900}} | True
-        task=failed,status.container:{local_restarts:2;first_ended_at:{seconds:900}} | False
-        task=failed,status.container:{local_restarts:2;first_ended_at:{seconds:899}} | True
+        # Restarts by the node use attempts, if the first exit was within the window before the failure 50s ago.
+        web=max-2-restarts,restart-window-50s task=failed,1-local-restarts,first-exit-100s-ago | restarted
+        web=max-2-restarts,restart-window-50s task=failed,2-local-restarts,first-exit-100s-ago | given up
+        web=max-2-restarts,restart-window-50s task=failed,2-local-restarts,first-exit-101s-ago | restarted
     """
-    check(table, is_restarted)
+    check(table, lambda case: "restarted" if restart.should_restart(case.web, case.task, case.tasks) else "given up")
 
 
 def test_an_update_begins_with_a_replacement_that_is_not_stable_yet():
     table = """
-        web=2-replicas task=old task2=old,slot2,replaces-task                                        | 1
-        web=2-replicas task=old task2=old,slot2,replaces-task,running-since-7s-ago              | 2
-        web=2-replicas,parallelism-1,monitor-200s task=old task2=old,slot2,replaces-task | 2
+        # An update begins with a replacement that has run for less than 10s or the monitor time, and otherwise with the
+        # first slot.
+        web=2-replicas task=old task2=old,slot2,replaces-task,running-since-7s-ago       | slot 2
+        web=2-replicas,parallelism-1,monitor-200s task=old task2=old,slot2,replaces-task | slot 2
+        web=2-replicas task=old task2=old,slot2,replaces-task                            | slot 1
     """
-    check(table, lambda case: created(case).slot)
+    check(table, lambda case: f"slot {case.created_task().slot}")
 
 
 def test_a_job_gives_each_completion_its_own_slot():
     table = """
-        web=job,2-completions task=complete | 2
-        web=job,2-completions               | 2
+        # The second completion gets a new slot, whether the first one has ended or still runs.
+        web=job,2-completions task=complete | slot 2
+        web=job,2-completions               | slot 2
     """
-    check(table, lambda case: created(case).slot)
-
-
-def test_workers_of_older_releases_get_the_ports_that_all_replicas_or_else_the_last_one_had():
-    table = """
-        web=3-replicas task=listens-on-80 task2=slot2,listens-on-80,listens-on-9100 | [80]
-        web=3-replicas task=listens-on-80 task2=slot2,listens-on-9100      | [9100]
-        web=3-replicas task2=slot2,listens-on-80                   | []
-    """
-    check(table, lambda case: created(case).predecessor_ports)
-
-
-def test_only_a_served_port_gets_the_longer_of_the_explicit_deadlines():
-    table = """
-        web=publishes-80,deadline-10s,spec.rollback.deadline.seconds:20 task=old,listens-on-80 | 20
-        web=publishes-80,deadline-10s task=old,listens-on-9100 | 0
-    """
-    check(table, lambda case: created(case).listen_deadline)
+    check(table, lambda case: f"slot {case.created_task().slot}")
 
 
 def test_an_update_replaces_the_most_advanced_task_of_a_slot():
     table = """
-        task=old,in-restart-delay,failed task2=old | task2
-        task=old,starting task2=old       | task2
-        task=old,on-trial task2=old       | task2
+        # The new task replaces the task that serves, rather than one that has failed, is starting or is on trial.
+        task=old,in-restart-delay,failed task2=old | replaces task2
+        task=old,starting task2=old                | replaces task2
+        task=old,on-trial task2=old                | replaces task2
     """
-    check(table, lambda case: created(case).replaces)
+    check(table, lambda case: f"replaces {case.created_task().replaces}")
 
 
 def test_a_new_task_names_the_task_that_it_waits_for_and_the_order():
     table = """
-        task=old                           | replaces task: spec version 1 → 2, stop-first
-        task=old web=start-first           | replaces task: spec version 1 → 2, start-first
-        task=failed                        | task failed: no reason given; starts 5 s later
+        # The task of an update names its predecessor, both versions and the order.
+        task=old                 | replaces task: spec version 1 → 2, stop-first
+        task=old web=start-first | replaces task: spec version 1 → 2, start-first
+
+        # A restart, or the retry of a move, names the task that failed.
+        task=failed                                    | task failed: no reason given; starts 5 s later
         n1=drained n2 task2=prepared-move,on-n2,failed | again, as task2 failed
     """
-    check(table, lambda case: created(case).decisions[0].text)
+    check(table, lambda case: case.created_task().decisions[0].text)
 
 
 def test_only_a_task_without_a_successor_is_given_up():
     table = """
+        # A failed task is called given up only if it is not restarted, and no other task runs in its slot.
         task=failed                      | create new READY, task SHUTDOWN (failed: no reason given)
         task=failed web=no-restart       | task SHUTDOWN (failed: no reason given; given up: *)
         task=failed task2 web=no-restart | task SHUTDOWN (failed: no reason given)

@@ -8,7 +8,7 @@ An entry gives a trait's name and its meaning. The indented lines assign its fie
 A name may have these parameters, each at most once:
 
     <time>      `41s-ago`, `now`, `in-5s` or `long-ago`. A field may also have a fixed time, such as `<10s-ago>`.
-    <duration>  `30s` or `0.5s`
+    <duration>  `30s` or `0.5s`. A field may add it to a time, as in `<100s-ago>+<duration>`.
     <n>, <m>    a number
     <name>      a word
 """
@@ -83,7 +83,7 @@ def _find(kind: type, name: str) -> Trait:
     for parameter, value in match.groupdict().items():
         meaning = meaning.replace(f"<{parameter}>", value.replace("-", " "))
         fields = fields.replace(f"<{parameter}>", f"<{value}>" if parameter in ("time", "duration") else value)
-    return Trait(name, meaning, re.sub(f"<({_TIME}|{_DURATION})>", lambda time: _as_message(time[1]), fields))
+    return Trait(name, meaning, re.sub(rf"<({_TIME}|{_DURATION})>(?:\+<({_DURATION})>)?", _as_message, fields))
 
 
 @cache
@@ -91,9 +91,10 @@ def _pattern(name: str) -> re.Pattern:
     return re.compile(re.sub(r"<(\w+)>", lambda match: f"(?P{match[0]}{_PARAMETERS[match[1]]})", re.escape(name)))
 
 
-def _as_message(text: str) -> str:
+def _as_message(terms: re.Match) -> str:
     """Return a time or a duration in text format. Whole seconds keep the nanoseconds, which order a row's tasks."""
-    seconds, nanos = divmod(round(_seconds(text) * 10**9), 10**9)
+    total = sum(_seconds(term) for term in terms.groups() if term)
+    seconds, nanos = divmod(round(total * 10**9), 10**9)
     return f"{{seconds:{seconds},nanos:{nanos}}}" if nanos else f"{{seconds:{seconds}}}"
 
 

@@ -30,6 +30,8 @@ rebooting: moves its tasks away for a reboot
     reboot.phase=PHASE_MOVING
 rebooted: is back from a reboot, before which web had one ready task
     reboot={phase:PHASE_RETURNING,restores_spread:true,ready_before:{key:'web',value:1}}
+reserved-for-db: is reserved for db
+    spec.reserved_for='db'
 
 # Resources and abilities
 prefetches: can pull images ahead of an update
@@ -42,4 +44,10 @@ enforces-policy: can enforce network policies
     description.enforces_policy=true
 arm: has an arm64 processor
     description.platform.architecture='aarch64'
+has-<n>-gpus: has <n> GPUs
+    description.resources.generic={kind:'gpu',count:<n>}
+has-<n>-bytes: has <n> bytes of memory
+    description.resources.memory_bytes=<n>
+runs-0.1.0: runs flota 0.1.0
+    description.engine.version='0.1.0'
 """

@@ -46,6 +46,8 @@ run-active: has a scheduled run in progress
     schedule_status.active.iteration=1
 run-finished: has a scheduled run in its history
     schedule_status.history={iteration:1,started_at:{}}
+run-succeeded: runs on a schedule, and has succeeded before
+    schedule_status.succeeded_at={}
 
 # Update settings
 start-first: starts a new task before it stops the old one
@@ -68,6 +70,10 @@ rollback-delay-<duration>: waits <duration> between the batches of a rollback
     spec.rollback.delay=<duration>
 rollback-rolls-back: has the failure action `rollback` for its rollbacks
     spec.rollback.failure_action=FAILURE_ACTION_ROLLBACK
+rollback-deadline-<duration>: fails a rollback after <duration> without progress
+    spec.rollback.deadline=<duration>
+largest-parallelism: has the largest parallelism that the field can hold
+    spec.update.parallelism=18446744073709551615
 
 # The state of the update
 updating: began an update 200s ago
@@ -120,6 +126,10 @@ previously-stopped: was stopped in its previous version
     previous_spec.stopped=true
 previous-version-<n>: had spec version <n> before
     previous_spec_version.index=<n>
+unproven: has a version that has never completed an update
+    standing=STANDING_UNPROVEN
+restored: has a version that its stack's rollback has restored
+    restored=true
 
 # Gates
 release-stage: has been at the stage of its release command for 400s
@@ -158,6 +168,10 @@ canary-gets-<n>-percent: sends <n>% of its requests to the canary
     gate.baseline.errors=<n>
 continues-on-few-requests: passes a canary step that had too few requests
     spec.canary.too_few=TOO_FEW_CONTINUE
+between-stages: waits between two stages of its gate
+    gate.stage=STAGE_WAITING
+has-release-barrier: has a barrier for its stack's release commands, which by itself closes no gate
+    gate.barrier=STAGE_RELEASE
 
 # Dependencies
 needs-db-started: depends on db having started
@@ -168,6 +182,8 @@ needs-db-completed: depends on the job db having completed
     spec.depends_on={service:'db',condition:CONDITION_COMPLETED}
 waits-for-<name>: is recorded as waiting for <name>
     waits_for='<name>'
+needs-removed-service: depends on a service that has been removed
+    spec.depends_on.service='removed'
 
 # Lost nodes and rebalancing
 never-lost: never replaces the tasks of an unreachable node

@@ -28,6 +28,12 @@ runs-service-steps: was chosen to run the pre_start steps that run once for the 
     runs_service_steps=true
 measured: has its CPU use reported for autoscaling
     measured=true
+debug-task: was started by `flota debug` for another task
+    one_off.target_id='other'
+holds-<n>-gpus: was assigned <n> of its node's GPUs
+    assigned_generic={kind:'gpu',count:<n>}
+holds-named-gpu: was assigned the GPU `a`
+    assigned_generic={kind:'gpu',name:'a'}
 
 # Version
 old: has spec version 1 with the image `old`
@@ -38,6 +44,8 @@ allows-only-<name>: was created with a network policy that admits only <name>
     allow_from='<name>'
 store-index-<n>: was last written at index <n> of the store
     meta.version.index=<n>
+third-image: has an image that is neither the current nor the previous one
+    spec.container.image='bad'
 
 # Before it runs
 pending: has no node yet
@@ -62,6 +70,10 @@ starting: is starting
     status.state=TASK_STATE_STARTING
 has-process: has a running process
     status.container.pid=7
+fits-after-task: fits on the node of `task` once that has stopped
+    room_after='task'
+assigned: has a node, which has not begun to prepare it
+    status.state=TASK_STATE_ASSIGNED
 
 # Health and exit
 unready: fails its health check, and gets no traffic
@@ -104,6 +116,8 @@ interrupted: was told to stop before it had ended
     interrupted=true
 stop-waits-for-<name>: has a planned stop that waits for <name>
     blocked_by='<name>'
+told-to-stop-after-<duration>: was told to stop <duration> after its start
+    desired_state=TASK_STATE_SHUTDOWN meta.updated_at=<100s-ago>+<duration>
 
 # Lost nodes
 lost: was lost with its machine, as in a reboot
@@ -132,6 +146,12 @@ after-<n>-short-runs: follows <n> short runs in its slot
     status.container.local_restarts=<n>
 slot-restarted-100s-ago: remembers a restart of its slot 100s ago
     restarts.recent=900
+after-success: follows a task that exited with status 0
+    restarts.after_success=true
+after-<n>-early-losses: follows <n> tasks that were lost soon after their creation
+    restarts.early_losses=<n>
+has-restart-counters: has stored restart counters, which are zero
+    restarts={}
 
 # Replacements and moves
 replaces-task: replaces `task`
@@ -154,6 +174,8 @@ keeps-affinities: moves if it breaks an affinity
     keeps_affinities=true
 off-standby: is no longer on standby
     standby=false
+replaces-pruned-task: replaces a task that is no longer stored
+    replaces='pruned'
 
 # Ports
 listens-on-<n>: listens on port <n>, or did when it ended
@@ -176,6 +198,16 @@ predecessor-port-<n>: follows tasks that listened on port <n>
     predecessor_ports=<n>
 awaits-port-<n>: has to open port <n> before it counts as running
     awaited_ports=<n>
+must-listen: may not start before it listens on a published port that it awaits
+    must_listen=true
+awaits-<n>: was told to wait for port <n>
+    awaited_ports=<n>
+passive: is not expected to serve
+    passive=true
+predecessor-listened-on-<n>: follows tasks that listened on port <n>
+    predecessor_ports=<n>
+routed-to-<n>: has a route to port <n>
+    routed_ports=<n>
 
 # Volumes
 image-volume: has data in a VOLUME of its image that no mount keeps
@@ -214,4 +246,16 @@ ran-60s: ended 60s after its start
     status.timestamp=<40s-ago>
 ran-over-15m: ended more than 15 minutes after its start
     running_since_on_node=<999s-ago>
+first-exit-<time>: first exited <time>
+    status.container.first_ended_at=<time>
+created-as-update-began: was created exactly 200s ago, to the nanosecond
+    meta.created_at=<200s-ago> meta.created_at.nanos=0
+released-<time>: stopped waiting for another task <time>
+    released_at=<time>
+launched-30s-before-report: had its program launched 30s before its last report
+    status.container.started_at=<80s-ago> status.timestamp=<50s-ago>
+launched-<time>: had its program launched <time>
+    status.container.started_at=<time>
+ran-for-<duration>: ended <duration> after its start, by its node's clock
+    status.timestamp=<100s-ago>+<duration>
 """
