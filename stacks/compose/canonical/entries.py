@@ -46,12 +46,12 @@ def file_mode(value: Any, location: SourceLocation) -> str:
         mode &= 0o777
     if not 0 <= mode <= 0o7777:
         location.fail(f"{text_of(value)!r} is not an octal mode such as 0444")
-    if isinstance(value, int) and _looks_octal(text_of(value)):
+    if isinstance(value, int) and _resembles_octal(text_of(value)):
         note(location, f"{mode} is decimal, and means the mode {mode:04o}", remedy=f"write 0{mode}")
     return f"{mode:04o}"
 
 
-def _looks_octal(digits: str) -> bool:
+def _resembles_octal(digits: str) -> bool:
     """Whether a number reads as usual permissions. Tools write decimal modes on purpose, such as 256 and 420."""
     return len(digits) == 3 and set(digits) <= set("04567") and digits != "000" and digits[0] >= digits[1] >= digits[2]
 

@@ -326,7 +326,7 @@ def test_removing_a_secret_that_the_service_lacks_is_reported(scene):
 
 
 @pytest.mark.parametrize(("mode", "warns"), [("400", True), ("0400", False), ("'400'", False), ("420", False)])
-def test_a_decimal_mode_that_looks_octal_is_reported(swarm, flota, tmp_path, mode, warns):
+def test_a_decimal_mode_that_resembles_octal_is_reported(swarm, flota, tmp_path, mode, warns):
     text = "{services: {web: {image: web, configs: [{source: a, mode: MODE}]}}, configs: {a: {content: b}}}"
     done = deploy(flota, write(tmp_path, text.replace("MODE", mode)), "-d")
     assert (done.status, "is decimal" in done.err) == (0, warns)
