@@ -18,6 +18,10 @@ flapping: was lost twice in a row, and last returned 10s ago
     status={losses:2,returned_at:<10s-ago>}
 replaceable-<time>: may have its tasks replaced <time> at the earliest
     status.replace_after=<time>
+settled: is no longer new to the rebalancer
+    arrival_handled=true
+new-address: has another address
+    status.address='192.0.2.1'
 
 # Maintenance
 drained: is drained
@@ -32,6 +36,12 @@ rebooted: is back from a reboot, before which web had one ready task
     reboot={phase:PHASE_RETURNING,restores_spread:true,ready_before:{key:'web',value:1}}
 reserved-for-db: is reserved for db
     spec.reserved_for='db'
+drained-before-outage: is recorded as drained while it was still reachable
+    status.drained_before=true
+reboot-queued: waits for its turn to reboot
+    reboot.phase=PHASE_QUEUED
+wants-no-tasks-back: does not ask for its tasks after its reboot
+    reboot.restores_spread=false
 
 # Resources and abilities
 prefetches: can pull images ahead of an update
@@ -50,4 +60,8 @@ has-<n>-bytes: has <n> bytes of memory
     description.resources.memory_bytes=<n>
 runs-0.1.0: runs flota 0.1.0
     description.engine.version='0.1.0'
+manager: is a manager
+    role=NODE_ROLE_MANAGER
+has-volume-of-slot<n>: has the volume of slot <n>
+    description.volumes.name='data<n>'
 """

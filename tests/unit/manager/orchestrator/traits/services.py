@@ -32,6 +32,8 @@ wildcard-route: has a route for the hosts `*.a`
     spec.routes.host='*.a'
 has-image-limit: restricts which stacks' builds its image may come from
     image_limits.key='new'
+publishes-in-host-mode: publishes a port in host mode
+    spec.endpoint.ports.publish_mode=PUBLISH_MODE_HOST
 
 # Jobs
 job: is a job in its first run, and needs one completion
@@ -48,6 +50,12 @@ run-finished: has a scheduled run in its history
     schedule_status.history={iteration:1,started_at:{}}
 run-succeeded: runs on a schedule, and has succeeded before
     schedule_status.succeeded_at={}
+max-concurrent-<n>: runs at most <n> of its tasks at a time
+    spec.replicated_job.max_concurrent=<n>
+earlier-run-in-history: has the run before the current one in its history
+    schedule_status.history.started_at={}
+run-began-as-old: began its active run at spec version 0, with the image `old`
+    schedule_status.active_spec.task.container.image='old'
 
 # Update settings
 start-first: starts a new task before it stops the old one
@@ -74,6 +82,8 @@ rollback-deadline-<duration>: fails a rollback after <duration> without progress
     spec.rollback.deadline=<duration>
 largest-parallelism: has the largest parallelism that the field can hold
     spec.update.parallelism=18446744073709551615
+rollback-start-first: starts a task before it stops the other one in a rollback
+    spec.rollback.order=ORDER_START_FIRST
 
 # The state of the update
 updating: began an update 200s ago
@@ -112,6 +122,8 @@ task-missed-deadline: records that `task` missed the update's deadline
     update_status={cause:ROLLOUT_CAUSE_DEADLINE,failed_task_id:'task'}
 prefetched-on-n1: records that n1 has pulled the update's images
     update_status.prefetch.fetched='n1'
+update-blames-task: names `task` as the cause of its update's failure
+    update_status.failed_task_id='task'
 
 # Versions
 version-<n>: has spec version <n>
@@ -130,6 +142,8 @@ unproven: has a version that has never completed an update
     standing=STANDING_UNPROVEN
 restored: has a version that its stack's rollback has restored
     restored=true
+same-as-previous: had the same image in its previous version
+    previous_spec.task.container.image='new'
 
 # Gates
 release-stage: has been at the stage of its release command for 400s
@@ -172,6 +186,16 @@ between-stages: waits between two stages of its gate
     gate.stage=STAGE_WAITING
 has-release-barrier: has a barrier for its stack's release commands, which by itself closes no gate
     gate.barrier=STAGE_RELEASE
+release-timeout-<duration>: gives its release command <duration>
+    spec.release.timeout=<duration>
+has-second-step: has a second canary step like the first
+    spec.canary.steps={percent:10,duration:{seconds:60}}
+at-100-percent-step: has reached a second canary step, which takes all requests
+    spec.canary.steps.percent=100 gate.step=1
+min-requests-<n>: needs <n> requests to judge a canary
+    spec.canary.min_requests=<n>
+all-<n>-requests-failed: has counted <n> requests to its canary, which all failed
+    gate.canary={requests:<n>,errors:<n>}
 
 # Dependencies
 needs-db-started: depends on db having started
@@ -184,6 +208,8 @@ waits-for-<name>: is recorded as waiting for <name>
     waits_for='<name>'
 needs-removed-service: depends on a service that has been removed
     spec.depends_on.service='removed'
+held-by-recovery: may not start tasks during a recovery, for the reason `data`
+    recovery_hold.reason='data'
 
 # Lost nodes and rebalancing
 never-lost: never replaces the tasks of an unreachable node
@@ -194,4 +220,6 @@ rebalance-requested: was asked to rebalance
     rebalance_asked={}
 rebalances-always: has the rebalance policy `always`
     spec.rebalance=REBALANCE_POLICY_ALWAYS
+rebalances-on-join: has the rebalance policy `on-join`
+    spec.rebalance=REBALANCE_POLICY_ON_JOIN
 """

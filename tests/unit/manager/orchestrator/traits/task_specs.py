@@ -36,6 +36,8 @@ mounts-image-<name>: mounts the image `<name>`
     container.mounts={type:TYPE_IMAGE,source:'<name>'}
 writable-image-mount: has an image mount that it may write to
     container.mounts.image_writable=true
+pinned-mount: has a mount that keeps it on its volume's node
+    container.mounts.volume_node_affinity=true
 
 # The container
 pre-start-step: has a pre_start step that runs once for the service
@@ -92,4 +94,6 @@ reserves-cpu: reserves one CPU
     resources.reservations.nano_cpus=1000000000
 reserves-1024-bytes: reserves 1024 bytes of memory
     resources.reservations.memory_bytes=1024
+fixed-address: has a fixed IP address
+    networks.addresses='10.0.0.9'
 """

@@ -34,6 +34,10 @@ holds-<n>-gpus: was assigned <n> of its node's GPUs
     assigned_generic={kind:'gpu',count:<n>}
 holds-named-gpu: was assigned the GPU `a`
     assigned_generic={kind:'gpu',name:'a'}
+of-removed-service: belongs to a service that has been removed
+    service_id='removed'
+network-attachment: attaches a standalone container to a network
+    attachment_of='c'
 
 # Version
 old: has spec version 1 with the image `old`
@@ -74,6 +78,8 @@ fits-after-task: fits on the node of `task` once that has stopped
     room_after='task'
 assigned: has a node, which has not begun to prepare it
     status.state=TASK_STATE_ASSIGNED
+needs-room-of-other: finds no node until a task outside its slot stops
+    status={state:TASK_STATE_PENDING,error:'full'} node_id='' room_after='other'
 
 # Health and exit
 unready: fails its health check, and gets no traffic
@@ -132,6 +138,10 @@ asked-to-confirm: awaits its node's confirmation that it still runs
     confirmation_asked_at={}
 of-earlier-boot: last reported before its node rebooted
     status.boot_id='earlier'
+confirmed-before-outage: was last confirmed by its node long before the latest outage
+    set_aside.reported_at=<long-ago>
+resumed-<time>: became the newest task of its slot again <time>
+    resumed_at=<time>
 
 # Restarts
 crash-looping: follows three short runs in its slot, which used three restarts
@@ -176,6 +186,8 @@ off-standby: is no longer on standby
     standby=false
 replaces-pruned-task: replaces a task that is no longer stored
     replaces='pruned'
+replaces-other: replaces a task outside its slot
+    replaces='other'
 
 # Ports
 listens-on-<n>: listens on port <n>, or did when it ended
@@ -212,6 +224,12 @@ routed-to-<n>: has a route to port <n>
 # Volumes
 image-volume: has data in a VOLUME of its image that no mount keeps
     status.container.unmounted_volumes='/data'
+holds-lease: holds the lease of a volume
+    holds_lease=true
+sole-user-of-volume: is a one-off task that has the volume `data` to itself
+    one_off.sole_volumes='data'
+bind-sources-on-n<n>: found its bind sources only on n<n>
+    bind_search.suitable_node_ids='n<n>'
 
 # Times
 just-started: was created 1s ago, and has been in its state since

@@ -8,6 +8,8 @@ on-n<n>: is on the node n<n>
     node_id='n<n>'
 of-slot<n>: is that of the volume of slot <n>
     name='data<n>'
+used-in-new-epoch: has been used for the first time since it changed its node
+    used_in_epoch=2
 
 # Moves
 moving: is being copied from n1 to n2
