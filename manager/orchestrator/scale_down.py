@@ -17,6 +17,7 @@ from flota.manager.volumes.placement.homes import local_volumes, own_home
 from flota.specs.rollout.lifecycle import Phase, classify, is_started_and_wanted
 from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.restart_policy import STABLE_AFTER
+from flota.specs.volumes.writers import has_storage_per_slot
 from flota.v1.objects_pb2 import Service, Task
 
 # Task ranks, from most to least useful.
@@ -27,6 +28,9 @@ def slots_to_remove(service: Service, slots: list[Slot], count: int, world: Worl
     """Return `count` of the live slots."""
     if count == len(slots):
         return slots
+    if has_storage_per_slot(service.spec):
+        # As in a StatefulSet, the user must know in advance which members to empty.
+        return heapq.nlargest(count, slots, key=lambda slot: slot.newest.slot)
     by_number = {slot.key: slot for slot in slots}
     tasks = [min(slot.live, key=lambda task: _use(task, world)) for slot in slots]
     tasks.sort(key=lambda task: (_use(task, world), task.slot))
