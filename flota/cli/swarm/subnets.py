@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from flota.cli.session import Session
     from flota.cli.swarm.options import F
     from flota.v1.control_pb2 import SubnetChange
-    from flota.v1.objects_pb2 import Cluster, Network, Task
+    from flota.v1.objects_pb2 import Cluster, Network, Service, Task
 
 # Seconds to wait for the allocator, and between polls.
 _LIMIT = 30.0
@@ -68,7 +68,8 @@ def subnet_change(flags: Mapping[str, Any]) -> SubnetChange | None:
 
 async def report_renumbering(session: Session, cluster: Cluster, before: int) -> None:
     """Wait for a renumbering newer than number `before`, and print the moved networks. Raises CommandFailed."""
-    from flota.v1.control_pb2 import ListTasksRequest
+    from flota.cli.session import warn
+    from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
 
     if cluster.renumbering.number == before:
         echo("No network has to move.")
@@ -76,6 +77,9 @@ async def report_renumbering(session: Session, cluster: Cluster, before: int) ->
     moved = await _moved(session, cluster)
     for network in moved:
         echo(f"Network {network.spec.annotations.name} moved to {network.ipam[0].subnet}.")
+    services = (await session.control.ListServices(ListServicesRequest())).services
+    for name in losing_stable_addresses(services, {network.id for network in moved}):
+        warn(f"service {name}: its next tasks get new stable addresses, but its volumes may record the former ones")
     tasks = (await session.control.ListTasks(ListTasksRequest())).tasks
     if steps := sorted({replacement(task) for network in moved for task, _ in retired_addresses(network, tasks)}):
         echo(
@@ -83,6 +87,15 @@ async def report_renumbering(session: Session, cluster: Cluster, before: int) ->
             "until the tasks are replaced. To replace them now:"
         )
         echo(multiline(f"    {step}" for step in steps))
+
+
+def losing_stable_addresses(services: Iterable[Service], network_ids: Container[str]) -> Iterator[str]:
+    """Yield the names of the services that keep data, and have stable addresses on one of these networks."""
+    from flota.specs.volumes.writers import written_storage
+
+    for service in services:
+        if written_storage(service.spec) and any(slot.network_id in network_ids for slot in service.slot_addresses):
+            yield service.spec.annotations.name
 
 
 async def _moved(session: Session, cluster: Cluster) -> list[Network]:
