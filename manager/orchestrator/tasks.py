@@ -57,6 +57,7 @@ def new_task(
         runs_service_steps=runs_service_steps_in_task(service.spec),
         measured=bool(service.spec.autoscale.target_cpu),
         slice_ends=slice_ends_in(service, slot, node_id),
+        in_quorum=bool(service.spec.quorum),
         keeps_affinities=bool(affinities_of(service.spec.task.placement.constraints)),
         in_stack_cgroup=features.supports(cluster, features.STACK_CGROUPS),
     )

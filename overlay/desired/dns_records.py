@@ -6,7 +6,7 @@ For a service `web` of stack `shop` (service name `shop_web`, alias `web`), the 
     tasks.shop_web, tasks.web         its ready tasks
     shop_web.3, web.3                 the ready task in slot 3, or else the starting task in that slot
     node-3 (the task's hostname)      the ready tasks with that hostname, or else the starting ones; the names above
-                                      take precedence while they have a ready task
+                                      take precedence while they have a virtual address or a ready task
     shop_web.3.ID (the task's name)   that task, ready or not; a standalone container only while it is ready
     each of these with .NETWORK       the same, for a name that exists on several of the client's networks
 
@@ -85,9 +85,6 @@ class NameTable:
         """Return the addresses of a lower-case name: () if it has no ready task, None if the name is unknown."""
         self._take_changes()
         virtual, tasks = self._of(self._virtual, name, stacks), self._of(self._tasks, name, stacks)
-        if tasks is not None and (hosts := self._of(self._starting_hosts, name, stacks)) and not _all(tasks):
-            # A starting task has its service's name as hostname, and the service has no ready task yet.
-            return _all(hosts)
         if virtual:
             addresses = tuple(sorted({address for of in virtual.values() for address in of}))
             if addresses:
@@ -96,7 +93,8 @@ class NameTable:
                 return (*addresses, *(one for of in (tasks or {}).values() for one in of if alone and ":" in one))
         if tasks is None:
             return None if virtual is None else ()
-        return _all(tasks) or _all(self._of(self._starting, name, stacks) or {})
+        starting = self._of(self._starting_hosts, name, stacks) or self._of(self._starting, name, stacks)
+        return _all(tasks) or _all(starting or {})
 
     def host(self, name: str, stacks: Stacks = None) -> tuple[str, ...] | None:
         """Like `lookup`, but for a task's hostname."""
@@ -255,6 +253,11 @@ def names_of_all_tasks(peer: NetworkPeer, service: NetworkService | None) -> set
     names = _service_names(peer.service_name, peer.aliases)
     has_address = service is not None and virtual_addresses(service)
     return {f"tasks.{name}" for name in names}.union(() if has_address else names)
+
+
+def starts_under_service_name(peer: NetworkPeer) -> bool:
+    """Whether the task is starting, and its hostname is a name of its service."""
+    return peer.starting and peer.hostname.lower() in _service_names(peer.service_name, peer.aliases)
 
 
 def _slot_names(peer: NetworkPeer) -> list[str]:

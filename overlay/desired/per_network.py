@@ -7,6 +7,7 @@ changed peer or service is recomputed. The model replaces a message when it chan
 from collections.abc import Iterable, Mapping, Set
 
 from flota.overlay.desired import virtual_addresses as balance
+from flota.overlay.desired.dns_records import starts_under_service_name
 from flota.overlay.desired.flows import Paths
 from flota.overlay.desired.forwarding import ForwardingTable, Viewpoint
 from flota.overlay.desired.virtual_addresses import Balance
@@ -69,10 +70,10 @@ class NetworkState:
                 self.passed_over.update(_addresses(old))
             if old is not None:
                 del self._members[old.service_id][task_id]
-                (stale if old.ready else affected).add(old.service_id)
+                (stale if old.ready or starts_under_service_name(old) else affected).add(old.service_id)
             if new is not None:
                 self._peers[task_id] = self._members.setdefault(new.service_id, {})[task_id] = new
-                (stale if new.ready else affected).add(new.service_id)
+                (stale if new.ready or starts_under_service_name(new) else affected).add(new.service_id)
         if stale:
             self._rebalance(stale)
         if stale or affected:

@@ -19,7 +19,7 @@ from random import Random
 from typing import NamedTuple
 
 from flota.overlay.desired import sticky as sticky_tasks
-from flota.overlay.desired.dns_records import virtual_addresses
+from flota.overlay.desired.dns_records import starts_under_service_name, virtual_addresses
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.types_pb2 import Balance as Way
 
@@ -80,7 +80,7 @@ def wanted(services: Iterable[NetworkService], peers: Iterable[NetworkPeer], nod
             behind[service.service_id] = addresses
             result |= dict.fromkeys(addresses, HELD if service.holds_connections else ())
     ready: dict[tuple[str, int], list[str]] = {}
-    for peer in chosen(peers, near, node_id):
+    for peer in _backends(list(peers), near, node_id):
         if peer.service_id in behind:
             for address in peer.addresses:
                 ready.setdefault((peer.service_id, _version(address)), []).append(address.partition("/")[0])
@@ -88,6 +88,16 @@ def wanted(services: Iterable[NetworkService], peers: Iterable[NetworkPeer], nod
         for virtual in virtuals:
             result[virtual] = tuple(sorted(ready.get((service_id, _version(virtual)), ()))) or result[virtual]
     return result
+
+
+def _backends(peers: list[NetworkPeer], near: Set[str], node_id: str) -> list[NetworkPeer]:
+    """Return the chosen peers and, for a service without any, the starting tasks that have its name as hostname.
+
+    Members of a cluster become healthy only after they have met, and such a hostname resolves to the virtual address.
+    """
+    ready = list(chosen(peers, near, node_id))
+    served = {peer.service_id for peer in ready}
+    return ready + [peer for peer in peers if peer.service_id not in served and starts_under_service_name(peer)]
 
 
 def chosen(peers: Iterable[NetworkPeer], near: Set[str], node_id: str) -> Iterator[NetworkPeer]:

@@ -412,7 +412,8 @@ class Controller:
                 await self._prepare()
             case Work.START:
                 with self._readiness.resolving_itself(self.prepared):
-                    return await self._start()
+                    async with self._readiness.listening.starting():
+                        return await self._start()
             case Work.WATCH:
                 with self._readiness.resolving_itself(self.prepared):
                     return outcome_of(await self._watch())

@@ -7,7 +7,8 @@ The wait never fails a task. If no other task is ready, a waiting one gets traff
 
 import asyncio
 import math
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import asynccontextmanager
 
 import structlog
 
@@ -16,6 +17,7 @@ from flota.base.timer_alignment import aligned
 from flota.overlay import OverlayError
 from flota.overlay.desired.proxy_protocol import leads_to, proxied
 from flota.overlay.tasks.container_config import is_on_host
+from flota.specs.services.task_templates import expand
 from flota.specs.status_phrases import AWAITS_PORTS
 from flota.specs.volumes.writers import is_slot_storage
 from flota.v1.listening_ports import (
@@ -105,12 +107,20 @@ def _proxy_ports(task: Task) -> set[int]:
 
 
 def _is_member(task: Task) -> bool:
-    return bool(task.slot) and any(map(is_slot_storage, task.spec.container.mounts))
+    return task.in_quorum or (bool(task.slot) and any(map(is_slot_storage, task.spec.container.mounts)))
 
 
 def is_server(task: Task) -> bool:
     """Whether this is a long-running service task, not a job, a one-off command or a standalone container."""
     return bool(task.service_id) and not task.HasField("job_iteration") and (is_replica(task) or is_canary(task))
+
+
+def has_service_name_as_hostname(task: Task) -> bool:
+    """Whether the service's virtual address may lead to the task before its program has been launched."""
+    if not task.spec.container.hostname or not is_server(task):
+        return False
+    names = (task.service_annotations.name, *(alias for network in task.networks for alias in network.aliases))
+    return expand(task.spec.container.hostname, task, None).lower() in map(str.lower, names)
 
 
 class PortMonitor:
@@ -148,6 +158,17 @@ class PortMonitor:
         """Whether a waiting task's status lacks something that the managers decide by."""
         known = reported.awaits_ports, reported.defers_traffic, reported.served_ports_closed, reported_ports(reported)
         return self._is_waiting and known != (True, self._front.defers_traffic, self.are_served_closed, set(self.ports))
+
+    @asynccontextmanager
+    async def starting(self) -> AsyncIterator[None]:
+        """Release the ports that the task's preparation has held: after the block in a planned change, or else now."""
+        if self._parts.listeners is None or not has_service_name_as_hostname(self._task()):
+            yield
+            return
+        self._held = None
+        await self._hold(True)
+        yield
+        await self._hold(False)
 
     async def until_listening(self, report: Callable[[str, str], None], *, is_checked: bool) -> None:
         """Wait until the task listens as expected, or may start anyway. `report` gets a message and an error."""

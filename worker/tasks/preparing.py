@@ -1,10 +1,11 @@
 """Prepares a task until its program can be started: image, secrets, networks, container."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from flota.overlay import Sandbox
+from flota.overlay import OverlayError, Sandbox
 from flota.specs.container_settings import command_line
 from flota.specs.image_ownership import why_refused
 from flota.specs.rules.images import same_registry
@@ -19,6 +20,7 @@ from flota.worker.runtime.container import BadContainer, Container, Log, PlacedF
 from flota.worker.tasks.dependencies import Image, TaskDependencies
 from flota.worker.tasks.health import checks_early, merged
 from flota.worker.tasks.hooks import STEP_LOG_SIZE, STEP_SUFFIX, step_task
+from flota.worker.tasks.listening import has_service_name_as_hostname
 from flota.worker.tasks.log_driver import log_of
 from flota.worker.tasks.template import expanded, render_payload, with_secrets
 from flota.worker.volumes.hidden_mounts import hidden_volumes, unmounted_volumes
@@ -84,6 +86,10 @@ async def prepare_with_steps(
     else:
         async with parts.attachments.slot():
             sandbox = await parts.networks.attach(wanted)
+        if parts.listeners is not None and not parts.again and has_service_name_as_hostname(task):
+            # Connections that wait for the service must not be refused. `PortMonitor.starting` repeats a failed call.
+            with suppress(OverlayError, OSError):
+                await parts.listeners.hold_closed_ports(task, True)
     prepared.ports.extend(sandbox.ports)
     main = Container(
         confidential,

@@ -224,14 +224,13 @@ def test_hostnames_and_slots_resolve_to_a_starting_task_until_one_is_ready() -> 
     assert (table.host("node-1"), table.lookup("web.1")) == (None, None)
 
 
-def test_a_hostname_equal_to_the_service_name_resolves_to_the_task_until_it_is_ready() -> None:
+@pytest.mark.parametrize(("virtual_ip", "address"), [("10.0.1.9/24", "10.0.1.9"), ("", "10.0.1.2")])
+def test_a_hostname_equal_to_the_service_name_does_not_hide_the_virtual_address(virtual_ip: str, address: str) -> None:
     table, starting, ready = NameTable(), a_peer(1, ready=False), a_peer(1)
     starting.starting = True
     starting.hostname = ready.hostname = "web"
-    table.add_service(
-        NetworkService(service_id="s1", service_name="shop_web", aliases=["web"], virtual_ip="10.0.1.9/24")
-    )
+    table.add_service(NetworkService(service_id="s1", service_name="shop_web", aliases=["web"], virtual_ip=virtual_ip))
     table.change_peer(None, starting)
-    assert (table.lookup("web"), table.lookup("shop_web")) == (("10.0.1.2",), ("10.0.1.9",))
+    assert table.lookup("web") == (address,)
     table.change_peer(starting, ready)
-    assert table.lookup("web") == ("10.0.1.9",)
+    assert table.lookup("web") == (address,)

@@ -114,3 +114,17 @@ async def test_waiting_connections_leave_a_starting_task_and_established_ones_st
     assert waiting.send(b"x") == 1
     established.client.send(b"x")
     assert established.accepted.recv(1) == b"x"
+
+
+@in_testbed
+async def test_a_virtual_address_leads_to_a_starting_task_with_its_name_while_none_is_ready(testbed):
+    node = await testbed.node(APP, service("web", APP, 100))
+    member = await node.run(task("web5", APP), ready=False, starting=True)
+    other = await node.run(task("web6", APP), ready=False)
+    client = await node.run(task("client7", APP))
+    with pytest.raises(ConnectionRefusedError):
+        client.connect(VIRTUAL[0])
+    await testbed.assign(changed(member.peers[0], hostname="web"))
+    assert client.connect(VIRTUAL[0]).accepted.getsockname()[0].endswith(".5")
+    await testbed.assign(changed(other.peers[0], ready=True))
+    assert all(client.connect(VIRTUAL[0]).accepted.getsockname()[0].endswith(".6") for _ in range(2))
