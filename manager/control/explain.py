@@ -95,11 +95,11 @@ class Explaining(ProblemCalls):
         ]
         free = [service for service, task in settled if not is_tied(task, store)]
         if request.service_ids:
-            names = (service.spec.annotations.name for service in free if would_go_down(service))
+            names = (service.spec.annotations.name for service in free if would_go_down(service, store))
             advice += [f"{name} stays: its only replica moves only with --update-order start-first" for name in names]
         if moves and not request.dry_run:
             # Services without a move so far take part too, because the moves of others may open a gain for them.
-            ids = [service.id for service in free if not would_go_down(service)]
+            ids = [service.id for service in free if not would_go_down(service, store)]
             for start in range(0, len(ids), _BATCH_SIZE):
                 await self._commit(partial(self._ask, service_ids=ids[start : start + _BATCH_SIZE]))
         return RebalanceServicesResponse(moves=map(_move, moves), advice=advice)

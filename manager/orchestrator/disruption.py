@@ -2,13 +2,14 @@
 
 A task may stop while fewer other slots than the update's parallelism are disrupted. A slot is disrupted while it has no
 ready task, and while a planned replacement or the delay after it is under way. A slot that will not have a ready task
-soon does not count, unless each slot has its own volume: such replicas are not interchangeable, and may form a quorum.
+soon does not count, unless it is a member of a quorum: members are not interchangeable. Services that declare the same
+quorum count each other's slots as they count their own.
 
 The model is eviction under a PodDisruptionBudget in Kubernetes.
 """
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from functools import cached_property
 from itertools import chain, islice
 from random import Random
@@ -20,7 +21,9 @@ from flota.manager.orchestrator.lost_nodes.replacing import is_away, lost_at
 from flota.manager.orchestrator.slots import by_slot
 from flota.manager.orchestrator.tasks import is_active, is_node_ready, is_shutting_down
 from flota.manager.orchestrator.update.plan import UpdatePlan
+from flota.manager.quorums import peer_services
 from flota.manager.store import ReadTables
+from flota.specs.constraints import placement_selects
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.limits import MAX_TASKS
 from flota.specs.rollout.lifecycle import Phase, classify, is_down, serves_or_runs_job
@@ -28,8 +31,8 @@ from flota.specs.rollout.monitoring import is_crash_looping, monitor, ran_since
 from flota.specs.rollout.serving import runs_without_serving
 from flota.specs.rollout.slots import host_of, is_global, way_back
 from flota.specs.rollout.updates import has_failed, is_rolling_back, is_under_way
+from flota.specs.services.quorums import has_members
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, place_of
-from flota.specs.volumes.writers import has_storage_per_slot
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import HealthConfig
@@ -56,6 +59,12 @@ class Budget:
         self._slots = slots
         self._world = world
         self._decision = decision
+
+    @classmethod
+    def of_stored_tasks(cls, service: Service, world: World, decision: Decision) -> "Budget":
+        """Return the budget of a service for which `decision` creates and stops no task."""
+        slots = by_slot(service, world.tables.tasks.by("service", service.id), per_node=is_global(service))
+        return cls(service, slots.values(), world, decision)
 
     def may_stop(self, slot: Slot, reserved: Collection[Key] = ()) -> Wait | None:
         """Return None if the slot's task may stop now. The slots in `reserved` count as disrupted, too."""
@@ -91,6 +100,24 @@ class Budget:
         """Whether a scale-down may remove a surplus slot. Nothing replaces it, so it takes no turn."""
         return self._is_complete or self.may_stop(slot) is None or self.acquire(slot)
 
+    def wait_for_all(self, tasks: Collection[Task]) -> str:
+        """Return what the service's replicas among `tasks` wait for, if all `tasks` are to stop at once."""
+        slots = self._slots_of(tasks)
+        keys = {slot.key for slot in slots}
+        keys |= {peer._key_for_peers(slot.key) for peer in self._peers for slot in peer._slots_of(tasks)}
+        size = sum(len(budget._slots) for budget in (self, *self._peers))
+        # Interchangeable replicas that share a node stop together. So does a quorum that has no member elsewhere.
+        together = keys if has_members(self._service.spec) and len(keys) < size else set()
+        for slot in slots:
+            if (wait := self.may_stop(slot, together)) is not None:
+                advice = self.advice(keys)
+                if len(keys) > 1:
+                    advice = f"drain the node to move them one by one; {advice}"
+                spec = self._service.spec
+                owner = f"quorum {spec.quorum}" if self._peers else f"service {spec.annotations.name}"
+                return wait.cause or f"{owner} to be able to spare {len(keys)} of its tasks ({advice})"
+        return ""
+
     def advice(self, keys: Collection[Key]) -> str:
         """Return the command that lets these slots stop now."""
         if has_failed(self._service) and way_back(self._service):
@@ -102,7 +129,21 @@ class Budget:
 
     @cached_property
     def _is_complete(self) -> bool:
-        return all(map(self._ready_task, self._slots))
+        # Scaling to zero is like stopping the service, which waits for nothing.
+        budgets = (self, *self._peers) if self._slots else ()
+        return all(budget._ready_task(slot) for budget in budgets for slot in budget._slots)
+
+    @cached_property
+    def _peers(self) -> list["Budget"]:
+        services = peer_services(self._service, self._world.tables)
+        return [Budget.of_stored_tasks(service, self._world, self._decision) for service in services]
+
+    def _key_for_peers(self, key: Key) -> Key:
+        return f"{self._service.id}.{key}"
+
+    def _slots_of(self, tasks: Collection[Task]) -> list[Slot]:
+        keys = {place_of(task) for task in tasks if task.service_id == self._service.id}
+        return sorted((slot for slot in self._slots if slot.key in keys), key=lambda slot: str(slot.key))
 
     @cached_property
     def _plan(self) -> UpdatePlan:
@@ -111,9 +152,20 @@ class Budget:
     @cached_property
     def _disrupted(self) -> dict[Key, Task | None]:
         """The disrupted slots. A slot that is down for another reason than a planned replacement maps to its task."""
+        disrupted = self._own_disruptions() | dict.fromkeys(self._decision.added_slots(self._slots))
+        for peer in self._peers:
+            slots = peer._own_disruptions()
+            if is_under_way(self._service) and not is_rolling_back(self._service):
+                slots.update(peer._unproven_slots(seconds(self._service.update_status.started_at)))
+            disrupted |= {peer._key_for_peers(key): task for key, task in slots.items()}
+        return disrupted
+
+    def _own_disruptions(self) -> dict[Key, Task | None]:
         disrupted: dict[Key, Task | None] = {}
-        is_quorum = has_storage_per_slot(self._service.spec)
+        is_quorum = has_members(self._service.spec)
         for slot in self._slots:
+            if self._is_vacant(slot):
+                disrupted[slot.key] = slot.newest
             ready = self._ready_task(slot)
             is_available = ready is not None
             if is_quorum and ready is not None:
@@ -129,7 +181,31 @@ class Budget:
                     disrupted[slot.key] = None if is_planned else task
                 elif is_quorum and not is_available:
                     disrupted[slot.key] = task
-        return disrupted | dict.fromkeys(self._decision.added_slots(self._slots))
+        return disrupted
+
+    def _is_vacant(self, slot: Slot) -> bool:
+        """Whether a declared member has no task: its service is stopped, or its node takes no global task now."""
+        if slot.live or not self._service.spec.quorum:
+            return False
+        if not is_global(self._service):
+            return True
+        node = self._world.node(slot.newest.node_id)
+        return node is not None and placement_selects(self._service.spec, node)
+
+    def _unproven_slots(self, since: float) -> Iterator[tuple[Key, Task | None]]:
+        """Yield the slots whose new version is being monitored, or has failed after the Unix time `since`.
+
+        They hold up the updates of peers as a first batch does, so that a bad version reaches only one member.
+        """
+        failed = self._world.tables.tasks.get(self._service.update_status.failed_task_id)
+        if has_failed(self._service) and failed is not None and seconds(failed.meta.updated_at) >= since:
+            yield place_of(failed), failed
+        for slot in self._slots:
+            task = self._ready_task(slot)
+            if task is not None and not task.moves and self._is_planned(task):
+                until = monitor(task, self._plan.trial, self._world.now).until
+                if not self._decision.has_passed(until, self._world):
+                    yield slot.key, None
 
     def _ready_task(self, slot: Slot) -> Task | None:
         return next((task for task in slot.live if serves_or_runs_job(task, self._world.node(task.node_id))), None)
@@ -196,8 +272,12 @@ class Budget:
         return Wait(f"its job to end, for at most {JOB_TIMEOUT / 60:g} minutes (to go on: flota task kill {task.id})")
 
     def _describe(self, slot: Slot, missing: Task) -> str:
-        name, node = self._service.spec.annotations.name, self._world.node(missing.node_id)
+        service = self._world.tables.services.get(missing.service_id) or self._service
+        name, node = service.spec.annotations.name, self._world.node(missing.node_id)
         state = "is on an unreachable node" if is_down(node) else "is not ready"
+        if service.id != self._service.id and has_failed(service) and way_back(service) and not is_down(node):
+            # A higher parallelism would give the failed version more members.
+            return f"service {name}, whose update has failed (to go on: flota service rollback {name})"
         return f"task {name}.{missing.slot or host_of(missing, node)}, which {state} ({self.advice([slot.key])})"
 
 
@@ -205,15 +285,6 @@ def waits_for(tasks: Collection[Task], tables: ReadTables, now: float) -> str:
     """Return what a stop of these replicas, all at once, has to wait for; empty if their services can spare them."""
     world = World(tables, now, Random(0))
     for service in filter(None, map(tables.services.get, sorted({task.service_id for task in tasks}))):
-        slots = by_slot(service, tables.tasks.by("service", service.id), per_node=is_global(service))
-        budget, name = Budget(service, slots.values(), world, Decision()), service.spec.annotations.name
-        keys = {place_of(task) for task in tasks if task.service_id == service.id} & slots.keys()
-        # Interchangeable replicas that share a node stop together. So does a quorum that has no member elsewhere.
-        together = keys if has_storage_per_slot(service.spec) and len(keys) < len(slots) else set()
-        for key in sorted(keys, key=str):
-            if (wait := budget.may_stop(slots[key], together)) is not None:
-                advice = budget.advice(keys)
-                if len(keys) > 1:
-                    advice = f"drain the node to move them one by one; {advice}"
-                return wait.cause or f"service {name} to be able to spare {len(keys)} of its tasks ({advice})"
+        if cause := Budget.of_stored_tasks(service, world, Decision()).wait_for_all(tasks):
+            return cause
     return ""

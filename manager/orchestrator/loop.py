@@ -24,6 +24,7 @@ from flota.manager.orchestrator.slots import drop
 from flota.manager.orchestrator.task_version import updated_in_place
 from flota.manager.orchestrator.tasks import is_gone, is_news_for_tasks
 from flota.manager.orchestrator.update import update_status
+from flota.manager.quorums import peer_services
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.timers import Timers
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
@@ -192,7 +193,7 @@ class Orchestrator(WatchLoop):
         # The start of this manager's leadership, on the monotonic clock so that wall clock jumps do not affect it.
         self._began: float | None = None
         self._decided_at: dict[str, float] = {}
-        # Maps the id of a service that waits for its dependencies to their names.
+        # Maps the id of a service that waits for its dependencies, or for its peers in a quorum, to their names.
         self._waiting: dict[str, set[str]] = {}
         # The services in which a planned stop waits for other tasks.
         self._paced: set[str] = set()
@@ -231,9 +232,13 @@ class Orchestrator(WatchLoop):
             world.scheduler_view = self._inline.view
         groups: list[Group] = []
         examined = 0
+        # The services whose budget depends on writes in `groups`. They stay dirty until these are committed.
+        deferred: set[str] = set()
         for service_id in list(self._dirty)[:_SERVICE_BATCH_SIZE]:
             if examined >= _TASK_BATCH_SIZE:
                 break
+            if service_id in deferred:
+                continue
             del self._dirty[service_id]
             tasks = self._tasks_to_read(service_id)
             not_before = self._decided_at.get(service_id, 0.0) + tasks * _PAUSE_PER_TASK
@@ -252,6 +257,8 @@ class Orchestrator(WatchLoop):
             if not tasks and self._store.services.get(service_id) is None:
                 del self._decided_at[service_id]
             groups += decision.groups
+            if decision.groups:
+                deferred.update(peer.id for peer in self._peers_of(service_id))
             self._follow_up(service_id, decision)
         refused, failed = await self._commit(groups)
         for service_id in sorted(refused | failed):
@@ -269,8 +276,14 @@ class Orchestrator(WatchLoop):
             self._waiting[service_id] = {dependency.service for dependency in service.spec.depends_on}
         if decision.is_paced:
             self._paced.add(service_id)
+            for peer in self._peers_of(service_id):
+                self._waiting.setdefault(service_id, set()).add(peer.spec.annotations.name)
         if has_leaving_task(service_id, self._store):
             self._leaving.add(service_id)
+
+    def _peers_of(self, service_id: str) -> list[Service]:
+        service = self._store.services.get(service_id)
+        return [] if service is None else peer_services(service, self._store)
 
     def _tasks_to_read(self, service_id: str) -> int:
         """Count the tasks that a decision for the service reads, including those of dependencies it waits for."""

@@ -83,6 +83,8 @@ class Demand:
     # Ids of the services whose tasks must, or must not, be on the same node (affinity.py).
     near: tuple[str, ...] = ()
     apart: tuple[str, ...] = ()
+    # Ids of the other services of its quorum. Their tasks count for the spread like its own.
+    peers: tuple[str, ...] = ()
     # Named volumes that restrict the task to the nodes which have them, once any node does.
     volumes: tuple[str, ...] = ()
     homes: tuple[Binding, ...] = ()

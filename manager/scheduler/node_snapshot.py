@@ -5,9 +5,10 @@ of the store, in slices, so that the event loop is not blocked.
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
+from flota.manager.quorums import peer_services
 from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import SPREAD, Demand
 from flota.manager.scheduler.nodes import NodeSet
@@ -16,6 +17,7 @@ from flota.manager.store import ReadTables
 from flota.manager.time_slicing import go_through
 from flota.manager.volumes.placement import homes
 from flota.specs.defaults import mode_of
+from flota.specs.services.quorums import declared_quorum
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Cluster, Task
 from flota.v1.task_states import is_replica
@@ -67,6 +69,9 @@ class NodeSnapshot:
         service = self.tables.services.get(task.service_id) if is_replica(task) else None
         is_single = service is not None and mode_of(service.spec) == "replicated" and replicas_of(service) == 1
         demand = Demand.of(task, self.strategy, self.tables.networks.get, is_single=is_single)
+        if service is not None and declared_quorum(service.spec):
+            peers = tuple(peer.id for peer in peer_services(service, self.tables))
+            demand = replace(demand, peers=peers, binpack=False)
         return self.affinities.of(task, demand)
 
 

@@ -6,7 +6,7 @@ penalty, job anti-affinity). Both add weighted terms. Here they are compared in 
 outweighs redundancy.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -28,7 +28,7 @@ class Score(NamedTuple):
     penalty: float
     # The service's tasks in the node's zone, for each spread preference.
     zones: tuple[int, ...]
-    # The service's tasks on the node.
+    # The service's tasks on the node. Here and in `zones`, those of its peers in a quorum count too.
     replicas: int
     # The service's recent failures on the node, also those that are too few for a penalty.
     failures: float
@@ -68,6 +68,12 @@ class Scorer:
                 self.in_zone[zone] += self._replicas[node_id]
         for node_id, count in nodes.leaving.get(demand.service_id, {}).items():
             self.suppose(node_id, -count)
+        self._peers = Counter[str]()
+        for service_id in demand.peers:
+            self._peers.update(nodes.by_service.get(service_id, {}))
+            self._peers.subtract(nodes.leaving.get(service_id, {}))
+        for node_id, count in self._peers.items():
+            self.count(node_id, count)
 
     def count(self, node_id: str, tasks: int) -> None:
         """Follow a change of the service's tasks in the `NodeSet`."""
@@ -83,7 +89,7 @@ class Scorer:
     def suppose_only(self, replicas: Mapping[str, int]) -> None:
         """Score as if the service had exactly these numbers of tasks, by node."""
         for node_id in self._replicas.keys() | replicas.keys():
-            self.suppose(node_id, replicas.get(node_id, 0) - self._replicas.get(node_id, 0))
+            self.suppose(node_id, replicas.get(node_id, 0) + self._peers[node_id] - self._replicas.get(node_id, 0))
 
     def score(self, info: NodeInfo) -> Score:
         """Return the node's score for one more task."""

@@ -13,6 +13,7 @@ from flota.specs.constraints import affinities_of
 from flota.specs.image_ownership import image_key
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.schedules import is_swarm_cronjob
+from flota.specs.services.quorums import declared_quorum
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.syntax.traefik import traefik_labels
 from flota.specs.versions import OBJECT
@@ -174,6 +175,11 @@ def _task_keys(task: Task) -> list[Iterable[Hashable]]:
     ]
 
 
+def _quorum(service: Service) -> Iterable[tuple[str, str]]:
+    quorum = declared_quorum(service.spec)
+    return () if quorum is None else (quorum,)
+
+
 def _related_services(service: Service) -> Iterable[str]:
     return {affinity.service for affinity in affinities_of(service.spec.task.placement.constraints)} or ()
 
@@ -256,6 +262,7 @@ KINDS: dict[str, Kind] = {
                 **_referring("service"),
                 "shared_with": _shared_with,
                 "port": _published_ports,
+                "quorum": _quorum,
                 "stack": _label(STACK),
                 "route": lambda service: set(map(place_of, service.spec.routes)) or (),
                 "routed": lambda service: (True,) if service.spec.routes else (),

@@ -58,7 +58,7 @@ LAYERS = {
     "flota.manager": """
         memory_usage
         clock timers time_slicing store raft routing autolock availability task_status watch_loop loop_health
-        keyed_controller confirmations
+        keyed_controller confirmations quorums
         ca access bootstrap
         scheduler.demand scheduler.failures scheduler.network_partitions scheduler.nodes scheduler.affinity
         scheduler.filters scheduler.eligibility
@@ -330,7 +330,7 @@ def test_one_module_defines_each_rule_of_the_life_cycle() -> None:
 # The questions that a part of the scheduler's filters answers, and the modules that ask them.
 PLACEMENT_QUESTIONS = {
     "which nodes get a task of a global service": "rollout/slots rollout/status services/task_images reboots/checks "
-    "orchestrator/global_services orchestrator/jobs update/stalls",
+    "orchestrator/global_services orchestrator/jobs orchestrator/disruption update/stalls",
     "whether a task must leave its node": "services/service_tasks orchestrator/task_version lost_nodes/returned "
     "scheduler/slot_reservations findings/data findings/nodes moves/decide moves/loop",
     "which nodes may keep a service's images": "images/replicator images/rights images/service_copies update/prefetch "

@@ -4,6 +4,7 @@ from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.relocation_policy import starts_first
 from flota.manager.orchestrator.restart import stopping
 from flota.manager.orchestrator.slots import by_slot
+from flota.manager.quorums import peer_services
 from flota.manager.store import ReadTables
 from flota.manager.volumes.placement import homes
 from flota.specs.defaults import mode_of
@@ -63,14 +64,16 @@ def is_tied(task: Task, tables: ReadTables) -> bool:
     )
 
 
-def own_volume(task: Task, tables: ReadTables) -> str:
+def own_volume(task: Task, tables: ReadTables, *, is_only_replica: bool = False) -> str:
     """Return a volume with which `volume move` would move this replica alone, or ""."""
     own = {name for name, mount in homes.local_volumes(task, tables).items() if ".Task.Slot" in mount.source}
+    if is_only_replica:
+        own |= {home.name for home in homes.homes_of(task, tables) if home.writers == [task.service_annotations.name]}
     if not own or any(binding.volume not in own for binding in homes.bindings(task, tables)):
         return ""
     return min((home.name for home in homes.homes_of(task, tables)), default="")
 
 
-def would_go_down(service: Service) -> bool:
-    """Whether a move would stop the service's only replica before its replacement is ready."""
-    return replicas_of(service) == 1 and not starts_first(service)
+def would_go_down(service: Service, tables: ReadTables) -> bool:
+    """Whether a move would stop the service's only replica before its replacement is ready, and it has no peer."""
+    return replicas_of(service) == 1 and not starts_first(service) and not peer_services(service, tables)

@@ -53,6 +53,8 @@ class Request:
     needed_on: frozenset[str] = frozenset()
     # Whether to plan for replicas with their own volumes too. They move only for the spread, and only by hand.
     with_volumes: bool = False
+    # For advice: plan as if the services with these ids were its peers in a quorum.
+    peers: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -132,8 +134,11 @@ class _Planner:
         self._nodes = snapshot.nodes
         self._now = now
         self.moves_left = request.max_moves
-        self._volumes = {task.id: own_volume(task, tables) for task in tasks if is_tied(task, tables)}
-        demand = replace(snapshot.demand_of(tasks[0]), homes=())
+        demand = snapshot.demand_of(tasks[0])
+        demand = replace(demand, homes=(), peers=demand.peers or request.peers)
+        is_one_member = demand.is_single and bool(demand.peers)
+        tied = (task for task in tasks if is_tied(task, tables))
+        self._volumes = {task.id: own_volume(task, tables, is_only_replica=is_one_member) for task in tied}
         unreliable = self._nodes.last_choice(demand, now)
         # The tasks that may still move, by node. A paused node keeps its tasks.
         self._movable: dict[str, list[Task]] = {}
@@ -145,7 +150,8 @@ class _Planner:
         others = self._nodes.nodes.keys() - {request.target_id} if request.target_id else set()
         self._demand = replace(demand, avoided=frozenset(failed | others))
         self._goal = request.goal
-        if demand.binpack or would_go_down(request.service) or demand.service_id in demand.near:
+        goes_down = would_go_down(request.service, tables) and not request.peers
+        if demand.binpack or goes_down or demand.service_id in demand.near:
             self._goal = Goal.AFFINITY
         elif self._volumes:
             self._goal = min(self._goal, Goal.SPREAD)
@@ -234,11 +240,12 @@ class _Planner:
         if there.penalty or there.spread > here.spread:
             return ""
         old, new = node_name(source.node), node_name(target.node)
+        tasks = "its quorum's tasks" if self._demand.peers else "its tasks"
         for before, after in zip(here.zones, there.zones, strict=True):
             if after < before:
-                return f"{before + 1} of its tasks are in the zone of {old}, {after} in that of {new}"
+                return f"{before + 1} of {tasks} are in the zone of {old}, {after} in that of {new}"
         if there.replicas < here.replicas:
-            return f"{here.replicas + 1} of its tasks are on {old}, {there.replicas} on {new}"
+            return f"{here.replicas + 1} of {tasks} are on {old}, {there.replicas} on {new}"
         afterwards = max(scorer.load(source, -1), scorer.load(target, _SIZE_MARGIN))
         if goal is Goal.LOAD and not there.failures and there.singles <= here.singles and afterwards < here.load:
             return f"the load of {old} is {here.load:.1%}, that of {new} {scorer.load(target, 0):.1%}"

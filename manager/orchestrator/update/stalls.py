@@ -16,7 +16,7 @@ from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify, is_started_and_healthy
 from flota.specs.rollout.monitoring import stopped_at
-from flota.specs.volumes.writers import has_storage_per_slot
+from flota.specs.services.quorums import has_members
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.task_states import ORCHESTRATED
 from flota.v1.types_pb2 import Dependency, RolloutCause, UpdateStatus
@@ -49,8 +49,8 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Update
     if world.held and service.update_status.state == UpdateStatus.STATE_UPDATING:
         return stall_for_others(service, plan, world)
     unreachable = [node for slot in to_do if (node := _unreachable_node(slot, world)) is not None]
-    # A slot without a running task, or with its own volume, counts against parallelism, and may block all other slots.
-    is_quorum = has_storage_per_slot(service.spec)
+    # A slot without a running task, or a quorum's member, counts against parallelism, and may block all other slots.
+    is_quorum = has_members(service.spec)
     in_the_way = any(
         _unreachable_node(slot, world) and (is_quorum or not any(map(is_started_and_healthy, slot.live)))
         for slot in to_do

@@ -10,6 +10,7 @@ from flota.manager.clock import seconds
 from flota.manager.confirmations import is_asked
 from flota.manager.orchestrator import disruption
 from flota.manager.orchestrator.restart import STOP_TIMEOUT
+from flota.manager.quorums import peer_services
 from flota.manager.scheduler.eligibility import why_excluded
 from flota.manager.store import ReadTables
 from flota.manager.volumes.handover.groups import Group, group_of
@@ -211,7 +212,7 @@ def _retry_delays(move: VolumeMove) -> tuple[float, float]:
 def has_turn(group: Group, tables: ReadTables) -> bool:
     """Whether an automatic move may start now.
 
-    At most AT_ONCE moves leave a node at the same time, and a service moves one slot at a time.
+    At most AT_ONCE moves leave a node at the same time, and a service or a quorum moves one slot at a time.
     """
     node, running = tables.nodes.get(group.node_id), tables.volume_homes.by("moving", True)
     if node is None or node.status.state != NodeState.NODE_STATE_READY:
@@ -224,4 +225,6 @@ def has_turn(group: Group, tables: ReadTables) -> bool:
         # The move stops no task, and the service's other moves may be waiting for this slot to run again.
         return True
     writers = {writer for home in group.homes for writer in home.writers}
+    services = filter(None, map(tables.services.by_name, writers))
+    writers |= {peer.spec.annotations.name for service in services for peer in peer_services(service, tables)}
     return not any(writers.intersection(home.writers) for home in running)

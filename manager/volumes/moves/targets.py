@@ -119,7 +119,7 @@ def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables, now: floa
     for scorer in scorers:
         scorer.suppose(group.node_id, -1)
         for task, target_id in coming:
-            if task.service_id == scorer.demand.service_id:
+            if task.service_id in (scorer.demand.service_id, *scorer.demand.peers):
                 scorer.suppose(target_id, 1)
     arrivals = Counter(home.move.target_id for home in others.values())
 
