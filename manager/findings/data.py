@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from posixpath import normpath
 
 from flota.manager.findings.change import Change
@@ -25,10 +25,13 @@ from flota.specs.volumes.writers import (
     written_mounts,
     written_storage,
 )
+from flota.v1.network_options import STABLE_ADDRESS_OPTION, keeps_address
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import Mount, TaskState
+
+_MAX_ADDRESSES = 6
 
 
 def _loss(text: str, remedy: str, key: str = "volumes") -> Finding:
@@ -63,6 +66,31 @@ def ended_protection(before: ServiceSpec, after: ServiceSpec | None) -> Iterator
             yield _loss(text, remedy)
         elif left < wanted:
             yield _loss(f"volume {mount.source} keeps {left} of its {wanted} copies", remedy)
+
+
+def released_addresses(before: Service, after: ServiceSpec | None) -> Iterator[Finding]:
+    """Describe the stable addresses that a change or a removal gives up, while data that may record them stays."""
+    if not written_storage(before.spec):
+        return
+    # A fixed address comes back with the spec that names it.
+    fixed = {attachment.target for attachment in before.spec.task.networks if attachment.addresses}
+    attachments = filter(keeps_address, (after or ServiceSpec()).task.networks)
+    kept = {attachment.target: _without_prefixes(attachment.addresses) for attachment in attachments}
+    released = []
+    for slot in before.slot_addresses:
+        addresses = _without_prefixes(slot.addresses)
+        is_kept = slot.network_id in kept and kept[slot.network_id] <= addresses
+        if not is_kept and slot.network_id not in fixed:
+            released += sorted(addresses)
+    if released:
+        shown = ", ".join(released[:_MAX_ADDRESSES]) + (", …" if len(released) > _MAX_ADDRESSES else "")
+        text = f"its stable addresses ({shown}) are given up, although the data in its volumes may record them"
+        remedy = "`service stop` keeps them" if after is None else f"they last only with {STABLE_ADDRESS_OPTION}"
+        yield Finding(text, remedy=remedy, key="networks")
+
+
+def _without_prefixes(addresses: Iterable[str]) -> set[str]:
+    return {address.partition("/")[0] for address in addresses}
 
 
 def _backup_plans(spec: ServiceSpec) -> dict[tuple[str, str], BackupPlan]:

@@ -40,6 +40,8 @@ async def of_changes(tx: Transaction, op: Operation, changes: Sequence[Change], 
     remaining = [change.after for change in changes if change.after is not None]
     with checking("the objects that routes and policies name", findings.append):
         findings += await settings.of_references(tx, remaining)
+    with checking("whether services form a quorum", findings.append):
+        findings += settings.undeclared_quorums(tx, remaining)
     with checking("whether the tasks find nodes", findings.append):
         findings += await placement.without_node(tx, changed, op.now())
     empty_copies: list[Finding] = []
@@ -63,6 +65,7 @@ def _of_change(tx: Transaction, change: Change, specs: forecast.Changes, is_depl
     before, after = change
     if before is not None:
         yield from data.ended_protection(before.spec, None if after is None else after.spec)
+        yield from data.released_addresses(before, None if after is None else after.spec)
     if after is None:
         return
     yield from settings.of_service(tx, after)

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 
 from flota.manager.operations.address_capacity import too_small
 from flota.manager.operations.routes import on_proxy_ports, resolution_warnings, route_warnings
+from flota.manager.quorums import apparent_quorums
 from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
 from flota.specs.constraints import node_fits, placement_selects
@@ -14,6 +15,7 @@ from flota.specs.networks.policy import policy_warnings
 from flota.specs.networks.port_conflicts import ingress_ports, port_conflicts
 from flota.specs.rules.task import is_spread_label, unmeetable
 from flota.specs.schedules import schedule_warnings
+from flota.specs.services.quorums import declared_quorum
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.task_images import platform_warnings
 from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
@@ -32,6 +34,8 @@ def of_service(tx: Transaction, service: Service) -> Iterator[str]:
     options = {option for attachment in spec.task.networks for option in attachment.driver_options}
     for option in sorted(options - {STABLE_ADDRESS_OPTION}):
         yield Finding(f"network option {option!r} is ignored: only {STABLE_ADDRESS_OPTION} is known", key="networks")
+    if spec.quorum and declared_quorum(spec) is None:
+        yield Finding(f"quorum {spec.quorum} is ignored: the tasks of a job are no members", key="x-flota.quorum")
     yield from schedule_warnings(service)
     yield from too_small(tx, service)
     yield from platform_warnings(spec, tx.nodes)
@@ -51,6 +55,17 @@ def of_new_sockets(before: Service | None, after: Service) -> Iterator[Finding]:
     for mount in after.spec.task.container.mounts:
         if mount.source not in known and has_docker_socket(mount.source):
             yield Finding(f"the API socket at {mount.source} {SOCKET_CONTROL}", Severity.NOTE, key="volumes")
+
+
+def undeclared_quorums(tx: Transaction, services: Sequence[Service]) -> Iterator[Finding]:
+    """Suggest the setting `quorum` for services that look like members, unless all have the same one."""
+    for members in apparent_quorums(services, tx):
+        declared = {member.spec.quorum for member in members}
+        if len(declared) > 1 or not all(declared):
+            names = ", ".join(member.spec.annotations.name for member in members)
+            text = f"services {names} look like the members of one cluster, which a deploy may restart all at once"
+            remedy = "to stop one at a time and place them apart, give each the same `x-flota: {quorum: NAME}`"
+            yield Finding(text, Severity.NOTE, remedy=remedy)
 
 
 async def of_references(tx: Transaction, services: Sequence[Service]) -> list[Finding]:

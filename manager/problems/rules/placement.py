@@ -1,9 +1,10 @@
 """Problems of where tasks run: replicas that depend on one node, and affinities that do not hold."""
 
 from collections import Counter
+from typing import NamedTuple
 
 from flota.manager.orchestrator.rebalance.movable import own_volume
-from flota.manager.orchestrator.rebalance.plan import Goal, Request, plan
+from flota.manager.orchestrator.rebalance.plan import Goal, Move, Request, plan
 from flota.manager.problems.model import (
     ADVICE,
     WARNING,
@@ -15,11 +16,15 @@ from flota.manager.problems.model import (
     each_service,
     whole_swarm,
 )
+from flota.manager.quorums import apparent_quorums
 from flota.manager.scheduler.affinity import broken_affinities
 from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.specs.node_names import node_name
+from flota.specs.services.quorums import declared_quorum
 from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import place_of
+from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Service
 from flota.v1.task_states import is_replica, is_wanted
 
@@ -28,7 +33,8 @@ CONCENTRATED = Code(
     "replicas",
     ADVICE,
     meaning="The loss of one node would stop all replicas of a service, or leave no majority of replicas that have "
-    "their own volumes, although the nodes allow a placement without this risk.",
+    "their own volumes, although the nodes allow a placement without this risk. A [quorum](quorums.md) with a "
+    "majority on one of several nodes is always listed, and as a warning if it is declared.",
     remedy="Run `flota service rebalance SERVICE`. For replicas with volumes, it prints the `volume move` commands.",
     grace=5,
 )
@@ -59,27 +65,95 @@ def affinities(view: View, service: Service) -> Findings:
             return
 
 
+class _Exposure(NamedTuple):
+    """A service, or the services of a declared or apparent quorum, with their replicas by node id."""
+
+    services: list[Service]
+    counts: Counter[str]
+    is_quorum: bool = False
+
+
 @whole_swarm("task", "node", "service")
 async def concentrated(view: View) -> AsyncFindings:
-    store = view.store
-    exposed = [(service, counts) async for service in each(store.services) if (counts := _exposed(view, service))]
-    if not exposed:
+    exposures = await _exposures(view)
+    if not exposures:
         return
-    requests = [Request(service, Goal.SPREAD, with_volumes=True) for service, _ in exposed]
-    planned = await plan(requests, store, await snapshot_of(store), view.now)
-    async for service, counts in each(exposed):
-        moves = [move for move in planned if move.task.service_id == service.id]
+    requests = []
+    for exposure in exposures:
+        for service in exposure.services:
+            peers = tuple(other.id for other in exposure.services if other is not service)
+            requests.append(Request(service, Goal.SPREAD, with_volumes=True, peers=peers))
+    planned = await plan(requests, view.store, await snapshot_of(view.store), view.now)
+    async for services, counts, is_quorum in each(exposures):
+        ids = {service.id for service in services}
+        moves = [move for move in planned if move.task.service_id in ids]
         afterwards = counts + Counter(move.target.id for move in moves) - Counter(move.source.id for move in moves)
-        has_volumes = any(move.volume for move in moves)
-        if _risk(afterwards, has_volumes) >= _risk(counts, has_volumes):
-            continue
-        name = service.spec.annotations.name
-        source = max((move.source for move in moves), key=lambda info: counts[info.id])
-        loss = "stop it" if len(counts) == 1 else "leave no majority of its volumes"
-        share = f"{counts[source.id]} of its {counts.total()} replicas"
-        text = f"service {name} has {share} on {node_name(source.node)}, whose loss would {loss}"
-        commands = " && ".join(move.command for move in moves[:_MAX_COMMANDS] if move.volume)
-        yield CONCENTRATED.problem(service, text, commands or f"flota service rebalance {name}")
+        needs_majority = is_quorum or any(move.volume for move in moves)
+        if _risk(afterwards, needs_majority) >= _risk(counts, needs_majority):
+            moves = []
+        if is_quorum:
+            for problem in _quorum_problems(view, services, counts, moves):
+                yield problem
+        elif moves:
+            name = services[0].spec.annotations.name
+            source = max((move.source for move in moves), key=lambda info: counts[info.id])
+            loss = "stop it" if len(counts) == 1 else "leave no majority of its volumes"
+            share = f"{counts[source.id]} of its {counts.total()} replicas"
+            text = f"service {name} has {share} on {node_name(source.node)}, whose loss would {loss}"
+            yield CONCENTRATED.problem(services[0], text, _commands(moves))
+
+
+def _commands(moves: list[Move]) -> str:
+    names = sorted({move.task.service_annotations.name for move in moves})
+    commands = " && ".join(move.command for move in moves[:_MAX_COMMANDS] if move.volume)
+    return commands or f"flota service rebalance {' '.join(names)}"
+
+
+def _quorum_problems(view: View, services: list[Service], counts: Counter[str], moves: list[Move]) -> Findings:
+    """Yield a problem if one node has most members, or half of them although `moves` can change that."""
+    [(node_id, most)] = counts.most_common(1)
+    node = view.store.nodes.get(node_id)
+    if node is None or not (moves or 2 * most > counts.total()):
+        return
+    names = ", ".join(service.spec.annotations.name for service in services)
+    share = f"{most} of its {counts.total()} members on {node_name(node)}, whose loss would leave no majority"
+    fix = _commands(moves) if moves else "give each member a node of its own"
+    if quorum := services[0].spec.quorum:
+        text = f"quorum {quorum} ({names}) has {share}"
+        # While no member can move, as during a node's maintenance, an alarm would be of no use.
+        yield CONCENTRATED.problem(services[0], text, fix, severity=WARNING, pending=not moves)
+    else:
+        yield CONCENTRATED.problem(services[0], f"services {names} look like a quorum with {share}", fix)
+
+
+async def _exposures(view: View) -> list[_Exposure]:
+    exposures = []
+    declared: dict[tuple[str, str], list[Service]] = {}
+    undeclared = []
+    async for service in each(view.store.services):
+        if quorum := declared_quorum(service.spec):
+            declared.setdefault(quorum, []).append(service)
+        elif counts := _exposed(view, service):
+            exposures.append(_Exposure([service], counts))
+        elif service.spec.task.container.mounts:
+            undeclared.append(service)
+    if len(view.store.nodes) > 1:
+        async for services in each([*declared.values(), *apparent_quorums(undeclared, view.store)]):
+            services.sort(key=lambda service: service.spec.annotations.name)
+            counts = _members_by_node(view, services)
+            if max(counts.values(), default=0) > 1 and _risk(counts, needs_majority=True):
+                exposures.append(_Exposure(services, counts, is_quorum=True))
+    return exposures
+
+
+def _members_by_node(view: View, services: list[Service]) -> Counter[str]:
+    """Count each slot once, on the node of its oldest wanted task. A replacement may be waiting beside that task."""
+    nodes: dict[tuple[str, int | str], str] = {}
+    for service in services:
+        for task in sorted(view.store.tasks.by("service", service.id), key=slot_order):
+            if is_wanted(task) and is_replica(task):
+                nodes.setdefault((service.id, place_of(task)), task.node_id)
+    return Counter(nodes.values())
 
 
 def _exposed(view: View, service: Service) -> Counter[str] | None:
@@ -102,8 +176,8 @@ def _exposed(view: View, service: Service) -> Counter[str] | None:
     return counts if any(eligible_nodes(service.spec, emptier, view.store)) else None
 
 
-def _risk(counts: Counter[str], has_volumes: bool) -> int:
-    """Return 2 if one node's loss would stop the service, 1 if it would cost the majority of its volumes, or else 0."""
+def _risk(counts: Counter[str], needs_majority: bool) -> int:
+    """Return 2 if one node's loss would stop the service, 1 if it would cost a majority that it needs, or else 0."""
     if len(counts) == 1:
         return 2
-    return int(has_volumes and 2 * max(counts.values()) >= counts.total())
+    return int(needs_majority and 2 * max(counts.values()) >= counts.total())
