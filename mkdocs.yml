@@ -86,6 +86,7 @@ nav:
           - reference/services.md
           - reference/secret-versions.md
           - reference/lifecycle.md
+          - reference/quorums.md
           - reference/placement.md
           - reference/memory.md
           - reference/shares.md
