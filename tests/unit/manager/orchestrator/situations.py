@@ -81,7 +81,8 @@ class Situation:
             lines += [f"create {task.spec.container.image}" for task in group.create]
             for obj in group.update:
                 if isinstance(obj, Task) and obj.desired_state != self.tables.get(obj).desired_state:
-                    lines.append(f"{obj.id} {short_name(obj.desired_state)}" + " aside" * obj.HasField("set_aside"))
+                    remark = " as presumed lost" if obj.HasField("set_aside") else ""
+                    lines.append(f"{obj.id} {short_name(obj.desired_state)}{remark}")
         return ", ".join(lines)
 
     def update_message(self) -> str:
@@ -148,8 +149,10 @@ def _rows(table: str) -> Iterator[tuple[str, str, str]]:
             rule = " ".join(line.removeprefix("# ") for line in group)
             continue
         for row in group:
-            situation, expected = row.split("|")
-            yield rule, situation.strip(), expected.strip() or "nothing"
+            situation, expected = map(str.strip, row.split("|"))
+            assert rule, f"no rule stands above the row {row!r}"
+            assert expected, f"write `nothing` for the empty result of the row {row!r}"
+            yield rule, situation, expected
 
 
 def check(table: str, result_of: Callable[..., object]) -> None:

@@ -98,11 +98,13 @@ def test_a_step_ends_with_a_verdict():
             | the canary gets *
 
         # Many errors fail the canary at once, unless they were counted before the current step.
-        web=canary-stage,counting-since-100s-ago,updating,all-9-requests-failed task=old | * the canary is worse: *
-        web=canary-stage,updating,all-9-requests-failed task=old                         | the canary: its tasks start
+        web=canary-stage,counting-since-100s-ago,updating,9-canary-requests,9-canary-errors task=old
+            | * the canary is worse: *
+        web=canary-stage,updating,9-canary-requests,9-canary-errors task=old               | the canary: its tasks start
 
         # At the end of a step, a few errors fail the canary, even with too few requests.
-        web=canary-stage,counting-since-100s-ago,updating,all-4-requests-failed task=old task2=canary,confirmed
+        web=canary-stage,counting-since-100s-ago,updating,4-canary-requests,4-canary-errors
+            task=old task2=canary,confirmed
             | * is worse: *
     """
     check(table, Situation.update_message)

@@ -45,9 +45,9 @@ def test_first_tasks_and_updates_wait_for_a_dependency():
 
         # To avoid a deadlock, web ignores a dependency that waits at its gate, if a barrier holds that or web is at a
         # gate too.
-        web=needs-db-started db=at-release-barrier           | nothing
-        web=needs-db-started,release-stage db=between-stages | nothing
-        web=needs-db-started db=between-stages               | service db to start
+        web=needs-db-started db=at-release-barrier         | nothing
+        web=needs-db-started,release-stage db=gate-waiting | nothing
+        web=needs-db-started db=gate-waiting               | service db to start
 
         # A service at a barrier still waits for a dependency that is no part of its stack's release.
         web=needs-db-started,at-release-barrier db | service db to start

@@ -27,7 +27,7 @@ def test_a_global_service_has_a_task_on_each_node_that_takes_it():
         web=global,release-stage,update-paused task=old,needs-n1 n2       | nothing
 
         # A task on an unreachable node is presumed lost at once, unless lost-after is never.
-        web=global n1=down            | task SHUTDOWN aside
+        web=global n1=down            | task SHUTDOWN as presumed lost
         web=global,never-lost n1=down | nothing
 
         # A node that has just returned gets no new task before it reports the one that is presumed lost.

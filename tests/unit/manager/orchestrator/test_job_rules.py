@@ -128,7 +128,7 @@ def spec_of_run(case: Situation) -> str:
 def test_a_run_keeps_its_spec_knows_its_name_and_has_limited_retries():
     table = """
         # A run uses the spec that it began with, gets its name in a variable, and restarts at most twice by default.
-        web=job,run-active,max-1-restart    | image new, version 2, restart limit 1, FLOTA_RUN=*
+        web=job,run-active,max-1-restarts   | image new, version 2, restart limit 1, FLOTA_RUN=*
         web=job,run-active,run-began-as-old | image old, version 0, restart limit 2, FLOTA_RUN=*
     """
     check(table, spec_of_run)

@@ -46,8 +46,8 @@ def test_the_task_of_an_unreachable_node_is_replaced_in_time():
         # A task is replaced and presumed lost once its node was unreachable for the lost-after time, by default 15s.
         # A `down` node has been unreachable for 10s.
         n1=down                    | nothing
-        n1=down web=lost-after-10s | create new, task SHUTDOWN aside
-        n1=down web=lost-after-0s  | create new, task SHUTDOWN aside
+        n1=down web=lost-after-10s | create new, task SHUTDOWN as presumed lost
+        n1=down web=lost-after-0s  | create new, task SHUTDOWN as presumed lost
 
         # A task that never started, or whose slot has another running task, is shut down without that wait.
         n1=down task=held      | create new, task SHUTDOWN

@@ -104,9 +104,9 @@ def test_replaced_tasks_may_free_resources():
 def test_a_restart_says_when_it_happens():
     table = """
         # A failure causes the restart delay of 5s and uses an attempt. The loss of a machine does neither.
-        task=failed               | starts 5 s later
-        task=failed,max-1-restart | starts 5 s later, restart 1 of 1
-        task=lost,max-1-restart   | starts at once
+        task=failed                | starts 5 s later
+        task=failed,max-1-restarts | starts 5 s later, restart 1 of 1
+        task=lost,max-1-restarts   | starts at once
 
         # Repeated early losses or short runs raise the delay up to 60s, but only short runs are called a crash loop.
         task=lost,just-started,after-20-early-losses    | starts 60 s later
@@ -122,9 +122,9 @@ def test_a_task_says_why_it_is_not_restarted():
         web=no-restart task=failed   | * its restart condition is none
 
         # A task that has used up its attempts names their number and their window.
-        web=max-1-restart task=failed                     | * used up (1)
-        web=max-1-restart task=failed,restart-window-9s   | * used up (1 within 9 s)
-        web=max-1-restart task=failed,restart-window-0.5s | * used up (1 within 0.5 s)
+        web=max-1-restarts task=failed                     | * used up (1)
+        web=max-1-restarts task=failed,restart-window-9s   | * used up (1 within 9 s)
+        web=max-1-restarts task=failed,restart-window-0.5s | * used up (1 within 0.5 s)
     """
     check(table, lambda case: restart.no_restart_in_words(case.web, case.task))
 
@@ -132,13 +132,13 @@ def test_a_task_says_why_it_is_not_restarted():
 def test_attempts_are_counted_from_the_history_if_an_older_release_stored_none():
     table = """
         # Earlier failures in the slot count as attempts only for a restart that has no stored counters.
-        web=max-1-restart task=failed task2=failed,is-restart                      | task2 is given up
-        web=max-1-restart task=failed task2=failed,is-restart,has-restart-counters | task2 is restarted
-        web=max-1-restart task=failed task2=failed                                 | task2 is restarted
+        web=max-1-restarts task=failed task2=failed,is-restart                      | task2 is given up
+        web=max-1-restarts task=failed task2=failed,is-restart,has-restart-counters | task2 is restarted
+        web=max-1-restarts task=failed task2=failed                                 | task2 is restarted
 
         # A task of another version, or one that was stopped, has used no attempt.
-        web=max-1-restart task=failed,old task2=failed,is-restart | task2 is restarted
-        web=max-1-restart task=stopped task2=failed,is-restart    | task2 is restarted
+        web=max-1-restarts task=failed,old task2=failed,is-restart | task2 is restarted
+        web=max-1-restarts task=stopped task2=failed,is-restart    | task2 is restarted
     """
     check(
         table,

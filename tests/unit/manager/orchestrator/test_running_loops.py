@@ -57,8 +57,8 @@ def test_the_reaper_deletes_a_task_once_it_has_stopped():
 
         # A lower history limit applies at once, but a service with a restart limit keeps a task for each attempt.
         task=stopped task2 -> task=stopped task2 cluster=history-limit-1 | at 100s: delete task
-        task=stopped task2 cluster=history-limit-1 web=max-1-restart     | nothing
-        task=stopped task2 cluster=history-limit-0 web=max-1-restart     | nothing
+        task=stopped task2 cluster=history-limit-1 web=max-1-restarts    | nothing
+        task=stopped task2 cluster=history-limit-0 web=max-1-restarts    | nothing
     """
     check(table, writes_of(TaskReaper))
 

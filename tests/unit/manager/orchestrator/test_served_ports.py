@@ -78,7 +78,7 @@ def test_a_task_that_may_need_a_lock_may_start_without_its_ports():
         # A task suggests a lock only if it waited at least 300s, started with a warning, and then opened all of its
         # awaited ports.
         web=publishes-80 task=old,serves-80,launched-long-ago,error-late | should serve
-        web=publishes-80 task=old,serves-80,launched-long-ago,error-late,predecessor-listened-on-81
+        web=publishes-80 task=old,serves-80,launched-long-ago,error-late,predecessor-port-81
             | should serve, must listen to start
         web=publishes-80 task=old,serves-80,launched-long-ago            | should serve, must listen to start
         web=publishes-80 task=old,serves-80,error-late                   | should serve, must listen to start

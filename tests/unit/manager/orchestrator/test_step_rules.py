@@ -55,8 +55,8 @@ def test_an_ended_task_is_replaced_unless_another_takes_over():
         task=none web=release-stage,update-paused                      | nothing
 
         # The restart limit does not apply to a lost task, and a removed task does not keep its slot empty.
-        task=lost,after-1-restarts web=max-1-restart | create new, task SHUTDOWN
-        web=no-restart task=failed,removed           | create new
+        task=lost,after-1-restarts web=max-1-restarts | create new, task SHUTDOWN
+        web=no-restart task=failed,removed            | create new
 
         # A task that must leave its node and cannot move is replaced at once, unless it waits to move with its volume.
         task=evicted                                  | create new, task SHUTDOWN

@@ -63,13 +63,13 @@ def test_a_replacement_records_why_it_exists():
         task=failed,2-local-restarts | attempts=3 not_before=in 5s
 
         # A short run is counted, and many in a row lengthen the delay up to 60s.
-        task=failed,ran-1s,after-20-short-runs | attempts=1 backoff not_before=in 60s short_runs=21
+        task=failed,ran-for-1s,after-20-short-runs | attempts=1 backoff not_before=in 60s short_runs=21
 
         # The restart of a moved task that crashed early is marked as a failed move.
-        task=failed,ran-1s,moved | attempts=1 failed_move not_before=in 5s short_runs=1
+        task=failed,ran-for-1s,moved | attempts=1 failed_move not_before=in 5s short_runs=1
 
         # The time of a restart is not added to `recent` if the policy has only a limit, or only a window.
-        task=failed web=max-1-restart     | attempts=1 max_attempts=1 not_before=in 5s
+        task=failed web=max-1-restarts    | attempts=1 max_attempts=1 not_before=in 5s
         task=failed web=restart-window-9s | attempts=1 not_before=in 5s window=9s
 
         # A loss soon after the task's creation, or after its restart delay, is counted as an early loss.
@@ -91,7 +91,7 @@ def test_a_replacement_records_why_it_exists():
 
         # If a task had to keep running but ended within 10s, its replacement has to as well (`replaces_running`).
         task=lost,exited-after-1s,must-keep-running | replaces_running
-        task=lost,must-keep-running,ran-10s         | nothing
+        task=lost,must-keep-running,ran-for-10s     | nothing
 
         # In an update or a drain, the new task has no restart delay. It waits on standby beside the running task, or
         # runs on trial with start-first.
@@ -141,7 +141,7 @@ def test_a_task_records_its_start_and_its_stop():
         task=failed web=no-restart           | task: desired_state=SHUTDOWN
 
         # A moved task that crashed early and may not restart is itself marked as a failed move.
-        task=failed,ran-1s,moved web=no-restart | task: desired_state=SHUTDOWN failed_move
+        task=failed,ran-for-1s,moved web=no-restart | task: desired_state=SHUTDOWN failed_move
 
         # A task that may not restart becomes its slot's newest, by time and, at a recent feature level, by store index.
         # A task that is restarted does not.
@@ -219,7 +219,7 @@ def test_a_running_task_is_updated_in_place():
     table = """
         # A task loses an affinity or a target port that its service no longer has, without a restart.
         task=older-spec-version,avoids-web,keeps-affinities | task: clears constraints keeps_affinities
-        task=publishes-80,awaits-port-80,older-spec-version | task: clears awaited_ports target_ports
+        task=publishes-80,awaits-80,older-spec-version      | task: clears awaited_ports target_ports
     """
     check(table, task_changes)
 

@@ -47,9 +47,9 @@ def test_a_fault_of_a_new_task_fails_the_update():
 
         # With the default monitor time, any crash before the update's end counts. With an explicit one, only a fault of
         # the slot's first new task within that time does.
-        web=updating task=proven,stopped task2=failed                                      | * failed: no reason given
-        web=updating,monitor-9s task=proven,stopped task2=failed,ran-1s,told-to-stop task3 | update completed
-        web=updating,monitor-9s task=unready                                               | update completed
+        web=updating task=proven,stopped task2=failed                                        | * failed: no reason given
+        web=updating,monitor-9s task=proven,stopped task2=failed,ran-for-1s,told-to-stop task3 | update completed
+        web=updating,monitor-9s task=unready                                                   | update completed
 
         # A task that was lost or stopped says nothing about its version, so its replacement is judged instead.
         web=updating task=lost                    | update in progress
@@ -83,15 +83,16 @@ def test_an_exit_with_status_0():
 def test_a_crash_is_tolerated_if_the_previous_version_crashed_alike():
     table = """
         # The old task crashed after 50s. A new task may crash too, after a run at least half as long.
-        web=updating,previously-old task=old,failed,told-to-stop task2=failed,ran-25s | update completed
-        web=updating,previously-old task=old,failed,told-to-stop task2=failed,ran-24s | * failed: no reason given
+        web=updating,previously-old task=old,failed,told-to-stop task2=failed,ran-for-25s | update completed
+        web=updating,previously-old task=old,failed,told-to-stop task2=failed,ran-for-24s | * failed: no reason given
 
         # A run of 60s always suffices, however long the old task ran.
-        web=updating,previously-old task=old,failed,told-to-stop,ran-over-15m task2=failed,ran-60s | update completed
+        web=updating,previously-old task=old,failed,told-to-stop,ran-over-15m task2=failed,ran-for-60s
+            | update completed
 
         # The old task's crash excuses the new one's only if the old task had run for at least 10s.
-        web=updating,previously-old task=old,failed,told-to-stop,ran-10s task2=failed | update completed
-        web=updating,previously-old task=old,failed,told-to-stop,ran-9s task2=failed  | * failed: no reason given
+        web=updating,previously-old task=old,failed,told-to-stop,ran-for-10s task2=failed | update completed
+        web=updating,previously-old task=old,failed,told-to-stop,ran-for-9s task2=failed  | * failed: no reason given
 
         # An old task excuses nothing if it was killed (code 137), was no replica, or exited with status 0.
         web=updating,previously-old task=old,failed,told-to-stop,exit-code-137 task2=failed | * failed: no reason given
@@ -132,8 +133,8 @@ def test_tasks_of_an_earlier_attempt():
 
         # If an up-to-date task from before the update crashes early, its restart is judged. Without one, the update
         # fails.
-        web=updating task=created-300s-ago,replaces-task,failed,ran-1s | update in progress
-        web=updating,no-restart task=created-300s-ago,replaces-task,failed,ran-1s,told-to-stop
+        web=updating task=created-300s-ago,replaces-task,failed,ran-for-1s | update in progress
+        web=updating,no-restart task=created-300s-ago,replaces-task,failed,ran-for-1s,told-to-stop
             | * failed: no reason given
 
         # The update does not wait for such an earlier task if it has no node, or the update had completed before.

@@ -329,7 +329,7 @@ def test_the_times_of_a_rollout():
         task=just-started task2=stopped | progressed 1s ago, next check in 5s
 
         # A proven task, or a completed job however short, succeeds without a monitor time.
-        task=proven                  | progressed 100s ago, succeeded now
-        web=job task=complete,ran-0s | progressed 50s ago, succeeded now
+        task=proven                              | progressed 100s ago, succeeded now
+        web=job task=complete,ended-at-its-start | progressed 50s ago, succeeded now
     """
     check(table, times)

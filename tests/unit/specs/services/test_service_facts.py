@@ -74,10 +74,10 @@ def test_only_some_tasks_run_the_steps_before_a_start():
 def test_a_slot_is_given_up_when_its_policy_allows_no_restart():
     table = """
         # A failed task that was shut down without a replacement is given up, if its policy limits restarts.
-        web=no-restart task=failed,told-to-stop    | task is given up
-        web=max-1-restart task=failed,told-to-stop | task is given up
-        task=failed,told-to-stop                   | nothing
-        web=no-restart task=failed                 | nothing
+        web=no-restart task=failed,told-to-stop     | task is given up
+        web=max-1-restarts task=failed,told-to-stop | task is given up
+        task=failed,told-to-stop                    | nothing
+        web=no-restart task=failed                  | nothing
 
         # A task that was stopped, or has done its work, is not given up.
         web=no-restart task=stopped                             | nothing

@@ -9,7 +9,7 @@ A name may have these parameters, each at most once:
 
     <time>      `41s-ago`, `now`, `in-5s` or `long-ago`. A field may also have a fixed time, such as `<10s-ago>`.
     <duration>  `30s` or `0.5s`. A field may add it to a time, as in `<100s-ago>+<duration>`.
-    <n>, <m>    a number
+    <n>         a number
     <name>      a word
 """
 
@@ -26,7 +26,7 @@ from tests.unit.manager.orchestrator.traits import clusters, nodes, services, ta
 NOW = 1000
 _DURATION = r"[\d.]+s"
 _TIME = rf"now|long-ago|{_DURATION}-ago|in-{_DURATION}"
-_PARAMETERS = {"time": _TIME, "duration": _DURATION, "n": r"\d+", "m": r"\d+", "name": r"\w+"}
+_PARAMETERS = {"time": _TIME, "duration": _DURATION, "n": r"\d+", "name": r"\w+"}
 
 
 class Trait(NamedTuple):
@@ -57,7 +57,7 @@ TRAITS = {
 
 def apply_trait(name: str, obj: Message) -> str:
     """Set the trait's fields in the object, and return its meaning."""
-    trait = Trait(name, f"has {name}", name.replace(":", "=", 1)) if ":" in name else _find(type(obj), name)
+    trait = _find(type(obj), name)
     for assignment in trait.fields.split():
         path, _, value = assignment.partition("=")
         text_format.Merge(f"{path.replace('.', '{')}:{value}{'}' * path.count('.')}", obj)

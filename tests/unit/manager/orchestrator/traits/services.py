@@ -182,8 +182,6 @@ canary-gets-<n>-percent: sends <n>% of its requests to the canary
     gate.baseline.errors=<n>
 continues-on-few-requests: passes a canary step that had too few requests
     spec.canary.too_few=TOO_FEW_CONTINUE
-between-stages: waits between two stages of its gate
-    gate.stage=STAGE_WAITING
 has-release-barrier: has a barrier for its stack's release commands, which by itself closes no gate
     gate.barrier=STAGE_RELEASE
 release-timeout-<duration>: gives its release command <duration>
@@ -194,8 +192,6 @@ at-100-percent-step: has reached a second canary step, which takes all requests
     spec.canary.steps.percent=100 gate.step=1
 min-requests-<n>: needs <n> requests to judge a canary
     spec.canary.min_requests=<n>
-all-<n>-requests-failed: has counted <n> requests to its canary, which all failed
-    gate.canary={requests:<n>,errors:<n>}
 
 # Dependencies
 needs-db-started: depends on db having started

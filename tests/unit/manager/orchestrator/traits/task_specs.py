@@ -6,8 +6,6 @@ no-restart: is never restarted
     restart.condition=CONDITION_NONE
 restart-on-failure: is restarted only after a failure
     restart.condition=CONDITION_ON_FAILURE
-max-1-restart: is restarted at most once
-    restart.max_attempts=1
 max-<n>-restarts: is restarted at most <n> times
     restart.max_attempts=<n>
 restart-window-<duration>: counts its restarts within <duration>

@@ -208,16 +208,12 @@ listen-timed-out: did not open its awaited ports in time
     status.container.listen_timed_out=true
 predecessor-port-<n>: follows tasks that listened on port <n>
     predecessor_ports=<n>
-awaits-port-<n>: has to open port <n> before it counts as running
-    awaited_ports=<n>
 must-listen: may not start before it listens on a published port that it awaits
     must_listen=true
 awaits-<n>: was told to wait for port <n>
     awaited_ports=<n>
 passive: is not expected to serve
     passive=true
-predecessor-listened-on-<n>: follows tasks that listened on port <n>
-    predecessor_ports=<n>
 routed-to-<n>: has a route to port <n>
     routed_ports=<n>
 
@@ -244,24 +240,10 @@ changed-<time>: was last written, for example told to stop, <time>
     meta.updated_at=<time>
 unchanged-since-<time>: last reported and was last written <time>
     meta.updated_at=<time> status.applied_at=<time>
-ended-<time>: ended <time>, by its node's clock
-    status.timestamp=<time>
 delay-ends-<time>: has a restart delay that ends <time>
     not_before=<time>
-ran-0s: ended at the moment of its start
+ended-at-its-start: ended at the moment of its start
     running_since_on_node=<50s-ago>
-ran-1s: ended 1s after its start
-    status.timestamp=<99s-ago>
-ran-9s: ended 9s after its start
-    status.timestamp=<91s-ago>
-ran-10s: ended 10s after its start
-    status.timestamp=<90s-ago>
-ran-24s: ended 24s after its start
-    status.timestamp=<76s-ago>
-ran-25s: ended 25s after its start
-    status.timestamp=<75s-ago>
-ran-60s: ended 60s after its start
-    status.timestamp=<40s-ago>
 ran-over-15m: ended more than 15 minutes after its start
     running_since_on_node=<999s-ago>
 first-exit-<time>: first exited <time>
