@@ -13,12 +13,14 @@ from flota.manager.store import ReadTables, Store, Transaction
 from flota.manager.volumes.copies import plan, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.promotion import Promotion, current, why_no_start
+from flota.manager.volumes.copies.rediscovery import common_serial
 from flota.manager.volumes.handover.receive_requests import receive_request
 from flota.manager.volumes.handover.transfers import STALL_LIMIT, last_pass
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.node_names import node_name
-from flota.specs.volumes.states import compare_directories, is_before_copy, lacks
+from flota.specs.volumes.lineage import created_at_of
+from flota.specs.volumes.states import compare, compare_directories, is_before_copy, lacks, of_sync_cycle
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.volume_moves import MOVE_SERIALS, newest_state
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
@@ -32,8 +34,29 @@ _MIN_BYTES, _MIN_FILES = 20 << 20, 200
 
 async def take_along(chosen: Promotion, store: Store, clock: Clock, nodes: CopyNodes) -> Promotion:
     """Return the promotion of the newest state that can be had. Raises FailedPrecondition, StoreError."""
+    if serial := await _unrecorded_cycle(chosen, store, nodes):
+        # The time of the cycle is not known, but it has all that the recorded one has.
+        cycle = chosen.adopted
+        cycle.serial = serial
+        chosen = await store.update(partial(_record, chosen=chosen, state=cycle))
     synced = await _sync(chosen, store, clock, nodes)
     return synced or replace(chosen, newer=await _pass_of_failed_move(chosen, store, nodes))
+
+
+async def _unrecorded_cycle(chosen: Promotion, tables: ReadTables, nodes: CopyNodes) -> int:
+    """Return the serial of a complete sync cycle that the copy's node holds back for lack of a record, or 0."""
+    node_id = chosen.copy.node_id
+    answers = await surveys.ask(nodes, [tables.nodes.get(node_id)], [home.name for home in chosen.homes])
+    copies = []
+    for home in chosen.homes:
+        copy = answers.get(node_id, MeasureVolumesResponse()).copies.get(home.name)
+        if copy is None or copy.epoch != home.epoch or created_at_of(copy.created) != home.lineage.created_at:
+            return 0
+        copies.append(copy)
+    cycle = VolumeCopy(epoch=chosen.homes[0].epoch, serial=common_serial(copies))
+    is_held = any(copy.held_serial == cycle.serial for copy in copies)
+    is_later = compare(of_sync_cycle(cycle), of_sync_cycle(chosen.copy)).is_later
+    return cycle.serial if is_held and is_later else 0
 
 
 async def _sync(chosen: Promotion, store: Store, clock: Clock, nodes: CopyNodes) -> Promotion | None:
@@ -56,7 +79,8 @@ async def _sync(chosen: Promotion, store: Store, clock: Clock, nodes: CopyNodes)
         except FlotaError as error:
             _log.warning("the last sync failed", volume=chosen.homes[0].name, reason=str(error))
         else:
-            return await store.update(partial(_record, chosen=chosen, serial=serial, at=began))
+            state = VolumeCopy(serial=serial, taken_at=timestamp(began), is_last_sync=True)
+            return await store.update(partial(_record, chosen=chosen, state=state))
     return None
 
 
@@ -97,21 +121,19 @@ def _check_order(home: VolumeHome, source: MeasureVolumesResponse.Use, copy: Mea
         raise FailedPrecondition(f"the copy of volume {home.name} may have writes that its home lacks")
 
 
-def _record(tx: Transaction, chosen: Promotion, serial: int, at: float) -> Promotion:
-    """Record the last sync, so that any leader adopts the same state of all the volumes."""
+def _record(tx: Transaction, chosen: Promotion, state: VolumeCopy) -> Promotion:
+    """Record a newer state of the chosen copy, so that any leader adopts the same state of all the volumes."""
     homes = []
     for planned in chosen.homes:
         home = current(planned, tx)
         written = plan.changed(home)
-        del written.copies[:]
-        written.copies.add(
-            node_id=chosen.copy.node_id, hostname=chosen.copy.hostname, epoch=home.epoch, serial=serial,
-            taken_at=timestamp(at), is_last_sync=True,
-        )  # fmt: skip
-        written.copies.extend(copy for copy in home.copies if copy.node_id != chosen.copy.node_id)
+        record = VolumeCopy(node_id=chosen.copy.node_id, hostname=chosen.copy.hostname)
+        record.MergeFrom(state)
+        record.epoch = home.epoch
+        plan.set_copies(written, [record, *(copy for copy in home.copies if copy.node_id != record.node_id)])
         tx.update(written)
         homes.append(written)
-    synced = homes[0].copies[0]
+    synced = next(copy for copy in homes[0].copies if copy.node_id == chosen.copy.node_id)
     return replace(chosen, homes=tuple(homes), copy=synced, newer=synced)
 
 

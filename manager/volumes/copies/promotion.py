@@ -51,14 +51,13 @@ class Promotion:
 
     @property
     def adopted(self) -> VolumeCopy:
-        """The state from which the volumes go on."""
-        if self.newer is not None:
-            return self.newer
-        recorded = VolumeCopy()
-        recorded.CopyFrom(self.copy)
-        # The home may have been in use again since the last sync of an earlier attempt.
-        recorded.is_last_sync = False
-        return recorded
+        """The state from which the volumes go on, as a new message."""
+        state = VolumeCopy()
+        state.CopyFrom(self.copy if self.newer is None else self.newer)
+        if self.newer is None:
+            # The home may have been in use again since the last sync of an earlier attempt.
+            state.is_last_sync = False
+        return state
 
     def state_of(self, home: VolumeHome) -> VolumeCopy:
         """Return `adopted` for one of the volumes. They share the serial, but each has its own epoch."""
@@ -210,7 +209,10 @@ def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current
         raise FailedPrecondition(f"{task_name(promotion.writers[0])} has no lease, and may still write; {advice}")
     for later in (home.later_states for home in group.homes):
         if later and all(state.node_id != copy.node_id for state in later):
-            raise FailedPrecondition(f"{later[0].hostname} has a later state than the copy; {advice}")
+            raise FailedPrecondition(
+                f"{later[0].hostname} has a later state than the copy; "
+                f"`flota volume promote --node {later[0].hostname} {name}` goes on from that state"
+            )
     if why := why_no_start(group.homes[0], copy, tables):
         raise FailedPrecondition(f"{copy.hostname}, which has the copy, may not run the service: {why}; {advice}")
     node = tables.nodes.get(group.node_id)

@@ -1,5 +1,6 @@
 """Recreates the homes of copies that the managers have no record of, so that the copies can be promoted."""
 
+import math
 from collections.abc import Sequence
 
 from flota.manager.store import ReadTables
@@ -54,7 +55,10 @@ def _awaited(name: str, tables: ReadTables) -> tuple[str, list[str], list[Node]]
 
 def common_serial(copies: Sequence[MeasureVolumesResponse.Use]) -> int:
     """Return the serial of the newest sync cycle that all these copies have received, or 0."""
-    serials = {serial for copy in copies for serial in (copy.serial, copy.held_serial)}
+    serials = {copy.serial for copy in copies}
+    # A journal has only the next cycle of its copy. Another copy may have applied that one, and hold the one after.
+    oldest_base = min((copy.serial for copy in copies if copy.has_journal), default=math.inf)
+    serials |= {copy.held_serial for copy in copies if copy.serial <= oldest_base}
     return max((serial for serial in serials if all(has_serial(copy, serial) for copy in copies)), default=0)
 
 

@@ -90,6 +90,7 @@ async def test_no_task_waits_for_the_copy_of_a_volume_that_a_user_removed(world,
         ({"serial": 4, "held_serial": 5}, {"serial": 4}, 4),
         ({"serial": 5, "held_serial": 6}, {"serial": 4, "held_serial": 5}, 5),
         ({"serial": 4, "has_journal": True}, {"serial": 4, "held_serial": 5}, 5),
+        ({"serial": 4, "has_journal": True}, {"serial": 5, "held_serial": 6}, 5),
         ({"serial": 5}, {"serial": 4}, 0),
     ],
 )

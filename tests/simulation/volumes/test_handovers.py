@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from unittest.mock import patch
 
 import pytest
 
@@ -9,6 +10,7 @@ from flota.manager.volumes.moves import writes
 from flota.rpc.errors import Unavailable
 from flota.v1.features import LEVEL
 from flota.v1.volume_moves import MOVE_SERIALS
+from flota.worker.volumes.transfer import journal
 from tests.simulation.orchestration.homes import machines, set_swarm
 from tests.simulation.scenes import in_scene
 from tests.simulation.volumes.record import rows_in
@@ -167,6 +169,27 @@ async def test_status_names_both_former_homes_after_two_failovers(world, home, h
         await asyncio.sleep(90)
         problems = await found(world.store, world.clock.now(), "volume-state-kept")
         assert {problem.text.split()[-1] for problem in problems} == lost
+
+
+@pytest.mark.parametrize(("last_arrived", "is_complete"), [("data", False), ("wal", True)])
+@with_two_volumes()
+async def test_a_failover_takes_an_unrecorded_sync_cycle_if_complete(world, home, holder, last_arrived, is_complete):
+    recorded = stored(world).copies[0].serial
+    stage = journal.stage
+
+    def stage_and_lose_leader(directory, *arguments):
+        if directory.stem == last_arrived:
+            world.stop_leader()
+        return stage(directory, *arguments)
+
+    with patch.object(journal, "stage", stage_and_lose_leader):
+        await until(lambda: world.term is None)
+    await home.lose_power()
+    assert stored(world).copies[0].serial == recorded
+    world.start_leader()
+    await asyncio.sleep(70)
+    assert writers(world) == [holder]
+    assert (lost_rows(world, holder) < len(rows_in(home.volumes.mountpoint("data"))) / 2) == is_complete
 
 
 def last_passes(machine, suffixes):
