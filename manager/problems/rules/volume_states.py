@@ -15,6 +15,7 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.problems.rules.volumes import volume_subject
+from flota.manager.volumes.copies.plan import is_ready
 from flota.manager.volumes.states import lineages
 from flota.specs.node_names import node_name
 from flota.specs.syntax.units import format_size
@@ -60,7 +61,7 @@ async def other_states(view: View) -> AsyncFindings:
                 f"go on from that state, setting aside what only {home.hostname} has: "
                 f"flota volume promote --node {later} {home.name}"
             )
-            if (node := view.store.nodes.get(home.node_id)) is not None and lineages.has_writable_volumes(node):
+            if _can_accept(home, view.store.nodes.get(home.node_id) or Node()):
                 fix += (
                     f"; or from the home's, setting aside what only {later} has: "
                     f"flota volume create --accept --node {home.hostname} {home.name}"
@@ -86,6 +87,11 @@ async def other_states(view: View) -> AsyncFindings:
                 continue
             fix = f"bring that node and its disk back: it then keeps them as a volume {home.name}.diverged-*"
             yield STATE_KEPT.problem(volume_subject(view, home), text, fix, part=str(former.epoch))
+
+
+def _can_accept(home: VolumeHome, node: Node) -> bool:
+    """Whether `--accept` could go on from the home's state."""
+    return is_ready(node) and lineages.reported(node, home.name) is not None and lineages.has_writable_volumes(node)
 
 
 @each_node

@@ -4,13 +4,13 @@ Only what the nodes read beside their data is compared, because the store may ha
 `VolumeHome.later_states`. It stops no task: a user chooses with `volume promote` or `volume create --accept`.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store, Transaction
-from flota.manager.volumes.copies import kept_states, plan, restored_nodes, surveys
+from flota.manager.volumes.copies import kept_states, plan, promotion, restored_nodes, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.rediscovery import common_serial
 from flota.manager.volumes.states import lineages
@@ -19,7 +19,7 @@ from flota.specs.node_names import node_name
 from flota.specs.volumes.states import needs_choice, newest_first, of_directory
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
-from flota.v1.volume_moves import is_unfinished
+from flota.v1.volume_moves import is_unfinished, recorded_serial
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 # Seconds between comparisons while no node changes.
@@ -74,21 +74,45 @@ class LaterStates(KeyedController[str]):
         ids = {node.id for node in others}
         known = [state for state in home.later_states if state.node_id in ids]
         node = self._store.nodes.get(home.node_id)
-        if not _can_answer(node):
+        may_fail_over = bool(home.copies) and promotion.is_lost([home], self._store)
+        if not (_can_answer(node) or may_fail_over):
             return known
         answers = await surveys.ask(self._nodes, filter(_can_answer, others), [home.name])
-        at_home = await surveys.ask(self._nodes, [node] if answers else [], [home.name])
-        if not at_home or (own := at_home[home.node_id].volumes.get(home.name)) is None:
-            return known
-        found = []
-        for other in others:
-            uses = surveys.directories(answers.get(other.id, MeasureVolumesResponse()), home.name)
-            found += [(other, use) for use in uses if needs_choice(own, use, lineages.chosen_epoch(home))][:1]
-        # Of two forks, the one with the higher epoch was in use last. A volume may have more writes than its copy.
-        found.sort(key=lambda pair: (-pair[1].epoch, pair[1].HasField("synced_at")))
-        found = newest_first(found, lambda pair: of_directory(pair[1]))
-        unanswered = [state for state in known if state.node_id not in answers]
-        return [*(surveys.as_record(other, use, use.serial) for other, use in found), *unanswered]
+        at_home = await surveys.ask(self._nodes, [node] if answers and _can_answer(node) else [], [home.name])
+        if at_home and (own := at_home[home.node_id].volumes.get(home.name)) is not None:
+            later = _records(home, others, answers, lambda _, use: needs_choice(own, use, lineages.chosen_epoch(home)))
+            return [*later, *(state for state in known if state.node_id not in answers)]
+        later = _records(home, others, answers, partial(_is_later_than_copy, home, answers)) if may_fail_over else []
+        found_ids = {state.node_id for state in later}
+        return [*later, *(state for state in known if state.node_id not in found_ids)]
+
+
+def _records(
+    home: VolumeHome,
+    nodes: Sequence[Node],
+    answers: surveys.Answers,
+    is_later: Callable[[Node, MeasureVolumesResponse.Use], bool],
+) -> list[VolumeCopy]:
+    """Return a record for each node with a later directory, newest first."""
+    found = []
+    for node in nodes:
+        uses = surveys.directories(answers.get(node.id, MeasureVolumesResponse()), home.name)
+        found += [(node, use) for use in uses if is_later(node, use)][:1]
+    # Of two forks, the one with the higher epoch was in use last. A volume may have more writes than its copy.
+    found.sort(key=lambda pair: (-pair[1].epoch, pair[1].HasField("synced_at")))
+    found = newest_first(found, lambda pair: of_directory(pair[1]))
+    return [surveys.as_record(node, use, use.serial) for node, use in found]
+
+
+def _is_later_than_copy(
+    home: VolumeHome, answers: surveys.Answers, node: Node, use: MeasureVolumesResponse.Use
+) -> bool:
+    """Whether restored managers would pass over this directory if they promoted the lost home's newest copy."""
+    if not restored_nodes.is_of_forgotten_handover(use, home, recorded_serial(home, node.id)):
+        return False
+    at_copy = answers.get(home.copies[0].node_id, MeasureVolumesResponse())
+    copies = surveys.directories(at_copy, home.name)
+    return bool(copies) and needs_choice(copies[0], use, lineages.chosen_epoch(home))
 
 
 def _compared(home: VolumeHome) -> tuple[object, ...]:

@@ -166,11 +166,17 @@ def _corrected(
     return changed
 
 
+def is_of_forgotten_handover(use: MeasureVolumesResponse.Use, home: VolumeHome, recorded_serial: int) -> bool:
+    """Whether a directory stems from a later home than the managers know, because they were restored."""
+    # The target of a handover adopts the volume before the commit.
+    may_await_commit = use.serial > MOVE_SERIALS or use.serial == recorded_serial
+    return use.epoch > home.epoch + may_await_commit
+
+
 def _can_adopt(uses: Sequence[MeasureVolumesResponse.Use], recorded: VolumeCopy, home: VolumeHome) -> bool:
     """Whether a promotion of the record would succeed, and discard no later sync cycle."""
     for use in uses:
-        # A move's target adopts the volume before the commit.
-        if use.epoch > home.epoch + (use.serial > MOVE_SERIALS or use.serial == recorded.serial):
+        if is_of_forgotten_handover(use, home, recorded.serial):
             return False
         is_later = compare(of_sync_cycle(use), of_sync_cycle(recorded)) is Order.NEWER
         if has_serial(use, recorded.serial) or (is_later and not use.held_serial):

@@ -21,17 +21,17 @@ from tests.simulation.volumes.restores import SnapshotWorld
 from tests.simulation.volumes.stories import begin_move, deploy, until
 
 
-def with_database(mount, plan=""):
-    """Pass the test a swarm of two machines, the home of the service `db`, and the other machine."""
+def with_database(mount, plan="", nodes=2):
+    """Pass the test a swarm, the home of the service `db`, and the other machines."""
 
     @asynccontextmanager
     async def scene():
-        async with SnapshotWorld(1).alive(2) as world:
+        async with SnapshotWorld(1).alive(nodes) as world:
             await world.deploy_database("db", mount, plan)
             await asyncio.sleep(12)
             yield world, *sorted(world.machines, key=lambda machine: machine is not world.home_of("db"))
 
-    return in_scene(scene, provided=3)
+    return in_scene(scene, provided=1 + nodes)
 
 
 def rows(machine, name="db"):

@@ -248,3 +248,24 @@ async def test_a_cache_keeps_its_name_on_a_node_that_it_has_left(world, home, ot
     other.boot()
     await asyncio.sleep(40)
     assert other.volumes.get("db").serial
+
+
+@pytest.mark.parametrize("is_home_dead", [False, True])
+@with_database(AUTOMATIC, nodes=3)
+async def test_restored_managers_promote_no_old_copy_of_a_moved_volume(world, home, second, third, is_home_dead):
+    holder, target = (second, third) if second.volumes.get("db.copy") else (third, second)
+    snapshots = world.take_snapshots()
+    await holder.lose_power()
+    await asyncio.sleep(10)
+    await begin_move(world, "db", target.id)
+    await asyncio.sleep(100)
+    if is_home_dead:
+        await home.lose_power()
+    await world.restore(snapshots, [holder], managers=True)
+    await asyncio.sleep(60)
+    assert not world.runs_now("db")
+    [command] = await world.choices("db")
+    await must(world, command)
+    await asyncio.sleep(15)
+    assert world.runs_now("db")
+    assert world.promises.on_disks("db") == rows(target)
