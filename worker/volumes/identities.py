@@ -5,6 +5,7 @@ state. It also tracks the changes that users made on purpose: the volumes that t
 """
 
 import os
+import platform
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -39,7 +40,8 @@ def refusal(name: str, fault: str) -> str:
     """Return the error message for using a volume with this fault."""
     return (
         f"the storage of volume {name} {fault}: mount the right one, "
-        f"or use it as it is with `flota volume create --accept {name}` (in a swarm, add --node NODE)"
+        f"or use it as it is with `flota volume create --accept --node {platform.node()} {name}` "
+        "(outside a swarm, without --node)"
     )
 
 

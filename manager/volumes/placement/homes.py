@@ -17,6 +17,7 @@ from flota.manager.volumes.placement import (
     bind_homes,
     bind_placement,
     common_homes,
+    empty_starts,
     external_volumes,
     lost_volumes,
     recovered_volumes,
@@ -312,8 +313,12 @@ def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
 
     Pending and failed backup searches also block the task.
     """
+
+    def empty_on(name: str) -> str:
+        return empty_starts.hostname_for(name, task, local_volumes(task, tables), tables)
+
     copied = {name: nodes for name, _, nodes in awaited_copies(task, tables)}
-    yield from (lost_volumes.of_copies(name, nodes) for name, nodes in copied.items())
+    yield from (lost_volumes.of_copies(name, nodes, empty_on(name)) for name, nodes in copied.items())
     lost: dict[str, tuple[VolumeHome, Service]] = {}
     for service, name, mount, writers in followed_volumes(task, tables):
         home, rule = home_for(name, service, tables), loss_rule(name, mount, service, writers, tables)
@@ -328,10 +333,11 @@ def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
         # `backup restore --set` is refused while any volume of the backup set exists, so suggest it only if all are
         # lost.
         is_set_lost = {target: len(names) > 1 and names <= lost.keys() for target, names in sets.items()}
-        yield lost_volumes.of_home(home, is_set_lost, tables)
+        yield lost_volumes.of_home(home, is_set_lost, empty_on(name), tables)
     # Do not suggest a backup for a volume that has a copy, because the copy is probably newer.
-    searches = (one for one in backup_searches(task, tables) if one[0] not in copied)
-    yield from (lost_volumes.of_search(*one, tables) for one in searches)
+    for name, target, search in backup_searches(task, tables):
+        if name not in copied:
+            yield lost_volumes.of_search(name, target, search, empty_on(name) if search is not None else "", tables)
 
 
 def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:

@@ -46,6 +46,9 @@ class Remedy(NamedTuple):
         return f" (without {self.loss})" if self.loss else ""
 
 
+_NO_NODE = Remedy("make another node available to the service, to start empty there")
+
+
 @dataclass(frozen=True)
 class Wait:
     """Why a task waits for its volume. `places` are hostnames or backup targets."""
@@ -68,10 +71,11 @@ class Wait:
         return "; or ".join(remedy.in_fix for remedy in self.remedies)
 
 
-def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> Wait:
+def of_home(home: VolumeHome, targets: dict[str, bool], empty_on: str, tables: ReadTables) -> Wait:
     """Return the wait for a home whose node was removed or lacks the data.
 
     `targets` maps each of the volume's backup targets to whether the whole backup set must be restored.
+    `empty_on`, here and below, is the node on which the task could start empty, if there is one.
     """
     name, node = home.name, tables.nodes.get(home.node_id)
     fault = lineages.fault(home, node) if node is not None else ""
@@ -91,7 +95,7 @@ def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> W
     elif not fault:
         remedies += [_restore(name, target, " --set" * is_set) for target, is_set in targets.items()]
     if node is None:
-        remedies.append(Remedy("start empty", _accept("NODE", name)))
+        remedies.append(Remedy("start empty", _accept(empty_on, name)) if empty_on else _NO_NODE)
         return Wait(Cause.LOST, name, (home.hostname,), "that node was removed", tuple(remedies))
     if fault:
         if lineages.has_writable_volumes(node):
@@ -101,16 +105,16 @@ def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> W
     return Wait(Cause.LOST, name, (home.hostname,), "that node has lost it", tuple(remedies))
 
 
-def of_copies(name: str, nodes: list[Node]) -> Wait:
+def of_copies(name: str, nodes: list[Node], empty_on: str = "") -> Wait:
     """Return the `Wait` for a volume that exists only as copies on `nodes`."""
     hostnames = tuple(sorted(map(node_name, nodes)))
     choices = [_promote(name, source="it")]
     if len(nodes) > 1:
         choices = [_promote(name, f" --node {hostname}") for hostname in hostnames]
-    return Wait(Cause.ONLY_COPY, name, hostnames, "only a copy is left", (*choices, _start_empty(name)))
+    return Wait(Cause.ONLY_COPY, name, hostnames, "only a copy is left", (*choices, _start_empty(name, empty_on)))
 
 
-def of_search(name: str, target: str, search: BackupSearch | None, tables: ReadTables) -> Wait:
+def of_search(name: str, target: str, search: BackupSearch | None, empty_on: str, tables: ReadTables) -> Wait:
     """Return the wait for a volume that no node has, given a pending, failed or successful search for its backup."""
     place = (f"backup target {target}",)
     if search is None:
@@ -118,7 +122,11 @@ def of_search(name: str, target: str, search: BackupSearch | None, tables: ReadT
     if search.error:
         finding = f"cannot check whether it has a backup: {search.error}"
         return Wait(
-            Cause.SEARCH_FAILED, name, place, finding, (Remedy("make the target reachable"), _start_empty(name))
+            Cause.SEARCH_FAILED,
+            name,
+            place,
+            finding,
+            (Remedy("make the target reachable"), _start_empty(name, empty_on)),
         )
     finding = f"only a backup of {search.time.ToDatetime():%Y-%m-%d %H:%M} UTC is left"
     options, hostname = " --set" * search.is_of_set, search.hostname
@@ -126,7 +134,9 @@ def of_search(name: str, target: str, search: BackupSearch | None, tables: ReadT
     if holders := sorted(map(node_name, tables.nodes.by("volume", name))):
         options, hostname = f"{options} --in-place", hostname if hostname in holders else holders[0]
     options += f" --node {hostname}" if hostname else ""
-    return Wait(Cause.ONLY_BACKUP, name, place, finding, (_restore(name, target, options), _start_empty(name)))
+    return Wait(
+        Cause.ONLY_BACKUP, name, place, finding, (_restore(name, target, options), _start_empty(name, empty_on))
+    )
 
 
 def _may_have_copy(node: Node | None, name: str) -> bool:
@@ -142,8 +152,8 @@ def _restore(name: str, target: str, options: str = "") -> Remedy:
     return Remedy("restore a backup", f"flota volume backup restore --from {target}{options} {name}", "later writes")
 
 
-def _start_empty(name: str, hostname: str = "NODE") -> Remedy:
-    return Remedy("start empty", f"flota volume create --node {hostname} {name}")
+def _start_empty(name: str, hostname: str) -> Remedy:
+    return Remedy("start empty", f"flota volume create --node {hostname} {name}") if hostname else _NO_NODE
 
 
 def _accept(hostname: str, name: str) -> str:

@@ -207,11 +207,11 @@ class BackupWorld(world.World):
         """Remove the volume's homes from the store, as in a new swarm on the old disks."""
         await self.store.update(lambda tx: [tx.remove(home) for home in tx.volume_homes.by("name", name)])
 
-    async def run_command(self, command, node=None):
-        """Run a command that flota has printed; `node` stands for NODE. Returns its answer or its error."""
+    async def run_command(self, command):
+        """Run a command that flota has printed. Returns its answer or its error."""
         *words, name = command.split()
         hostname = words[words.index("--node") + 1] if "--node" in words else ""
-        node_id = node.id if hostname == "NODE" else next((n.id for n in self.store.nodes.by("hostname", hostname)), "")
+        node_id = next((n.id for n in self.store.nodes.by("hostname", hostname)), "")
         self.promises.permit(name)
         if "promote" in words:
             request = PromoteVolumeRequest(name=name, node_id=node_id)

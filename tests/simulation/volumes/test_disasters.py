@@ -93,14 +93,13 @@ class Disasters:
                 return
             for wait in [wait for name in SERVICES for wait in world.waits(name)[:1]]:
                 if commands := [command for _, command, _ in wait.remedies if command]:
-                    node = world.machine(self.rng.choice(list(world.store.nodes)).id)
-                    await self._remedy(wait.volume, self.rng.choice(commands), node)
+                    await self._remedy(wait.volume, self.rng.choice(commands))
         raise AssertionError(
             f"no command ends the wait: {[world.waits(name) for name in SERVICES]}\n{world.snapshot()}"
         )
 
-    async def _remedy(self, name, command, node):
-        outcome = await self.world.run_command(command, node)
+    async def _remedy(self, name, command):
+        outcome = await self.world.run_command(command)
         if not isinstance(outcome, BaseException):
             await asyncio.sleep(10)
             assert self.world.term is None or not self.world.waits(name), f"`{command}` has not ended the wait"

@@ -295,7 +295,7 @@ async def test_a_user_can_accept_an_empty_volume(world, machine, consent):
     else:
         await lose_everything(world, machine)
     if consent == "create":
-        await world.run_command("flota volume create --node NODE db", other_than(world, machine))
+        await world.run_command(f"flota volume create --node {other_than(world, machine).hostname} db")
     world.promises.permit("db")
     service_id = await world.deploy_database("db", "on-loss=empty" * (consent == "on-loss"))
     assert await state(world) == "runs"
@@ -313,7 +313,7 @@ async def test_a_cache_starts_on_storage_that_was_replaced(world, machine):
 async def test_a_new_swarm_takes_the_directory_that_has_files(world, machine):
     await world.remove_service("db")
     for other in (one for one in world.machines if one is not machine):
-        await world.run_command("flota volume create --node NODE db", other)
+        await world.run_command(f"flota volume create --node {other.hostname} db")
     await world.forget_homes("db")
     await world.deploy(world.spec("load", 3, on=machine))
     service_id = await world.deploy_database("db", plan="")
@@ -360,7 +360,7 @@ async def test_each_printed_command_ends_the_wait_for_a_removed_node(world, mach
     await world.remove_node(machine)
     assert "that node was removed" in await state(world)
     [command] = (command for _, command, _ in world.waits("db")[0].remedies if remedy in command)
-    await world.run_command(command, other_than(world, machine))
+    await world.run_command(command)
     assert await state(world) == "runs"
 
 

@@ -79,7 +79,7 @@ def target_that_is_missing_at_the_first_deploy(scene):
     target(scene.nodes["m1"], "nowhere", str(scene.folder / "nowhere"))
     flags = ("--mount", "source=newborn,target=/data", "--backup", "to=nowhere,schedule=@yearly")
     scene.service("newborn", *flags, wait=False)
-    scene.run_fix((yield), NODE="m1")
+    scene.run_fix((yield))
 
 
 @row("volume-hidden", "services", "covered", "has a VOLUME at /srv/data: what is written there bypasses the mount at")

@@ -237,7 +237,8 @@ def searched(**result):
 
 
 SET = service("db", "data", "logs", spec__backups=[{"to": "nas", "path": "/0"}, {"to": "nas", "path": "/1"}])
-EMPTY_ON_A, EMPTY_ANYWHERE = "create --node a data", "create --node NODE data"
+EMPTY_ON_A = "create --node a data"
+PINNED_TO_C = service(where="node.hostname==c")
 ACCEPT, RESTORE = "create --accept --node {} data".format, "backup restore --from nas{} data".format
 EMPTY_ON_B = node("b", volume(is_empty=True))
 
@@ -248,11 +249,14 @@ EMPTY_ON_B = node("b", volume(is_empty=True))
     lost=(["LOST", "", RESTORE(""), EMPTY_ON_A], node("a")),
     lost_with_copy=(["LOST", "", "promote data", EMPTY_ON_A], node("a"), node("b", "data.copy"), INSURED),
     lost_with_its_copy=(["LOST", "", RESTORE(""), EMPTY_ON_A], node("a"), INSURED),
-    removed=(["LOST", ACCEPT("b"), RESTORE(""), ACCEPT("NODE")], NO_NODE_A, node("b", "data")),
+    removed=(["LOST", ACCEPT("b"), RESTORE(""), ACCEPT("c")], NO_NODE_A, node("b", "data"), node("c")),
+    empty_where_allowed=(["LOST", RESTORE(""), ACCEPT("c")], NO_NODE_A, node("c"), task("", of=PINNED_TO_C)),
+    empty_beside_data=(["LOST", RESTORE(""), ACCEPT("c")], NO_NODE_A, SET, task("", of=SET), node("c", "logs")),
+    empty_nowhere=(["LOST", RESTORE(""), ""], NO_NODE_A, node("b", state=DOWN), node("c", **DRAINED)),
     swapped=(["SWAPPED", "", ACCEPT("a")], node("a", volume(created_at=5))),
     read_only=(["LOST", "promote data"], node("a", volume(is_read_only=True)), INSURED),
     part_of_set=(["LOST", "", RESTORE(""), EMPTY_ON_A], SET, task("", of=SET), node("a", "logs")),
-    copy_before_backup=(["ONLY_COPY", "promote data", EMPTY_ANYWHERE], *ONLY_COPY),
+    copy_before_backup=(["ONLY_COPY", "promote data", EMPTY_ON_A], *ONLY_COPY),
     searching=(["SEARCHING"], *NEW),
     plan_of_other_service=(["SEARCHING"], *NEW, DB, changed(READER, spec__backups=[{"to": "nas"}])),
     plan_of_other_volume=([], *NEW, DB, changed(BOTH, spec__backups=[{"to": "nas", "path": "/1"}])),
@@ -261,14 +265,14 @@ EMPTY_ON_B = node("b", volume(is_empty=True))
     placed=([], *NEW, task("b", id="db@")),
     dry_run=([], *NEW, Without(task(""))),
     no_backup=([], *NEW, searched()),
-    failed_search=(["SEARCH_FAILED", "", EMPTY_ANYWHERE], *NEW, searched(error="down")),
-    backup=(["ONLY_BACKUP", RESTORE(""), EMPTY_ANYWHERE], *NEW, searched(time=1)),
-    local_backup=(["ONLY_BACKUP", RESTORE(" --node c"), EMPTY_ANYWHERE], *NEW, searched(time=1, hostname="c")),
-    in_place=(["ONLY_BACKUP", RESTORE(" --in-place --node b"), EMPTY_ANYWHERE], *NEW, EMPTY_ON_B, searched(time=1)),
+    failed_search=(["SEARCH_FAILED", "", EMPTY_ON_A], *NEW, searched(error="down")),
+    backup=(["ONLY_BACKUP", RESTORE(""), EMPTY_ON_A], *NEW, searched(time=1)),
+    local_backup=(["ONLY_BACKUP", RESTORE(" --node c"), EMPTY_ON_A], *NEW, searched(time=1, hostname="c")),
+    in_place=(["ONLY_BACKUP", RESTORE(" --in-place --node b"), EMPTY_ON_A], *NEW, EMPTY_ON_B, searched(time=1)),
     pending_plan=(["SEARCHING"], *NEW, *deploying("web")),
     written_plan=([], *NEW, *deploying()),
     in_place_on_node_of_backup=(
-        ["ONLY_BACKUP", RESTORE(" --in-place --node c"), EMPTY_ANYWHERE],
+        ["ONLY_BACKUP", RESTORE(" --in-place --node c"), EMPTY_ON_A],
         *NEW,
         EMPTY_ON_B,
         node("c", volume(is_empty=True)),
