@@ -83,8 +83,8 @@ async def set_aside_strays(home: VolumeHome, store: Store, nodes: CopyNodes) -> 
         node.id: node
         for name in (home.name, f"{home.name}.copy")
         for node in store.nodes.by("volume", name)
-        if node.id != home.node_id and (volume := lineages.reported(node, name)) is not None
-        if volume.epoch or volume.is_copy
+        if (volume := lineages.reported(node, name)) is not None
+        if volume.is_copy or (volume.epoch and node.id != home.node_id)
         if not (volume.is_copy and recorded_serial(home, node.id))
         if features.supports(node, features.RENAMED_COPIES) and lineages.has_writable_volumes(node)
     }
@@ -108,7 +108,7 @@ def _strays(
     if created_at_of(own.created) != home.lineage.created_at or own.epoch < home.lineage.epoch:
         return
     volume = answer.volumes.get(home.name)
-    if volume is not None and volume.serial and not volume.users:
+    if node.id != home.node_id and volume is not None and volume.serial and not volume.users:
         is_given_up = volume.epoch < chosen_epoch if volume.created == own.created else _is_bound(home, store)
         if is_given_up:
             yield VolumeCopy(node_id=node.id, epoch=volume.epoch)

@@ -234,9 +234,12 @@ async def test_status_names_the_data_that_a_user_has_replaced_with_an_empty_volu
     await world.restore(snapshots, [], managers=True)
     await asyncio.sleep(15)
     moved = rows(other)
+    left_by_move = rows(home, "db.copy")
     await must(world, (await world.choices("db"))[-1])
     await asyncio.sleep(15)
-    assert moved in (await world.kept_states()).values()
+    kept = (await world.kept_states()).values()
+    assert moved in kept
+    assert left_by_move in kept
 
 
 @with_database("on-loss=empty")
