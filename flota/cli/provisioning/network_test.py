@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -163,42 +163,75 @@ def closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], vx
         for way in report.ways
         if way.node_id in nodes and not is_tunnel_address(way.address)
     }
-    for opening in _closed_ports(reports, nodes, vxlan_port):
+    for opening in _closed_ports(reports, nodes, hosts, vxlan_port):
         yield opening
         if opening.port != vxlan_port and (source := sources.get((opening.source, opening.host))):
             yield opening._replace(source=source)
 
 
-def _closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], vxlan_port: int) -> Iterator[Opening]:
-    """Yield the ports that seem closed. A probe is a round trip, so either node may have dropped a lost one."""
+def _closed_ports(
+    reports: Sequence[NetworkReport], nodes: Mapping[str, Node], hosts: Mapping[str, Host], vxlan_port: int
+) -> Iterator[Opening]:
+    """Yield the ports that seem closed."""
     passed = {(one.node_id, trial.node_id, trial.encrypted) for one in reports for trial in one.trials if trial.passes}
-    hosts = {node_id: _host_of(node) for node_id, node in nodes.items()}
-    for report in (one for one in reports if one.node_id in nodes):
-        here = report.node_id
-        tunnelled = {way.node_id for way in report.ways if is_tunnel_address(way.address)}
-        direct = {way.node_id for way in report.ways if way.node_id in nodes} - tunnelled
-        for trial in report.trials:
-            peer_id = trial.node_id
-            if trial.passes or trial.error or (peer_id, here, trial.encrypted) in passed or peer_id not in nodes:
-                continue
-            if peer_id in direct or (trial.encrypted and _is_public(nodes[here]) and _is_public(nodes[peer_id])):
-                # If VXLAN is blocked, also list the WireGuard ports. Their probes prove nothing: WireGuard can pass a
-                # closed port while both ends keep sending.
-                ports = ENCRYPTED_PORTS if trial.encrypted else (vxlan_port, *ENCRYPTED_PORTS)
-                yield from firewall_rules.between(hosts[here], hosts[peer_id], "udp", ports)
-            elif peer_id in tunnelled and not trial.encrypted:
-                yield from (firewall_rules.tunnel(hosts[end]) for end in (here, peer_id) if not is_hidden(nodes[end]))
-        for way in (one for one in report.ways if one.node_id in direct):
-            yield from (Opening(hosts[way.node_id], "udp", port, hosts[here].address) for port in way.rejected_ports)
-        for port in report.ports:
+    for report in reports:
+        if report.node_id in nodes:
+            probes = _NodeProbes(report, nodes, hosts)
+            for peer_id, is_encrypted in probes.lost(passed):
+                yield from probes.overlay_ports(peer_id, is_encrypted, vxlan_port)
+            yield from probes.rejected_udp_ports()
+            yield from probes.unanswered_tcp_ports()
+
+
+class _NodeProbes:
+    """Derives closed ports from the probes that one node has sent."""
+
+    def __init__(self, report: NetworkReport, nodes: Mapping[str, Node], hosts: Mapping[str, Host]) -> None:
+        self._report = report
+        self._nodes = nodes
+        self._hosts = hosts
+        self._sender = hosts[report.node_id]
+        self._tunnelled = {way.node_id for way in report.ways if is_tunnel_address(way.address)}
+        self._direct = {way.node_id for way in report.ways if way.node_id in nodes} - self._tunnelled
+
+    def lost(self, passed: Collection[tuple[str, str, bool]]) -> Iterator[tuple[str, bool]]:
+        """Yield (peer id, is encrypted) for each lost probe, unless the peer's probe of this node has passed."""
+        for trial in self._report.trials:
+            reverse = (trial.node_id, self._report.node_id, trial.encrypted)
+            if trial.node_id in self._nodes and not (trial.passes or trial.error or reverse in passed):
+                yield trial.node_id, trial.encrypted
+
+    def overlay_ports(self, peer_id: str, is_encrypted: bool, vxlan_port: int) -> Iterator[Opening]:
+        """Yield the ports that a lost probe needed. It is a round trip, so either node may have dropped it."""
+        ends = (self._report.node_id, peer_id)
+        if peer_id in self._direct or (is_encrypted and all(_is_public(self._nodes[end]) for end in ends)):
+            # If VXLAN is blocked, also list the WireGuard ports. Their probes prove nothing: WireGuard can pass a
+            # closed port while both ends keep sending.
+            ports = ENCRYPTED_PORTS if is_encrypted else (vxlan_port, *ENCRYPTED_PORTS)
+            yield from firewall_rules.between(self._sender, self._hosts[peer_id], "udp", ports)
+        elif peer_id in self._tunnelled and not is_encrypted:
+            yield from (firewall_rules.tunnel(self._hosts[end]) for end in ends if not is_hidden(self._nodes[end]))
+
+    def rejected_udp_ports(self) -> Iterator[Opening]:
+        for way in self._report.ways:
+            yield from self._on_direct_peer(way.node_id, "udp", way.rejected_ports)
+
+    def unanswered_tcp_ports(self) -> Iterator[Opening]:
+        for port in self._report.ports:
             # Skip services' published ports. A leader of an earlier release probes them instead of the nodes' ports.
-            if port.service or port.answer != CheckedPort.ANSWER_NONE or port.node_id not in nodes:
+            if port.service or port.answer != CheckedPort.ANSWER_NONE or port.node_id not in self._nodes:
                 continue
-            if port.port != IMAGE_PORT and port.port not in VOLUME_PORTS:
-                yield firewall_rules.manager(hosts[port.node_id], port.port)
-            elif port.node_id in direct:
-                numbers = VOLUME_PORTS if port.port in VOLUME_PORTS else [port.port]
-                yield from (Opening(hosts[port.node_id], "tcp", one, hosts[here].address) for one in numbers)
+            if port.port in VOLUME_PORTS:
+                yield from self._on_direct_peer(port.node_id, "tcp", VOLUME_PORTS)
+            elif port.port == IMAGE_PORT:
+                yield from self._on_direct_peer(port.node_id, "tcp", [IMAGE_PORT])
+            else:
+                yield firewall_rules.manager(self._hosts[port.node_id], port.port)
+
+    def _on_direct_peer(self, peer_id: str, protocol: str, ports: Iterable[int]) -> Iterator[Opening]:
+        """Open a peer's ports to this node, unless a tunnel carries their traffic."""
+        if peer_id in self._direct:
+            yield from (Opening(self._hosts[peer_id], protocol, port, self._sender.address) for port in ports)
 
 
 async def needed_ports(session: Session, outsiders: Sequence[Outsider]) -> set[Opening]:
