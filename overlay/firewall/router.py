@@ -81,9 +81,7 @@ class Router:
         if version not in self._versions:
             self._close_gate(version)
         if version == 4:
-            for interface, value in namespaces.interface_sysctls(4, "forwarding").items():
-                if value == "0":
-                    namespaces.set_interface_sysctl(4, interface, "forwarding", "1")
+            self._enable_interfaces()
         else:
             namespaces.keep_router_advertisements()
             namespaces.set_sysctl(_SETTINGS[6], "1")
@@ -125,6 +123,22 @@ class Router:
             if namespaces.sysctl(_SETTINGS[version]) == "0" or not _have_addresses(later, version):
                 self._restore(version)
         self._load_gate(links)
+
+    def _enable_interfaces(self) -> None:
+        """Turn on IPv4 forwarding per interface, without routing for one on which the administrator turned it off."""
+        is_inherited = namespaces.sysctl("ipv4.conf.default.forwarding") == "1"
+        if not is_inherited:
+            namespaces.set_sysctl("ipv4.conf.default.forwarding", "1")
+        former = self._versions[4].values.get("forwarding", {})
+        for interface, value in namespaces.interface_sysctls(4, "forwarding").items():
+            if value != "0":
+                continue
+            if former.get(interface, "0") != "0":
+                former[interface] = "0"
+                self._load_gate(_links())
+            # The table does not limit the other interfaces, so only their own setting keeps them from routing.
+            if not is_inherited or interface in self._outside or interface.startswith(UPLINK_PREFIX):
+                namespaces.set_interface_sysctl(4, interface, "forwarding", "1")
 
     def _close_gate(self, version: int) -> None:
         links = _links()

@@ -124,3 +124,24 @@ async def test_forwarding_that_release_0_6_0_enabled_is_not_taken_for_the_admini
     assert all(map(testbed.outside.is_dropped, FAR.values()))
     running.end()
     assert [node.sysctl(switch) for switch in SWITCHES.values()] == ["0", "0"]
+
+
+@pytest.mark.parametrize("appears_later", [False, True])
+@in_testbed
+async def test_an_interface_routes_until_the_administrator_turns_its_forwarding_off(testbed, appears_later):
+    node = await testbed.machine()
+    node.sysctl("ipv4.conf.lan0.forwarding", 1)
+    if appears_later:
+        started(node)
+    await plug_in(testbed, node, "vpn", "198.51.100")
+    node.ip("address add 198.51.100.1/24 dev vpn")
+    testbed.outside.ip(f"route add {FAR[4]} via {node.address}")
+    if not appears_later:
+        node.sysctl("ipv4.conf.vpn.forwarding", 1)
+    running = started(node)
+    assert testbed.outside.reaches(FAR[4]) == "vpn"
+    node.sysctl("ipv4.conf.vpn.forwarding", 0)
+    running.repair(node.links())
+    assert testbed.outside.is_dropped(FAR[4])
+    router.Router(node.directory).end()
+    assert [node.sysctl(f"ipv4.conf.{name}.forwarding") for name in ("lan0", "vpn")] == ["1", "0"]
