@@ -55,6 +55,7 @@ async def _findings(session: Session) -> list[Finding]:
     from flota.specs.problems import RESTORE_QUORUM
     from flota.v1.control_pb2 import ListNodesRequest
     from flota.v1.local_pb2 import InfoRequest, InfoResponse
+    from flota.v1.node_addresses import node_address
     from flota.v1.node_reach import data_path_of
     from flota.v1.types_pb2 import NodeRole
 
@@ -80,7 +81,7 @@ async def _findings(session: Session) -> list[Finding]:
         try:
             own += await swarm_problems(session)
             nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
-            here.peers = sorted({data_path_of(node) for node in nodes if node.id != info.node_id} - {""})
+            here.peers = sorted({node_address(data_path_of(node)) for node in nodes if node.id != info.node_id} - {""})
         except grpc.aio.AioRpcError as error:
             own.append(failure("swarm", str(failure_of(error, session.host)), RESTORE_QUORUM))
     is_cut_off = any(one.area == "swarm" and one.advice and not one.code for one in own)

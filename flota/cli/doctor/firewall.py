@@ -24,6 +24,7 @@ _OUR_CHAIN = "FLOTA-FORWARD"
 _TUNNELS = "fl-wg_"
 # With more nodes, the advice has a placeholder instead of a command for each.
 _MAX_SOURCES = 4
+_PLACEHOLDER = "NODES_SUBNET"
 _DROP_VERDICTS = {"drop", "reject"}
 # Tables managed by other programs, which have better commands than nft.
 _MANAGED = {("ip", "filter"), ("ip6", "filter"), ("inet", "firewalld"), ("ip", "firewalld"), ("ip6", "firewalld")}
@@ -99,10 +100,11 @@ def _custom_nftables(machine: Machine) -> Iterator[Finding]:
 
 def _ufw(machine: Machine) -> Iterator[Finding]:
     """Report the ports that other nodes need and ufw blocks."""
-    status, listing = machine.run(["iptables", "-S"])
-    if status or "-N ufw-user-input" not in listing or "-P INPUT ACCEPT" in listing:
+    program, chain = ("ip6tables", "ufw6-user-input") if _ip_version(machine) == 6 else ("iptables", "ufw-user-input")
+    status, listing = machine.run([program, "-S"])
+    if status or f"-N {chain}" not in listing or "-P INPUT ACCEPT" in listing:
         return
-    allowed = re.findall(r"^-A ufw-user-input (.*)-j ACCEPT$", listing, re.MULTILINE)
+    allowed = re.findall(rf"^-A {chain} (.*)-j ACCEPT$", listing, re.MULTILINE)
     for ports, protocol, needs, sources in _needed(machine):
         if not all(any(_lets_in(rule, port, protocol) for rule in allowed) for port in ports):
             shown = f"{_span(ports, ':')}/{protocol}"
@@ -142,7 +144,7 @@ def _firewalld(machine: Machine) -> Iterator[Finding]:
         if accepting in rich_rules or not machine.run(["firewall-cmd", place, f"--query-port={shown}"])[0]:
             continue
         openings = [
-            f"--add-rich-rule='rule family=ipv{6 if ':' in source else 4} source address={source} {accepting}'"
+            f"--add-rich-rule='rule family=ipv{_ip_version(machine)} source address={source} {accepting}'"
             for source in sources
         ]
         advice = " && ".join(
@@ -155,12 +157,12 @@ def _firewalld(machine: Machine) -> Iterator[Finding]:
 def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str, Sequence[str]]]:
     """Yield (ports, protocol, purpose, sources) for the ports that other nodes connect to.
 
-    Only the ports for managers and tunnels have no sources: they authenticate nodes, whose addresses a NAT may change.
+    Only the managers' port has no sources: users and joining machines connect to it too, and it authenticates them.
     Non-default ports come from the node's record. Workers do not need the manager port.
     """
     if machine.peers is not None and not machine.peers:
         return
-    nodes = machine.peers if machine.peers and len(machine.peers) <= _MAX_SOURCES else ["NODES_SUBNET"]
+    nodes = machine.peers if machine.peers and len(machine.peers) <= _MAX_SOURCES else [_PLACEHOLDER]
     record = _record(machine)
     listens = str(record.get("listenAddress", "")).rpartition(":")[2]
     is_manager = (machine.state / "raft").exists()
@@ -174,7 +176,15 @@ def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str, Sequenc
     address = node_address(str(record.get("dataPathAddress", "")))
     # A worker behind NAT needs no open port: it initiates its tunnels.
     if _has_tunnels(machine) and (is_manager or (address and not is_private(address))):
-        yield [TUNNEL_PORT], "udp", "tunnels between nodes", ()
+        if machine.peers and not any(map(is_private, machine.peers)):
+            yield [TUNNEL_PORT], "udp", "tunnels between nodes", nodes
+        else:
+            yield [TUNNEL_PORT], "udp", "tunnels between nodes (behind NAT, from the router's address)", [_PLACEHOLDER]
+
+
+def _ip_version(machine: Machine) -> int:
+    """The IP version of the traffic between nodes."""
+    return 6 if ":" in str(_record(machine).get("dataPathAddress", "")) else 4
 
 
 def _has_tunnels(machine: Machine) -> bool:

@@ -134,4 +134,27 @@ def test_rules_that_block_wireguard_tunnels_are_reported(tmp_path: Path, address
     (tmp_path / "proc/net/dev").write_text("fl-wg_012345678: 0 0\n")
     by_hand, *ports = (advice for advice in advised(machine) if advice not in before)
     assert by_hand.startswith("nft 'insert rule inet filter input iifname \"fl-wg_*\" accept'")
-    assert ports == ["ufw allow 51822/udp"] * needs_port
+    assert ports == ["ufw allow proto udp from NODES_SUBNET to any port 51822"] * needs_port
+
+
+@pytest.mark.parametrize(("peer", "source"), [("203.0.113.2", "203.0.113.2"), ("192.168.1.10", "NODES_SUBNET")])
+def test_the_tunnel_port_is_opened_to_a_nodes_address_only_if_it_is_public(
+    tmp_path: Path, peer: str, source: str
+) -> None:
+    (tmp_path / "raft").mkdir()
+    (tmp_path / "proc/net").mkdir(parents=True)
+    (tmp_path / "proc/net/dev").write_text("fl-wg_012345678: 0 0\n")
+    machine = made_up(tmp_path, {"iptables": UFW})
+    machine.peers = [peer]
+    assert advised(machine)[-1] == f"ufw allow proto udp from {source} to any port 51822"
+
+
+def test_ufws_rules_for_ipv6_count_between_ipv6_nodes(tmp_path: Path) -> None:
+    (tmp_path / "node.json").write_text(json.dumps({"dataPathAddress": "2001:db8::1"}))
+    listings = {"iptables": UFW, "ip6tables": UFW.replace("ufw-", "ufw6-")}
+    machine = made_up(tmp_path, listings)
+    machine.peers = ["2001:db8::2"]
+    advice = "ufw allow proto udp from 2001:db8::2 to any port 4789"
+    assert advice in advised(machine)
+    listings["ip6tables"] += "-A ufw6-user-input -s 2001:db8::2/128 -p udp -m udp --dport 4789 -j ACCEPT\n"
+    assert advice not in advised(machine)
