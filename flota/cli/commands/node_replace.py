@@ -41,7 +41,9 @@ async def replace(session: Session, old: str, new: str | None) -> None:
         former, node = await lookup.node(session, old), await lookup.node(session, new)
     if former.id == node.id:
         raise CommandFailed(f"{old} and {new} are the same node")
-    former = await known_node(session, former.id, _UNKNOWN_TIMEOUT)
+    if former.status.state == NodeState.NODE_STATE_UNKNOWN:
+        echo(f"waiting up to {_UNKNOWN_TIMEOUT:.0f} s for the managers to learn whether node {old} is down", err=True)
+        former = await known_node(session, former.id, _UNKNOWN_TIMEOUT)
     if former.status.state != NodeState.NODE_STATE_DOWN:
         raise CommandFailed(f"node {old} is not down: stop its machine first")
     if NodeRole.NODE_ROLE_MANAGER in (former.role, former.spec.desired_role):

@@ -116,3 +116,12 @@ def test_node_inspect_prints_dockers_json_and_pretty_output(swarm: Daemon, flota
     assert (done.status, done.err) == (1, "flota: no such node: nope. To list them: flota node ls\n")
     done = flota("node", "inspect", "--pretty", "--format", "json", "m1")
     assert (done.status, done.err) == (125, "flota: --pretty and --format cannot be combined: choose one\n")
+
+
+def test_replace_waits_only_for_an_unknown_node_and_says_so(swarm: Daemon, flota: Flota, monkeypatch) -> None:
+    monkeypatch.setattr("flota.cli.commands.node_replace._UNKNOWN_TIMEOUT", 0)
+    for name in ("unknown", "down", "ready"):
+        swarm.run(swarm.cluster.add_node(name, state=NodeState.Value(f"NODE_STATE_{name.upper()}")))
+        done = flota("node", "replace", name, "m1")
+        assert ("waiting up to" in done.err) == (name == "unknown")
+        assert (done.status == 0) == (name == "down")
