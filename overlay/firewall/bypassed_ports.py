@@ -4,6 +4,7 @@ A firewall's port rules filter the input of the machine's own programs. Connecti
 and never pass those rules. Blocking: call it in the node's namespace.
 """
 
+import socket
 from collections.abc import Iterator, Sequence
 from functools import cache, partial
 
@@ -11,8 +12,11 @@ from flota.overlay.addresses import UPLINK_PREFIX
 from flota.overlay.firewall.closed_ports import Packet, closed_ports, iptables_chains, nftables_chains, ranges
 from flota.overlay.firewall.dropping_chains import Json
 from flota.overlay.kernel import libnftables
+from flota.overlay.kernel.netlink import RouteSocket
 from flota.v1.node_ports import MAX_BYPASSED_RANGES, TCP, UDP
 from flota.v1.objects_pb2 import BypassedPorts
+
+_MAX_ADDRESSES = 4
 
 
 def bypassed_ports(iptables: Sequence[str], interface: str) -> list[BypassedPorts]:
@@ -21,6 +25,7 @@ def bypassed_ports(iptables: Sequence[str], interface: str) -> list[BypassedPort
     Raises KernelRefused, ValueError.
     """
     firewalls = _Firewalls(iptables)
+    closed_range = partial(BypassedPorts, interface=interface, addresses=ipv4_addresses(interface))
     found = []
     for protocol, name in ((TCP, "tcp"), (UDP, "udp")):
         packet = {"nfproto": "ipv4", "l4proto": name, "protocol": name, "state": "new"}
@@ -34,10 +39,18 @@ def bypassed_ports(iptables: Sequence[str], interface: str) -> list[BypassedPort
                 # `ufw route allow` opens a published port on purpose.
                 ports &= closed_ports(iptables_chains(listing, forwarded), "ufw-user-forward", "drop")
             for first, last in ranges(ports):
-                found.append(
-                    BypassedPorts(firewall=firewall, protocol=protocol, first=first, last=last, interface=interface)
-                )
+                found.append(closed_range(firewall=firewall, protocol=protocol, first=first, last=last))
     return found[:MAX_BYPASSED_RANGES]
+
+
+def ipv4_addresses(interface: str) -> list[str]:
+    """Return the first few IPv4 addresses of an interface; none if it is missing. Raises KernelRefused."""
+    try:
+        index = socket.if_nametoindex(interface)
+    except OSError:
+        return []
+    with RouteSocket() as routes:
+        return [address for address in routes.addresses(index) if ":" not in address][:_MAX_ADDRESSES]
 
 
 class _Firewalls:

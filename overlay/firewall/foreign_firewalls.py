@@ -31,7 +31,7 @@ from flota.base.conditions import Code
 from flota.overlay.addresses import UPLINK_PREFIX
 from flota.overlay.desired.tunnel_keys import PORTS
 from flota.overlay.errors import KernelRefused
-from flota.overlay.firewall.bypassed_ports import bypassed_ports
+from flota.overlay.firewall.bypassed_ports import bypassed_ports, ipv4_addresses
 from flota.overlay.firewall.dropping_chains import dropping_chains, is_unmanaged_forward_chain
 from flota.overlay.firewall.rules import TRANSFER_PORTS, WAN_PREFIX
 from flota.overlay.kernel import libnftables
@@ -174,7 +174,8 @@ class FirewallExceptions:
             for place, listing in _listings(legacy=True):
                 self._add(place, listing)
                 listings[place] = listing
-            if listings != self._listings or _default_interface() != self._interface:
+            is_renumbered = self.bypassed and list(self.bypassed[0].addresses) != ipv4_addresses(self._interface)
+            if is_renumbered or listings != self._listings or _default_interface() != self._interface:
                 self._find_bypassed(listings)
 
     def _find_bypassed(self, listings: dict[Tables, str]) -> None:

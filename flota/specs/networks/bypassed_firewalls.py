@@ -54,15 +54,15 @@ def bypasses(ports: PortRange, nodes: Iterable[Node]) -> Iterator[Bypass]:
     for node in filter(has_firewall, nodes):
         for closed in node.description.bypassed_ports:
             number = max(closed.first, published.start)
-            if number <= closed.last and number in published and _applies(closed, ports.first, node):
+            if number <= closed.last and number in published and _applies(closed, ports.first):
                 found.setdefault(number, set()).add(f"{closed.firewall} on {node_name(node)}")
     if found:
         yield Bypass(ports.port(min(found) - published.start), found[min(found)])
 
 
-def _applies(closed: BypassedPorts, port: PortConfig, node: Node) -> bool:
+def _applies(closed: BypassedPorts, port: PortConfig) -> bool:
     """A port on loopback or on another interface, such as a VPN's, is out of the evaluated clients' reach."""
-    addresses = ("", "0.0.0.0", node.description.data_path_address, node.description.reach.local_address)
+    addresses = ("", "0.0.0.0", *closed.addresses)
     return (
         closed.protocol == port.protocol and port.interface in ("", closed.interface) and port.host_address in addresses
     )

@@ -288,20 +288,22 @@ async def test_a_published_port_on_which_a_node_listens_is_reported(swarm, numbe
         # A port that the firewall closes is reported.
         ("published_port: 5432", 1),
         ('published_port: 5432 interface: "eth0"', 1),
+        ('published_port: 5432 host_address: "203.0.113.1"', 1),
         # One that it allows is not.
         ("published_port: 80", 0),
         ("published_port: 5432 protocol: PROTOCOL_UDP", 0),
         # Nor is one that its service restricts, or that no task has opened there.
         ('published_port: 5432 allow: "10.0.5.0/24"', 0),
         ('published_port: 5432 host_address: "127.0.0.1"', 0),
+        ('published_port: 5432 host_address: "100.64.0.1"', 0),
         ('published_port: 5432 interface: "wg0"', 0),
         ("published_port: 5432 publish_mode: PUBLISH_MODE_HOST", 0),
     ],
 )
 async def test_a_port_that_bypasses_a_firewall_is_advice(swarm, port, count):
     await swarm.add()
-    closed = 'bypassed_ports { firewall: "ufw" first: 81 last: 5432 interface: "eth0" }'
-    await swarm.change(swarm.node("m1"), f"description {{ {closed} }}")
+    closed = 'bypassed_ports { firewall: "ufw" first: 81 last: 5432 interface: "eth0" addresses: "203.0.113.1" }'
+    await swarm.change(swarm.node("m1"), f'description {{ {closed} data_path_address: "100.64.0.1" }}')
     await swarm.change(swarm.service("web"), f"endpoint {{ ports {{ {port} }} }}")
     text = "advice: service web: published port 5432/tcp is open to all clients: it bypasses the firewall (ufw on m1)"
     assert [line.partition(" → ")[0] for line in await swarm.said("firewall-bypassed")] == [text] * count

@@ -83,3 +83,10 @@ async def test_nftables_is_bypassed_where_it_closes_a_port_for_input_only(testbe
         node.nft("table inet own { chain forward { type filter hook forward priority 0; tcp dport 5432 drop; }; }")
         assert bypassed() == []
         node.nft("delete table inet own")
+
+
+@in_testbed
+async def test_only_the_addresses_of_the_evaluated_interface_are_reported(testbed):
+    node = await testbed.machine()
+    assert list(bypassed_ports([UFW], "lan0")[0].addresses) == [node.address]
+    assert not bypassed_ports([UFW], "")[0].addresses
