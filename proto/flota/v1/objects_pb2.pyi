@@ -407,6 +407,7 @@ class BypassedPorts(_message.Message):
     FIRST_FIELD_NUMBER: _builtins.int
     LAST_FIELD_NUMBER: _builtins.int
     INTERFACE_FIELD_NUMBER: _builtins.int
+    ADDRESSES_FIELD_NUMBER: _builtins.int
     firewall: _builtins.str
     """ufw, firewalld, iptables or nftables."""
     protocol: _types_pb2.PortConfig.Protocol.ValueType
@@ -415,6 +416,10 @@ class BypassedPorts(_message.Message):
     last: _builtins.int
     interface: _builtins.str
     """The interface for which the rules were evaluated; empty if the machine has no route."""
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first few IPv4 addresses of that interface."""
+
     def __init__(
         self,
         *,
@@ -423,10 +428,11 @@ class BypassedPorts(_message.Message):
         first: _builtins.int = ...,
         last: _builtins.int = ...,
         interface: _builtins.str = ...,
+        addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["firewall", b"firewall", "first", b"first", "interface", b"interface", "last", b"last", "protocol", b"protocol"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "firewall", b"firewall", "first", b"first", "interface", b"interface", "last", b"last", "protocol", b"protocol"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
