@@ -270,7 +270,8 @@ def _choose_newest(volume: LostVolume, name: str, found: list[Found], catalog: C
         return _refuse(volume, name, f"the rest of the set of its backup {described(found[-1].snapshot)} is missing")
     newest = complete[-1].snapshot
     if (other := rival(newest, [one.snapshot for one in complete], volume.min_copy_epoch)) is not None:
-        return _refuse(volume, name, f"its backup {described(other)} has writes that {described(newest)} lacks")
+        why = f"its backup {described(other)} has writes that {described(newest)} lacks"
+        return _refuse(volume, name, why, other.id[:8], newest.id[:8])
     expected = volume.last_backups or {"": volume.last_backup_at}
     for time in (time for target, time in sorted(expected.items()) if target not in catalog.lost_targets):
         if time.ToNanoseconds() <= max(newest.time.ToNanoseconds(), volume.restored_at.ToNanoseconds()):

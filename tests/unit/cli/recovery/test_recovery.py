@@ -50,6 +50,17 @@ def test_the_newest_state_is_chosen_after_a_clock_was_set_back():
     assert chosen({"data": [backup("new", 1, generation=2), backup("old", 2, generation=1)]}) == ["new"]
 
 
+@pytest.mark.parametrize(
+    ("branched_at", "is_forked"), [pytest.param(3, True, id="restored"), pytest.param(5, False, id="restarted")]
+)
+def test_the_user_decides_only_between_forked_backups(branched_at, is_forked):
+    before = backup("a", 1, history={"branches": [{"id": 1, "count": 5}]})
+    after = backup("b", 2, history={"branches": [{"id": 1, "count": branched_at}, {"id": 2, "count": 9}]})
+    [result] = chosen({"data": [before, after]})
+    assert result.rpartition("decide with ")[2] == ("--volume data=a or --volume data=b" if is_forked else "b")
+    assert chosen({"data": [before, after]}, {"data": ["a"]}) == ["a"]
+
+
 def test_an_incomplete_backup_set_is_skipped():
     (d1, w1), (d2, _) = pair(1), pair(2)
     assert chosen({"data": [d1, d2], "wal": [w1]}) == ["d1", "w1"]
