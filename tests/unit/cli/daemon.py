@@ -505,8 +505,7 @@ class Daemon:
         nodes = [node.id for node in self.cluster.store.nodes]
         self._work = asyncio.run_coroutine_threadsafe(Workers(self.cluster).run(nodes), self._loop)
 
-    async def _start(self) -> None:
-        self._server = local_server(self.path)
+    def _add_servicers(self) -> None:
         control_pb2_grpc.add_ControlServicer_to_server(self.control, self._server)
         audit_pb2_grpc.add_AuditServicer_to_server(self.audit, self._server)
         users_pb2_grpc.add_UsersServicer_to_server(Users(self.cluster.store), self._server)
@@ -518,6 +517,10 @@ class Daemon:
         disks_pb2_grpc.add_NodeDisksServicer_to_server(self.disks, self._server)
         upgrades_pb2_grpc.add_NodeUpgradesServicer_to_server(self.upgrades, self._server)
         logs_pb2_grpc.add_LogsServicer_to_server(self.logs, self._server)
+
+    async def _start(self) -> None:
+        self._server = local_server(self.path)
+        self._add_servicers()
         await self._server.start()
         self.stacks = asyncio.create_task(StackController(self.operations).run())
 

@@ -8,7 +8,8 @@ import copy
 import json
 import shlex
 import subprocess
-from contextlib import nullcontext
+import sys
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from subprocess import CompletedProcess
 from types import SimpleNamespace
@@ -19,28 +20,71 @@ from flota.base import conditions
 from flota.manager.controllers.notifications.loop import Notifications
 from flota.manager.controllers.roles import RoleManager
 from flota.manager.operations.notifiers import create_notifier
-from flota.manager.problems.catalogue import CODES
+from flota.manager.problems.catalogue import CODES, SWARM_RULES
 from flota.manager.problems.metrics import ProblemMetrics
 from flota.manager.raft.rejoin import report_conflicting_logs
 from flota.manager.raft.set_aside import mark_conflicting
+from flota.manager.volumes.backups.calls import BackupCalls
+from flota.manager.volumes.backups.jobs import BackupJobs
+from flota.manager.volumes.backups.loop import BackupLoop
 from flota.rpc.auth.callers import current_caller
+from flota.v1.backups_pb2_grpc import add_BackupsServicer_to_server
 from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER
 from tests.cluster.problems.frame import IN_PROCESS, ProblemLab, all_rows
+from tests.unit.cli.daemon import Daemon
+
+
+class BackupPlanner(BackupLoop):
+    """Records the planned backups but starts none, because simulated agents have no data."""
+
+    def _cause(self, id):
+        return None
+
+
+class DaemonWithBackups(Daemon):
+    """Also serves the calls for backup targets."""
+
+    def _add_servicers(self):
+        super()._add_servicers()
+        self.backup_jobs = BackupJobs(self.cluster.store, self.cluster.clock, None, "", None)
+        add_BackupsServicer_to_server(BackupCalls(self.backup_jobs, self.operations), self._server)
+
+
+@pytest.fixture
+def daemon(tmp_path):
+    with DaemonWithBackups(tmp_path) as daemon:
+        yield daemon
 
 
 class SceneInProcess(ProblemLab):
-    def __init__(self, daemon, run, folder):
+    def __init__(self, daemon, run, folder, cleanup):
         self.nodes = ["m1", "w1"]
         self.folder = folder
         self._daemon = daemon
         self._run = run
+        self._cleanup = cleanup
         self._starting = nullcontext()
 
     def flota(self, *words, check=True):
         done = self._run(*words)
         assert not (check and done.status), done
         return done.out
+
+    def start(self, node, program, *words):
+        assert program == "flota"
+        command = [sys.executable, "-m", "flota.cli", "-H", self._daemon.host, *words]
+        process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        self._cleanup.enter_context(process)
+        self._cleanup.callback(process.kill)
+
+    def add_backup_target(self, name):
+        password = self.folder / "password"
+        password.write_text("correct horse battery staple")
+        self.flota("secret", "create", name, str(password))
+        flags = ("--password-secret", name, "--swarm-backup", "none")
+        self.flota("backup", "target", "create", *flags, name, str(self.folder))
+        self._daemon.begin_soon(BackupPlanner(self._daemon.backup_jobs).run())
 
     def add_diverged_manager(self, name):
         cluster = self._daemon.cluster
@@ -122,12 +166,16 @@ async def add_notifier(operations, topic):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("row", [row for row in all_rows() if row.lab == IN_PROCESS], ids=lambda row: row.name)
+@pytest.mark.parametrize(
+    "row", [row for row in all_rows() if row.lab == IN_PROCESS], ids=lambda row: row.steps.__name__
+)
 def test_each_problem_is_reported_and_clears_after_its_fix(row, working, flota, tmp_path, monkeypatch):
     for code in CODES.values():
         monkeypatch.setitem(vars(code), "grace", 0)
         monkeypatch.setitem(vars(code), "delay", 0)
-    if row.code == "update-stalled":
+    for rule in SWARM_RULES:
+        monkeypatch.setitem(vars(rule), "every", min(rule.every, 1))
+    if row.code in ("update-stalled", "deploy-stalled"):
         monkeypatch.setattr("flota.manager.problems.rules.stalls.STALL_TIMEOUT", 1)
     monkeypatch.setattr("flota.manager.problems.loop.SWEEP_INTERVAL", 1)
     monkeypatch.setattr("flota.manager.problems.evaluator.SWEEP_INTERVAL", 1)
@@ -136,4 +184,5 @@ def test_each_problem_is_reported_and_clears_after_its_fix(row, working, flota, 
     problems = working.control.problems
     working.begin_soon(problems.run())
     working.begin_soon(Notifications(working.cluster.store, working.cluster.clock, problems).run())
-    SceneInProcess(working, flota, tmp_path).play(row)
+    with ExitStack() as cleanup:
+        SceneInProcess(working, flota, tmp_path, cleanup).play(row)

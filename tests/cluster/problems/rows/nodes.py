@@ -86,13 +86,10 @@ def single_manager(scene):
     )
 
 
-@row("no-notifier", "advice", "swarm", "no notifier", stage=9)
+@row("no-notifier", IN_PROCESS, "swarm", "no notifier")
 def no_notifier(scene):
-    # This row has the last stage, because other rows need the notifiers.
-    for name in scene.flota("notify", "ls", "--format", "{{.Name}}").split():
-        scene.flota("notify", "rm", name)
     scene.service("watched", "--replicas", "0")
-    scene.run_fix((yield), URL=f"json://{scene.nodes['m1'].address}:9/")
+    scene.run_fix((yield), URL="json://127.0.0.1:1/")
 
 
 @row(

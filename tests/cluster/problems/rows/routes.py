@@ -30,16 +30,14 @@ def missing_middleware(scene):
     scene.flota("service", "update", "--label-rm", f"{router}.middlewares", "closed")
 
 
-@row("route-misconfigured", "advice", "usurper", "no route answers on port 80: service usurper")
+@row("route-misconfigured", IN_PROCESS, "usurper", "no route answers on port 80: service usurper")
 def published_port_of_the_proxy(scene):
-    flags = ("--constraint", "node.hostname==m1")
-    scene.service("usurper", *flags, "-p", "80:8000", script=SERVER.format(port=8000))
-    scene.service("hidden", *flags, "--route", "hidden.test", script=SERVER.format(port=80))
-    scene.run_fix((yield))
-    scene.flota("service", "rm", "usurper", "hidden")
+    scene.service("usurper", "-p", "80:8000", script=SERVER.format(port=8000))
+    scene.service("hidden", "--route", "hidden.test", script=SERVER.format(port=80))
+    yield
 
 
-@row("proxy-down", "nodes", "swarm", "no node answers routes", stage=1)
+@row("proxy-down", IN_PROCESS, "swarm", "no node answers routes")
 def no_proxy(scene):
     scene.service("routed", "--constraint", "node.hostname==m1", "--route", "a.test", script=SERVER.format(port=80))
     scene.flota("swarm", "update", "--front-door-constraint", "node.labels.none==such")
@@ -90,12 +88,14 @@ def expiring_certificate(scene):
     yield from replace_certificate(scene, "ending", (-80, 1))
 
 
-@row("certificate-invalid", "services", "ended", "certificate ended for ended.test expired")
+@row("certificate-invalid", IN_PROCESS, "ended", "certificate ended for ended.test expired")
 def expired_certificate(scene):
-    yield from replace_certificate(scene, "ended", (-80, 20 / 86400))
+    yield from replace_certificate(scene, "ended", (-80, 3 / 86400))
 
 
 @row("certificate-missing", "nodes", "swarm", "dashboard at https://admin.corp.test does not answer", stage=1)
 def dashboard_without_certificate(scene):
+    # Otherwise the route starts a reverse proxy on every node of the largest lab.
+    scene.flota("swarm", "update", "--front-door-constraint", "node.hostname==m1")
     scene.flota("dashboard", "--route", "admin.corp.test")
     scene.run_fix((yield), choose="--internal-domain", DOMAIN="corp.test")

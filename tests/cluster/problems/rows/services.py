@@ -109,7 +109,7 @@ def stalled_update(scene):
     yield
 
 
-@row("deploy-stalled", "services", "stuck", "stack stuck has made no progress", shows="no suitable node")
+@row("deploy-stalled", IN_PROCESS, "stuck", "stack stuck has made no progress", shows="no suitable node")
 def stalled_deploy(scene):
     file = scene.folder / "stuck.yml"
     file.write_text(STACK.format(more="deploy: {placement: {constraints: [node.labels.stuck==no]}}"))

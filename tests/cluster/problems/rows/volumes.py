@@ -4,7 +4,7 @@ import re
 import shutil
 
 from tests.cluster.backups.servers import target
-from tests.cluster.problems.frame import row
+from tests.cluster.problems.frame import IN_PROCESS, row
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
@@ -103,19 +103,17 @@ def volume_that_lost_its_files(scene):
     stop_scheduled_backups(scene, "emptied")
 
 
-# No other row of this lab backs up the swarm before the last stage.
-@row("swarm-backup-missing", "controllers", "swarm", "no backup of its own", stage=8)
+@row("swarm-backup-missing", IN_PROCESS, "swarm", "no backup of its own")
 def only_volumes_are_backed_up(scene):
-    backed_up_volume(scene, "alone")
-    scene.run_fix((yield))
-    scene.flota("service", "rm", "alone")
-    scene.flota("backup", "target", "rm", "alone")
-    wait_until(lambda: scene.flota("volume", "rm", "alone", check=False), "the volume is removed", step=1)
+    scene.add_backup_target("alone")
+    scene.service("alone", "--mount", "source=alone,target=/data")
+    scene.flota("service", "update", "--backup-add", "to=alone,schedule=@yearly", "alone")
+    yield
 
 
-@row("volume-unprotected", "advice", "db", "volume db of service db has neither")
+@row("volume-unprotected", IN_PROCESS, "db", "volume db of service db has neither")
 def neither_copy_nor_backup(scene):
-    new_target(scene, "nas")
+    scene.add_backup_target("nas")
     scene.service("db", "--constraint", "node.hostname==m1", "--mount", "source=db,target=/data")
     scene.run_fix((yield), TARGET="nas")
 
@@ -135,16 +133,16 @@ def backup_without_its_commands(scene):
 
 @row(
     "backup-volumes-apart",
-    "advice",
+    IN_PROCESS,
     "apart",
     "are not backed up at one point in time",
     shows="(?s)@yearly.*@monthly|@monthly.*@yearly",
 )
 def plans_with_different_schedules(scene):
-    new_target(scene, "both")
+    scene.add_backup_target("both")
     mounts = ("--mount", "source=apart-data,target=/data", "--mount", "source=apart-log,target=/log")
     plans = ("--backup", "to=both,path=/data,schedule=@yearly", "--backup", "to=both,path=/log,schedule=@monthly")
-    scene.service("apart", "--constraint", "node.hostname==m1", *mounts, *plans)
+    scene.service("apart", "--replicas", "0", *mounts, *plans)
     yield
     scene.flota(
         "service", "update", "--backup-rm", "both:/log", "--backup-add", "to=both,path=/log,schedule=@yearly", "apart"
