@@ -11,6 +11,14 @@ A situation lists the traits by which its objects differ from the normal ones. T
 Normally the service `web` has one replica, whose `task` has run on the node `n1` for 100s. Other objects exist only if
 the row names them: `n2`, the newer tasks `task2` and `task3`, the service `db` with its `db-task` and `db-task2`, and
 the `home` of the volume `data`. Every task is in slot 1 unless the row says otherwise. `task=none` leaves the task out.
+
+Many results list the writes of the orchestrator's next decision, with the recorded reason in parentheses:
+
+    create new      creates a task with the image `new`
+    task READY      the task's desired state is READY: it may be prepared, but not started
+    task RUNNING    the task may run; COMPLETE means the same for a job
+    task SHUTDOWN   the task has to stop, and stays in the history
+    task REMOVE     the task has to stop, and is then deleted
 """
 
 import re
@@ -67,10 +75,20 @@ class Situation:
         lines = []
         for group in decide("web", self.world).groups:
             lines += [f"create {task.spec.container.image} {short_name(task.desired_state)}" for task in group.create]
-            for obj in group.update:
-                state = f" {short_name(obj.desired_state)}" if isinstance(obj, Task) else ""
-                lines.append(obj.id + state + (f" ({obj.decisions[-1].text})" if obj.decisions else ""))
+            lines += map(self._describe_write, group.update)
         return ", ".join(lines)
+
+    def _describe_write(self, obj: Task | Service) -> str:
+        reason = f" ({obj.decisions[-1].text})" if obj.decisions else ""
+        if isinstance(obj, Task):
+            return f"{obj.id} {short_name(obj.desired_state)}{reason}"
+        if reason:
+            return obj.id + reason
+        stored = self.tables.services.get(obj.id)
+        if obj.waits_for != stored.waits_for:
+            return f"{obj.id} waits for {obj.waits_for or 'nothing'}"
+        fields = [name for name in obj.DESCRIPTOR.fields_by_name if getattr(obj, name) != getattr(stored, name)]
+        return f"{obj.id} changes its {' and '.join(fields)}"
 
     def task_writes(self) -> str:
         """Name the tasks that the next decision creates, or whose desired state it changes."""

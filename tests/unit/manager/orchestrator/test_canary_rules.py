@@ -152,7 +152,7 @@ def test_a_canary_says_why_it_stops():
         # The reason tells the end of the update from a canary that is of no use to it.
         web=canary-stage,update-failed task=old task2=canary | task2 SHUTDOWN (its update has ended)
         web=canary-stage,update-paused task=old task2=canary,old task3=canary
-            | web, task2 SHUTDOWN (it cannot go on as a canary)
+            | web changes its gate, task2 SHUTDOWN (it cannot go on as a canary)
     """
     check(table, Situation.writes)
 

@@ -103,7 +103,8 @@ def test_a_new_version_closes_the_gate():
         web                        | STAGE_OPEN, attempt 0
         web=other-version-unpassed | STAGE_OPEN, attempt 1
 
-        # A version with checks stops at the first one. It is marked as unpassed, unless it equals the previous version.
+        # A version with checks stops at the first one. It is marked as unpassed, so that a rollback to it cannot skip
+        # them. The previous version is not marked, because the replicas still run it.
         web=pre-start-step                | STAGE_RELEASE, attempt 1, marked as unpassed
         web=canary-stage                  | STAGE_CANARY, attempt 1, marked as unpassed
         web=canary-stage,same-as-previous | STAGE_CANARY, attempt 1

@@ -15,20 +15,20 @@ def test_a_held_service_gets_no_tasks():
         web=stopped,rolling-back                   | web (rollback completed)
         web=needs-db-started,updating db task=none | web (update ended: *)
 
-        # A service records when it begins or ceases to wait for a dependency. That write to `web` is the only one.
-        web=needs-db-started db task=none            | web
-        web=needs-db-started,waits-for-db db db-task | web
+        # A service records when it begins or ceases to wait for a dependency.
+        web=needs-db-started db task=none            | web waits for service db to start
+        web=needs-db-started,waits-for-db db db-task | web waits for nothing
 
         # A service that already runs does not wait for a dependency, nor does a scheduled job between its runs.
         web=needs-db-started db                         | nothing
         web=needs-db-started,job,scheduled db task=none | nothing
 
-        # A service that a recovery holds gets no task. It only records the reason in `web`, once.
-        web=held-by-recovery task=failed              | web
+        # A service that a recovery holds gets no task. It only records the reason, once.
+        web=held-by-recovery task=failed              | web waits for data
         web=held-by-recovery,waits-for-data task=none | nothing
 
         # A scheduled job that a recovery holds still removes the tasks of past runs.
-        web=held-by-recovery,job,scheduled | task REMOVE, web
+        web=held-by-recovery,job,scheduled | task REMOVE, web waits for data
     """
     check(table, Situation.writes)
 

@@ -273,7 +273,7 @@ def test_waits_begin_anew_if_the_time_that_has_passed_is_unknown():
         n1=down,replaceable-in-100s                   | in 100s
         n1=down task=told-to-stop task2=held,on-n2 n2 | in 5s
 
-        # The 70s for a task to stop began anew 2s ago.
+        # The 70s for a task to stop, which are its grace period of 10s plus 60s, began anew 2s ago.
         task=told-to-stop task2=held                         | in 68s
         web=job,run-active task=removed,slot2,of-earlier-run | in 68s
 

@@ -1,4 +1,4 @@
-"""The vocabulary of the tables in `situations.py`, with a module for each kind of object.
+"""The vocabulary of the tables in `situations.py`, which explains rows and results. Each kind of object has a module.
 
 An entry gives a trait's name and its meaning. The indented lines assign its fields, in protobuf's text format:
 

@@ -145,7 +145,7 @@ restored: has a version that its stack's rollback has restored
 same-as-previous: had the same image in its previous version
     previous_spec.task.container.image='new'
 
-# Gates
+# Gates. A gate holds an update back until the new version has passed its release command and its canary.
 release-stage: has been at the stage of its release command for 400s
     gate={stage:STAGE_RELEASE,since:<400s-ago>} spec.release.command='migrate'
 canary-stage: has been at a canary step for 400s, which takes 10% of the requests for 60s
