@@ -280,6 +280,8 @@ def _progress_message(
     slot = slot or (yield from first(survey.slots, lambda slot: has_closed_ports(slot.task) or awaits_ports(slot.task)))
     if slot is not None:
         return describe(service, slot, nodes)
+    if service.spec.quorum and is_updating(service) and not any(slot.is_updated for slot in survey.slots):
+        return f"waits for its turn in quorum {service.spec.quorum}"
     return "waits for the monitor time or the delay of its update" if is_updating(service) else ""
 
 

@@ -93,6 +93,8 @@ async def test_a_deploy_and_its_rollback_stop_one_member_at_a_time(cluster, quor
     # The last member waits for longer than its deadline.
     await cluster.create(quorum=quorum, update={"parallelism": 1, "deadline": {"seconds": 12}})
     await cluster.deploy("slow:2")
+    await asyncio.sleep(7)
+    assert sum("its turn in quorum" in rollout.message for rollout in cluster.swarm.store.rollouts) == fewest
     await cluster.until_answering("slow:2")
     for name in MEMBERS:
         await cluster.send(name, rollback=api.UpdateServiceRequest.ROLLBACK_PREVIOUS)
