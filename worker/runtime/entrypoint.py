@@ -20,6 +20,10 @@ from flota.worker.runtime.container import BadProgram
 from flota.worker.runtime.users import Account
 
 _HEAD = 4096
+_MAX_ENV_SIZE = 4 << 20
+# Lines with options or variables do not match, because those can change the search.
+_ENV_LINE = re.compile(rb"#![ \t]*((?:/usr)?/bin/env)[ \t]+(\w[\w.+-]*\r?)[ \t]*\n")
+_NAME_TABLE = re.compile(rb"(?:\0[\w.\[-]+){2,}")
 _INTERPRETER = 3
 _MACHINES = {2: "sparc", 3: "i386", 8: "mips", 20: "ppc", 21: "ppc64", 22: "s390x", 40: "arm", 62: "x86_64"}
 _MACHINES |= {183: "aarch64", 243: "riscv64", 258: "loongarch64"}
@@ -57,6 +61,7 @@ def check(
                 raise
             faults.insert(0 if is_executable else len(faults), fault)
         else:
+            _check_env_interpreter(root, place, directory, search, covered)
             return
     if faults:
         raise faults[0]
@@ -77,8 +82,7 @@ def _check_file(
         # An access control list or a capability may allow it.
         problem = f"is not executable for the container's user: its mode is {stat.S_IMODE(mode):04o}"
         raise _bad(found, problem, is_certain=False)
-    with file.open("rb") as content:
-        head = content.read(_HEAD)
+    head = _read(root, found, _HEAD)
     if has_init and not head.startswith((b"#!", b"\x7fELF")):
         # The init process calls execvp(3), which passes such a file to the shell.
         return
@@ -86,6 +90,39 @@ def _check_file(
     path = posixpath.join(directory, needed)
     if needed and not covered(path) and not rootfs_paths.is_there(root, path):
         raise _bad(found, f"needs {needed!r}, which is not in the image")
+
+
+def _check_env_interpreter(
+    root: Path, script: str, directory: str, search: Sequence[str], covered: Callable[[str], bool]
+) -> None:
+    """Check that PATH has the interpreter of a script that begins like `#!/usr/bin/env bash`."""
+    line = _ENV_LINE.match(_read(root, script, _HEAD))
+    # Without PATH, env searches directories of its own choice.
+    if line is None or not any(search):
+        return
+    env, interpreter = map(os.fsdecode, line.groups())
+    places = _places(interpreter, directory, search)
+    if covered(env) or any(covered(place) or rootfs_paths.is_there(root, place) for place in places):
+        return
+    # A wrapper script may look elsewhere, and BusyBox may run an applet that has no file.
+    content = _read(root, env, _MAX_ENV_SIZE)
+    if content.startswith(b"\x7fELF") and not _has_applet(content, line[2]):
+        problem = f"needs {interpreter!r}, which is not in the image (PATH is {':'.join(search)})"
+        raise _bad(script, problem, is_missing=True)
+
+
+def _has_applet(binary: bytes, name: bytes) -> bool:
+    """Whether the binary lists `name` together with `env`, as BusyBox does in its table of applets."""
+    return any({b"env", name} <= set(table.split(b"\0")) for table in _NAME_TABLE.findall(binary))
+
+
+def _read(root: Path, program: str, size: int) -> bytes:
+    """Return the beginning of an executable file, and nothing for other paths: opening a FIFO would block."""
+    file = rootfs_paths.resolve(root, program)
+    if not _is_executable(file):
+        return b""
+    with file.open("rb") as content:
+        return content.read(size)
 
 
 def find(root: Path, program: str, directory: str, search: Sequence[str]) -> str | None:

@@ -5,6 +5,7 @@ import platform
 import struct
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -136,6 +137,30 @@ def test_a_program_or_interpreter_on_a_mount_is_not_checked(root: Path) -> None:
     (root / "p").write_text("#!/bin/none\n")
     (root / "p").chmod(0o755)
     entrypoint.check(root, "p/../p", "/", [], lambda path: path.startswith("/bin"))
+
+
+@pytest.mark.parametrize(
+    ("argument", "env", "mounted", "is_refused"),
+    [
+        ("bash", elf(HERE), "", True),
+        ("file\r", elf(HERE), "", True),
+        ("file", elf(HERE), "", False),
+        ("bash", elf(HERE), "/a/b/bash", False),
+        ("bash", elf(HERE), "/bin/env", False),
+        ("-S PATH=/opt bash", elf(HERE), "", False),
+        ("bash", elf(HERE) + b"\0ash\0bash\0cat\0env\0", "", False),
+        ("bash", elf(HERE) + b"\0ash\0env\0\0assuming bash\0bash\0sh\0", "", True),
+        ("bash", b"#!/a/b/file\n", "", False),
+    ],
+)
+def test_a_script_is_refused_only_if_env_cannot_find_its_interpreter(root: Path, argument, env, mounted, is_refused):
+    (root / "bin").mkdir()
+    for path, content in {"bin/env": env, "p": f"#!/bin/env {argument}\n".encode()}.items():
+        (root / path).write_bytes(content)
+        (root / path).chmod(0o755)
+    with pytest.raises(BadContainer, match="'/p', needs") if is_refused else nullcontext():
+        entrypoint.check(root, "/p", "/", ["/bin", "/a/b"], lambda path: path == mounted)
+    entrypoint.check(root, "/p", "/", [""], lambda _: False)
 
 
 def test_only_the_init_process_goes_on_to_a_later_program_in_path(root: Path) -> None:
