@@ -24,6 +24,7 @@ from flota.base.backoff import Backoff
 from flota.base.notifier import Notifier
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.containers_pb2 import PlainContainer
+from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal, task_name
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, RestartPolicy, TaskState, TaskStatus
@@ -45,6 +46,8 @@ _FIRST_PAUSE, _MAX_PAUSE, _LASTING = 0.1, 60.0, 10.0
 _ATTACHING = 10.0
 # The exit code of a container that exited while no worker was running.
 _EXIT_UNKNOWN = 255
+# Docker's exit codes for a start that was refused, by its reason.
+_EXIT_REFUSED = {Reason.PROGRAM_NOT_EXECUTABLE: 126, Reason.PROGRAM_NOT_FOUND: 127, None: 128}
 
 OnEvent = Callable[[str, PlainContainer], None]
 # Removes a container, given its ID and whether to remove its anonymous volumes too.
@@ -281,6 +284,8 @@ class SupervisedContainer:
                 self._record_event("die", record)
             elif before >= STARTING:
                 record.task.status.container.exit_code = _EXIT_UNKNOWN
+            elif status.state == TaskState.TASK_STATE_REJECTED:
+                record.task.status.container.exit_code = _EXIT_REFUSED[controller.failure_reason]
             self._exits += 1
         if status.state >= READY:
             self._save()

@@ -23,6 +23,7 @@ from flota.v1.container_labels import container_labels
 from flota.v1.network_options import BRIDGE
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.task_states import task_name
+from flota.v1.types_pb2 import TaskState
 
 Json = dict[str, Any]
 
@@ -103,6 +104,7 @@ def _on_bridge(endpoint: Json | None) -> Json:
 def _state(local: Local, state: str) -> Json:
     task, plain = local.task, local.plain
     seen = task.status
+    was_started = seen.HasField("container") and seen.state != TaskState.TASK_STATE_REJECTED
     described: Json = {
         "Status": state,
         "Running": state in ("running", "paused"),
@@ -113,7 +115,7 @@ def _state(local: Local, state: str) -> Json:
         "Pid": seen.container.pid if state in ("running", "paused") else 0,
         "ExitCode": seen.container.exit_code,
         # Set only if the container failed to start. Otherwise ExitCode describes how it ended.
-        "Error": "" if seen.HasField("container") else seen.error,
+        "Error": "" if was_started else seen.error,
         "StartedAt": time_of(seen.container, "started_at"),
         "FinishedAt": time_of(seen, "timestamp") if state == "exited" else NEVER,
     }

@@ -90,6 +90,19 @@ def test_docker_py_runs_services(client: Any) -> None:
 
 
 @together
+def test_a_refused_start_leaves_an_exit_code_and_its_error(client: Any) -> None:
+    for command, user, code in (("nonexistent", "", 127), ("/etc", "", 126), ("true", "nosuch", 128)):
+        container = client.containers.create("busybox", [command], user=user, network_mode="none")
+        with pytest.raises(APIError):
+            container.start()
+        assert container.wait()["StatusCode"] == code
+        container.reload()
+        assert container.status == "created"
+        assert (user or command) in container.attrs["State"]["Error"]
+        container.remove()
+
+
+@together
 def test_docker_py_execs_in_and_inspects_task_containers(client: Any) -> None:
     client.services.create("busybox", ["sleep", "1000"], name="one", init=True)
     (container,) = wait_until(client.containers.list, "a container")
