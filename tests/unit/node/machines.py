@@ -24,6 +24,7 @@ from tests.addresses import free_address
 from tests.unit.manager.roots import new_root
 
 ROOT = new_root()
+GRACE_PERIOD = 600
 
 
 def issued(role, node_id="n1"):
@@ -72,6 +73,8 @@ class Swarm(AgentServicer, ControlServicer, NodeCaServicer, RaftMembershipServic
         self.spec = ClusterSpec()
         self.changes = []
         self.error = None
+        self.time_to_stop = None
+        self.poll_error = None
 
     def _change(self, what):
         if self.error:
@@ -82,9 +85,12 @@ class Swarm(AgentServicer, ControlServicer, NodeCaServicer, RaftMembershipServic
         return local_pb2.AgentStatusResponse(session=True)
 
     async def ListTasks(self, request, context):
-        return local_pb2.ListLocalTasksResponse()
+        return local_pb2.ListLocalTasksResponse(
+            tasks=[{"spec": {"container": {"stop_grace_period": {"seconds": GRACE_PERIOD}}}}]
+        )
 
     async def RemoveAllTasks(self, request, context):
+        self.time_to_stop = context.time_remaining()
         self._change("tasks removed")
         return local_pb2.RemoveAllTasksResponse()
 
@@ -111,13 +117,15 @@ class Swarm(AgentServicer, ControlServicer, NodeCaServicer, RaftMembershipServic
         return control_pb2.UpdateNodeResponse()
 
     async def GetNode(self, request, context):
-        """A demotion takes effect at the second poll."""
+        """A demotion takes effect at the second poll. The first one fails with `poll_error`, if that is set."""
         role = NODE_ROLE_MANAGER
         if "n1" not in self.manager_ids:
             self._change("demoted")
             role = NODE_ROLE_WORKER
         elif "demotion asked" in self.changes:
             self.manager_ids.remove("n1")
+            if self.poll_error:
+                raise self.poll_error
         return control_pb2.GetNodeResponse(node={"role": role, "spec": {"desired_role": role}})
 
     async def IssueNodeCertificate(self, request, context):

@@ -36,13 +36,13 @@ async def by_join(node, swarm):
     await join(node, JoinRequest(addresses=[swarm.address], token=ROOT.join_tokens.manager, **own_addresses()))
 
 
-async def by_restore(node, swarm, spec=None):
+async def by_restore(node, swarm, spec=None, **options):
     """Restore an encrypted backup, and return the snapshot in it."""
     key = new_unlock_key()
     snapshot = StoreSnapshot(objects=[{"cluster": {"id": "c1", "root_ca": ROOT, "spec": spec}}]).SerializeToString()
 
     async def parts():
-        yield RestoreRequest(options={"unlock_key": unlock_key_text(key), **own_addresses()})
+        yield RestoreRequest(options={"unlock_key": unlock_key_text(key), **own_addresses(), **options})
         for piece in write_backup(BackupHeader(index=7), [snapshot], key):
             yield RestoreRequest(data=piece)
 
@@ -65,6 +65,7 @@ def free_data_path_port(monkeypatch):
 async def test_a_new_membership_outlasts_a_restart(newcomer, swarm, enter):
     await enter(newcomer, swarm)
     newcomer.manager.start.assert_awaited_once()
+    assert newcomer.session.node.id == newcomer.identity.node_id
     # A manager process that restarts must not create the swarm again.
     assert not newcomer.manager_config().HasField("init")
     node = await restarted(newcomer)
@@ -79,6 +80,7 @@ async def test_a_failure_leaves_no_keys_and_can_be_retried(newcomer, swarm, ente
     with pytest.raises(ChildFailed):
         await enter(newcomer, swarm)
     newcomer.manager.stop.assert_awaited()
+    newcomer.worker.stop.assert_awaited()
     assert [path for path in newcomer.paths.state.parent.rglob("*") if path.is_file()] == []
     assert ("node removed" in swarm.changes) == (enter is by_join)
     await enter(newcomer, swarm)
@@ -158,3 +160,18 @@ async def test_a_clone_takes_over_only_once_the_original_is_gone(manager, swarm,
     assert (await join(manager, request)).was_member
     assert manager.is_manager
     assert has_log(manager)
+
+
+async def test_after_a_failed_join_a_manager_that_never_voted_keeps_no_certificate(newcomer, swarm):
+    swarm.error = Unavailable("no leader")
+    newcomer.manager.start.side_effect = ChildFailed("too slow")
+    with pytest.raises(ChildFailed):
+        await by_join(newcomer, swarm)
+    assert not newcomer.paths.identity.exists()
+
+
+async def test_the_manager_of_a_drill_knows_from_its_start_that_it_must_not_write_backups(newcomer, swarm):
+    given = StoreSnapshot()
+    newcomer.manager.start.side_effect = lambda config: given.ParseFromString(Path(config().restore_file).read_bytes())
+    await by_restore(newcomer, swarm, recovery={"drill": True})
+    assert given.objects[0].cluster.recovery.drill

@@ -1,11 +1,12 @@
 """What a node keeps on its disk, and which processes it runs, as its membership changes."""
 
+from datetime import timedelta
 from unittest.mock import AsyncMock
 
 import pytest
 
 from flota.manager.raft.encryption import KeyRing
-from flota.node import clone, join, leave
+from flota.node import certificate, clone, join, leave
 from flota.node import record as records
 from flota.node.autolock import Keys, is_sealed
 from flota.node.cluster_sync import ClusterSync
@@ -13,13 +14,13 @@ from flota.node.process import ChildFailed
 from flota.node.unlock import unlock
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
-from flota.rpc.errors import FailedPrecondition, PermissionDenied
+from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
 from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.local_pb2 import InitRequest, ManagerReport
 from flota.v1.process_pb2 import NodeRecord
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
 from tests.unit.manager.roots import new_root
-from tests.unit.node.machines import ROOT, daemon, has_log, issued, restarted
+from tests.unit.node.machines import GRACE_PERIOD, ROOT, daemon, has_log, issued, restarted
 
 
 async def test_a_restart_keeps_the_membership_and_the_log(manager, swarm):
@@ -39,6 +40,8 @@ async def test_a_forced_new_cluster_that_fails_keeps_the_other_managers(manager,
     manager.manager.start.side_effect = ChildFailed("the log is damaged")
     with pytest.raises(ChildFailed):
         await join.init(manager, InitRequest(force_new_cluster=True))
+    manager.manager.ensure_running.assert_awaited()
+    assert not manager.manager_config().HasField("init")
     assert manager.other_managers() == (await restarted(manager)).other_managers() == [swarm.address]
 
 
@@ -204,7 +207,9 @@ async def test_only_the_nodes_own_session_replaces_its_stored_managers(manager):
         assert [peer.node_id for peer in records.load(manager.paths.record).managers] == ["n3"]
 
 
-async def test_a_manager_leaves_after_its_demotion_and_the_removal_of_its_tasks(manager, swarm):
+@pytest.mark.parametrize("poll_error", [None, Unavailable("no leader")])
+async def test_a_manager_leaves_after_its_demotion_and_the_removal_of_its_tasks(manager, swarm, poll_error):
+    swarm.poll_error = poll_error
     await leave.leave(manager, force=False)
     assert swarm.changes == ["demotion asked", "demoted", "tasks removed"]
     manager.manager.stop.assert_awaited()
@@ -240,3 +245,58 @@ async def test_a_worker_cannot_force_a_new_cluster(manager):
     await manager.renewed(issued(NODE_ROLE_WORKER))
     with pytest.raises(FailedPrecondition, match="not a swarm manager"):
         await join.init(manager, InitRequest(force_new_cluster=True))
+
+
+async def test_an_ordinary_leave_gives_the_worker_unlimited_time(manager, swarm):
+    await leave.leave(manager, force=False)
+    assert swarm.time_to_stop is None
+
+
+async def test_a_forced_leave_allows_for_both_grace_periods(manager, swarm):
+    await leave.leave(manager, force=True)
+    assert swarm.time_to_stop > 2 * GRACE_PERIOD + 15
+
+
+async def test_a_worker_that_fails_to_remove_its_tasks_is_stopped_with_its_secrets(manager, swarm):
+    swarm.error = Unavailable("the runtime hangs")
+    await leave.leave(manager, force=True)
+    manager.worker.stop.assert_awaited()
+    assert not manager.is_member
+
+
+async def test_a_manager_at_its_old_address_does_not_take_itself_for_the_original(manager, swarm):
+    swarm.node_id = "n1"
+    manager.record.advertise_address = swarm.address
+    assert not await clone.original_manager(manager.identity, manager.record)
+    assert not await clone.returned_original(manager.identity, manager.record, manager.record)
+
+
+async def test_no_process_starts_while_an_earlier_one_may_still_write_the_log(manager, monkeypatch):
+    awaited = []
+
+    async def until_ended(name, pid_file):
+        getattr(manager, name).ensure_running.assert_not_called()
+        awaited.append(name)
+
+    monkeypatch.setattr("flota.node.node.until_predecessor_ended", until_ended)
+    await manager.start()
+    assert sorted(awaited) == ["manager", "worker"]
+
+
+async def test_an_expired_manager_that_cannot_sign_for_itself_is_not_advised_to_leave(manager, monkeypatch):
+    next_year = certificate.now() + timedelta(days=365)
+    monkeypatch.setattr(certificate, "now", lambda: next_year)
+    node = await restarted(manager)
+    assert "cannot sign another one" in node.expired
+    assert has_log(node)
+
+
+async def test_a_crashed_manager_asks_for_an_unlock_key_only_if_the_daemon_lacks_it(manager):
+    manager.manager.running = False
+    key = new_unlock_key()
+    ring = KeyRing.open(manager.paths.raft)
+    with pytest.raises(FailedPrecondition, match="is not locked"):
+        await unlock(manager, unlock_key_text(key))
+    ring.renew(key)
+    await unlock(manager, unlock_key_text(key))
+    assert manager.manager_config().unlock_keys == [key]

@@ -18,6 +18,8 @@ def systemd(monkeypatch, tmp_path):
     """Make this process look like a child of systemd."""
     monkeypatch.setattr(module, "_SYSTEMD", tmp_path)
     monkeypatch.setattr(os, "getppid", lambda: 1)
+    # Mutation testing runs the tests in a fork of the process that imported them.
+    monkeypatch.setitem(SERVICE, "SYSTEMD_EXEC_PID", str(os.getpid()))
 
 
 def test_a_systemd_service_defaults_to_systemctl_reboot(systemd):
