@@ -176,3 +176,25 @@ async def test_only_the_last_step_of_a_password_change_removes_the_old_key(
     response = await change_keys(ChangeKeysRequest(step=step, target=target, old_passwords=[b"wrong", b"old"]))
     assert (list(response.repository_ids), response.lacked_key) == (["data"], True)
     assert restic.passwords == passwords
+
+
+async def test_a_listed_backup_has_its_owner_its_set_and_its_place_in_history(repository, back_up):
+    made = await back_up(
+        labels={"stack": "shop", "shared": "blog,wiki"},
+        options={"type": "nfs", "o": "addr=nas,rw"},
+        users={"services": ["api", "db"]},
+        set_id="set",
+        other_volumes=["logs", "files"],
+        former_origins=["earlier"],
+        epoch=2,
+        generation=3,
+        branch_id=4,
+        branch_count=5,
+        history={"branches": [{"id": 4, "count": 5}]},
+        size_bytes=100,
+        hole_bytes=60,
+        images=[{"snapshot_id": "1", "reference": "app:2"}],
+    )
+    [listed] = await repository.snapshots()
+    listed.ClearField("time")
+    assert listed == made.snapshot
