@@ -2,10 +2,10 @@
 
 import pytest
 
-from flota.manager.access.sessions import follow_provider
+from flota.manager.access.sessions import Sessions, follow_provider
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from flota.specs.dashboard import challenge_of, invitation_url
+from flota.specs.dashboard import challenge_of, invitation_url, parse_group
 from flota.v1.sessions_pb2 import CloseSessionRequest, CreateCodeRequest, CreateLinkRequest
 from tests.unit.manager.access.team import ADMIN, DAY, OPERATOR, VIEWER
 
@@ -158,3 +158,28 @@ async def test_a_login_code_does_not_create_further_codes(team):
     request.token = (await team.sessions.CreateCode(request, None)).code
     with pytest.raises(NotFound):
         await team.sessions.CreateCode(request, None)
+
+
+async def test_a_group_that_gets_a_role_counts_only_after_the_provider_has_confirmed_it_again(team):
+    await team.sign_on(groups=["ops", "guests"])
+    async with team.changing_cluster() as cluster:
+        cluster.spec.dashboard.sign_on.groups[0].CopyFrom(parse_group("guests=admin"))
+        follow_provider(cluster, forget_groups=False)
+    assert team.store.cluster.users["sue"].locked_out
+    assert await team.user_of(await team.sign_on(groups=["guests"])) == "sue"
+
+
+async def test_accepted_and_refused_logins_are_audited(team):
+    errors = []
+    team.sessions = Sessions(team.store, team, note=lambda *_: errors.append)
+    await team.sign_on()
+    with pytest.raises(PermissionDenied) as refusal:
+        await team.sign_on(groups=[])
+    assert errors == ["", str(refusal.value)]
+
+
+async def test_a_user_gets_only_the_role_of_their_own_groups(team):
+    async with team.changing_cluster() as cluster:
+        cluster.spec.dashboard.sign_on.groups.append(parse_group("guests=viewer"))
+    await team.sign_on(groups=["guests"])
+    assert team.store.cluster.users["sue"].role == VIEWER

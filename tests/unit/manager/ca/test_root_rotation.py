@@ -17,7 +17,7 @@ from flota.rpc.auth.authentication import CertificateAuthenticator
 from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.tokens import JoinToken, root_digest
 from flota.rpc.errors import InvalidArgument, Unauthenticated
-from flota.v1.objects_pb2 import Certificate, Cluster, Node, RootCa
+from flota.v1.objects_pb2 import Certificate, Cluster, Node, RootCa, TlsInfo
 from flota.v1.specs_pb2 import CaConfig
 from flota.v1.types_pb2 import NodeRole
 from tests.unit.manager.roots import meet, new_root, node_of
@@ -246,3 +246,18 @@ async def test_a_manager_trusts_both_roots_during_a_rotation() -> None:
     LocalProposer(store)
     await store.update(lambda tx: tx.create(Cluster(id="c1", root_ca=root)))
     assert ClusterTrust(store, root.certificate)().root_pem == root.certificate + root.rotation.certificate
+
+
+def test_a_key_or_certificate_alone_begins_no_rotation() -> None:
+    given = new_root()
+    for asked in (CaConfig(signing_key=given.private_key), CaConfig(signing_certificate=given.certificate)):
+        with pytest.raises(InvalidArgument):
+            rotation.begin(new_root(), asked, NOW)
+
+
+def test_a_node_of_another_root_with_the_same_name_does_not_count_as_rotated() -> None:
+    root = new_root().certificate
+    facts = x509_facts.read(root)
+    reported = TlsInfo(issuer_subject=facts.subject_der, issuer_public_key=facts.public_key_der)
+    assert x509_facts.is_issuer(root, reported)
+    assert not x509_facts.is_issuer(new_root().certificate, reported)

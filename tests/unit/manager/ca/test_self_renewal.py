@@ -8,9 +8,10 @@ from cryptography import x509
 from prometheus_client import CollectorRegistry
 
 from flota.manager.bootstrap import create_cluster, first_identity
-from flota.manager.ca.self_renewal import sign_for_itself
+from flota.manager.ca.self_renewal import cluster_on_disk, sign_for_itself
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.node import RaftNode
+from flota.manager.raft.storage import Storage
 from flota.manager.raft.transport import RaftTransport
 from flota.manager.store import Store
 from flota.rpc.auth.authentication import CertificateAuthenticator
@@ -21,6 +22,8 @@ from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.local_pb2 import InitRequest
+from flota.v1.raft_pb2 import SnapshotMeta
+from flota.v1.store_pb2 import StoreSnapshot
 
 LATER = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=400)
 
@@ -75,3 +78,14 @@ async def test_without_the_roots_key_there_is_no_certificate(tmp_path: Path) -> 
     identity = await manager(tmp_path, with_cluster=False)
     with pytest.raises(FailedPrecondition, match="holds no root key"):
         sign_for_itself(tmp_path / "raft", (), identity, LATER)
+
+
+async def test_the_roots_key_is_found_after_the_log_was_compacted(tmp_path: Path) -> None:
+    await manager(tmp_path, with_cluster=True)
+    cluster = cluster_on_disk(tmp_path / "raft", ())
+    storage, loaded = Storage.open(tmp_path / "raft")
+    last = loaded.entries[-1]
+    state = StoreSnapshot(objects=[{"cluster": cluster}]).SerializeToString()
+    storage.save_snapshot(SnapshotMeta(index=last.index, term=last.term), [state])
+    storage.close()
+    assert cluster_on_disk(tmp_path / "raft", ()) == cluster

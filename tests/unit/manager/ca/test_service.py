@@ -5,6 +5,8 @@ import datetime
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -153,3 +155,10 @@ def test_later_removals_displace_only_an_expired_block(days_later, is_blocked):
 )
 def test_a_manager_renews_at_once_after_a_demotion_or_in_a_rotation(role, state, renews):
     assert wants_new_certificate(Node(role=role, certificate={"state": state}), NODE_ROLE_MANAGER) == renews
+
+
+async def test_a_weak_key_gets_no_certificate(swarm):
+    key = rsa.generate_private_key(65537, 1024)
+    request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, SHA256())
+    with pytest.raises(InvalidArgument, match="must be an elliptic curve key"):
+        await swarm.join(csr=request.public_bytes(Encoding.PEM))
