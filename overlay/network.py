@@ -156,6 +156,8 @@ class Network:
         self._lost_tasks = LostTasks(wanted, self.probes.reachable, self._reconcile_all)
         self.data_path = DataPathProber(run, wanted, self.ingress, publisher, threads, Random())
         self.listeners = ListenerCheck(run, wanted, threads)
+        dns = TaskServers(run, self._model, threads, self._host)
+        dns.route_to_starting = reconciler.route_to_starting
         self._attached = AttachedTasks(
             run_directory=run,
             tasks=self._tasks,
@@ -170,7 +172,7 @@ class Network:
             policies=policies,
             proxies=Proxies(run, underlay.home),
             probes=self.probes,
-            dns=TaskServers(run, self._model, threads, self._host),
+            dns=dns,
         )
 
     async def stop(self) -> None:

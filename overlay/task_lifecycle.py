@@ -251,6 +251,7 @@ class AttachedTasks:
         needs_reconciling = (
             revision != model.revision
             or task.endpoint.ports
+            or task.in_quorum
             or not networks <= self.wanted.in_use()
             or any(model.networks[one].retired.subnets for one in networks)
         )

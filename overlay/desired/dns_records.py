@@ -102,6 +102,15 @@ class NameTable:
         tasks = self._of(self._hosts, name, stacks)
         return None if tasks is None else _all(tasks) or _all(self._of(self._starting_hosts, name, stacks) or {})
 
+    def starting_hosts(self, name: str) -> tuple[str, ...]:
+        """Return the starting tasks with this hostname, if it also names a service without a ready task."""
+        self._take_changes()
+        if name not in self._starting_hosts or name not in self._virtual:
+            return ()
+        ready = {self._owners[task_id] for task_id in self._ready.get(name, ())}
+        hosts = self._starting_hosts[name]
+        return _all({task_id: hosts[task_id] for task_id in hosts if self._owners[task_id] not in ready})
+
     def service(self, name: str, stacks: Stacks = None) -> list[tuple[str, int]] | None:
         """Return the SRV targets (task name, port) for a lower-case name or for `_PORT._PROTOCOL.NAME`.
 

@@ -37,6 +37,8 @@ class DesiredState:
     _revision: int = -1
     _ingress_ports: publish.IngressPorts = field(default_factory=publish.IngressPorts)
     _lost: frozenset[str] = frozenset()
+    # By local task and hostname: the addresses of the starting tasks that it has looked up last.
+    _lookups: dict[str, dict[str, frozenset[str]]] = field(default_factory=dict)
     _network_ids: MessageCache[Task, frozenset[str]] = field(default_factory=lambda: MessageCache(_networks_of))
 
     def set_lost(self, task_ids: frozenset[str]) -> bool:
@@ -46,6 +48,32 @@ class DesiredState:
         self._lost = task_ids
         self._current.clear()
         return True
+
+    def note_lookup(self, task_id: str, name: str, addresses: frozenset[str]) -> bool:
+        """Record that a local task has looked up the hostname of starting tasks. Returns whether that is new."""
+        if self._lookups.get(task_id, {}).get(name) == addresses:
+            return False
+        self._lookups = {client: names for client, names in self._lookups.items() if client in self.tasks}
+        self._lookups.setdefault(task_id, {})[name] = addresses
+        return True
+
+    def starting_backends(self, task_id: str, network_ids: Iterable[str]) -> Balance:
+        """Return the starting tasks that a local task reaches through virtual addresses.
+
+        Members of a cluster become healthy only after they have met, so a hostname must lead to a starting task. Other
+        clients of the same address must reach only ready tasks.
+        """
+        is_member = task_id in self.tasks and self.tasks[task_id].in_quorum
+        if not is_member and task_id not in self._lookups:
+            return {}
+        looked_up = set[str]().union(*self._lookups.get(task_id, {}).values())
+        return {
+            virtual: backends
+            for network_id in network_ids
+            for starting in self._state(network_id).starting.values()
+            for virtual, backends in starting.items()
+            if is_member or not looked_up.isdisjoint(backends)
+        }
 
     def in_use(self) -> set[str]:
         """Return the networks that this node needs: ingress networks, and networks with an attached task."""
@@ -79,6 +107,7 @@ class DesiredState:
         result: Balance = {}
         for network_id in balances.keys() & network_ids:
             result |= balance.for_client(task_id, *balances[network_id])
+            result |= self.starting_backends(task_id, [network_id])
         return result
 
     def paths(self, network_ids: Iterable[str]) -> Paths:

@@ -22,6 +22,8 @@ class NetworkState:
         self.table = ForwardingTable(viewpoint)
         self.balance: Balance = {}
         self.sticky: set[str] = set()
+        # By service: the backends that only some clients get (DesiredState.starting_backends).
+        self.starting: dict[str, Balance] = {}
         self._peers: dict[str, NetworkPeer] = {}
         self._services: dict[str, NetworkService] = {}
         self._former: dict[str, str] = {}
@@ -99,11 +101,14 @@ class NetworkState:
 
     def _rebalance(self, service_ids: Iterable[str]) -> None:
         for service_id in service_ids:
+            self.starting.pop(service_id, None)
             if (service := self._services.get(service_id)) is None:
                 self._balances.pop(service_id, None)
             else:
                 peers = self._members.get(service_id, {}).values()
                 self._balances[service_id] = balance.wanted([service], peers, self.viewpoint.node_id)
+                if starting := balance.starting_backends(service, peers):
+                    self.starting[service_id] = starting
         self.balance = {address: behind for one in self._services for address, behind in self._balances[one].items()}
         for address, service_id in self._former.items():
             present = self._services[service_id].virtual_ip.partition("/")[0] if service_id in self._services else ""

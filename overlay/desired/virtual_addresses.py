@@ -12,7 +12,7 @@ backend list is part of the rule itself.
 """
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Set
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from enum import Enum, auto
 from itertools import zip_longest
 from random import Random
@@ -80,7 +80,7 @@ def wanted(services: Iterable[NetworkService], peers: Iterable[NetworkPeer], nod
             behind[service.service_id] = addresses
             result |= dict.fromkeys(addresses, HELD if service.holds_connections else ())
     ready: dict[tuple[str, int], list[str]] = {}
-    for peer in _backends(list(peers), near, node_id):
+    for peer in chosen(peers, near, node_id):
         if peer.service_id in behind:
             for address in peer.addresses:
                 ready.setdefault((peer.service_id, _version(address)), []).append(address.partition("/")[0])
@@ -90,14 +90,17 @@ def wanted(services: Iterable[NetworkService], peers: Iterable[NetworkPeer], nod
     return result
 
 
-def _backends(peers: list[NetworkPeer], near: Set[str], node_id: str) -> list[NetworkPeer]:
-    """Return the chosen peers and, for a service without any, the starting tasks that have its name as hostname.
-
-    Members of a cluster become healthy only after they have met, and such a hostname resolves to the virtual address.
-    """
-    ready = list(chosen(peers, near, node_id))
-    served = {peer.service_id for peer in ready}
-    return ready + [peer for peer in peers if peer.service_id not in served and starts_under_service_name(peer)]
+def starting_backends(service: NetworkService, peers: Collection[NetworkPeer]) -> Balance:
+    """Return the service's starting tasks that have its name as hostname, unless it has a ready task."""
+    if any(peer.ready for peer in peers):
+        return {}
+    starting = filter(starts_under_service_name, peers)
+    addresses = sorted(address.partition("/")[0] for peer in starting for address in peer.addresses)
+    return {
+        virtual: backends
+        for virtual in virtual_addresses(service)
+        if (backends := tuple(address for address in addresses if _version(address) == _version(virtual)))
+    }
 
 
 def chosen(peers: Iterable[NetworkPeer], near: Set[str], node_id: str) -> Iterator[NetworkPeer]:

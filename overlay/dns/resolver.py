@@ -171,6 +171,13 @@ class Resolver:
             known = self._with_itself(question, known, *replica)
         return wire.reply(question, wire.NOERROR, known, limit)
 
+    def starting_hosts(self, name: str, networks: Sequence[str], links: Links) -> frozenset[str]:
+        """Return the addresses of the starting tasks whose hostname `name` resolves to a virtual address."""
+        places = list(self._places(name, networks))
+        for network_id, target in links.get(name, ()):
+            places += self._places(target, [network_id])
+        return frozenset(address for table, local_name in places for address in table.starting_hosts(local_name))
+
     def is_declared(self, name: str, networks: Sequence[str], links: Links) -> bool:
         """Whether a user has written this name out, unlike a generated one such as `web.NETWORK` or `web.1`."""
         declared = set(links)

@@ -6,7 +6,7 @@ The server never refuses a query for lack of capacity, because resolvers give up
 import asyncio
 import socket
 import struct
-from collections.abc import Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -17,6 +17,8 @@ from flota.overlay.dns.sockets import Client, Sockets
 from flota.overlay.dns.upstream import TIMEOUT, HostConfiguration, Upstream
 
 T = TypeVar("T")
+# See Reconciler.route_to_starting.
+RouteToStarting = Callable[[str, str, frozenset[str]], Awaitable[None]]
 
 # The number of queries to read from one socket before serving other tasks.
 _BURST = 32
@@ -56,6 +58,7 @@ class Server:
         self.has_uplink = sockets.has_uplink
         self.links: Links = {}
         self.task_id = ""
+        self.route_to_starting: RouteToStarting | None = None
         self._tcp_queries: set[asyncio.Task[None]] = set()
         self._forwards: set[asyncio.Task[Any]] = set()
         self._loop.add_reader(sockets.datagram, self._readable)
@@ -95,7 +98,7 @@ class Server:
                     self._send(error.reply, client)
                 continue
             answer = self._resolver.answer(question, self._networks, question.limit, self.links, self.task_id)
-            if answer is not None and not may_be_public(question, answer):
+            if answer is not None and not may_be_public(question, answer) and not self._starting_hosts(question):
                 self._send(answer, client)
             elif len(self._forwards) < _WAITING:
                 _keep(self._forwards, self._forward(data, question, answer, client))
@@ -106,7 +109,19 @@ class Server:
             self._sockets.send(answer, client)
 
     async def _forward(self, data: bytes, question: wire.Question, local: bytes | None, client: Client) -> None:
-        self._send(await self._ask_upstream(data, question, local, stream=False), client)
+        self._send(await self._complete(data, question, local, stream=False), client)
+
+    def _starting_hosts(self, question: wire.Question) -> frozenset[str]:
+        return self._resolver.starting_hosts(question.name, self._networks, self.links)
+
+    async def _complete(self, data: bytes, question: wire.Question, local: bytes | None, *, stream: bool) -> bytes:
+        """Return the final answer. `local` is the resolver's."""
+        if local is None or may_be_public(question, local):
+            return await self._ask_upstream(data, question, local, stream=stream)
+        if self.route_to_starting is not None and (addresses := self._starting_hosts(question)):
+            # The client connects as soon as it has the answer.
+            await self.route_to_starting(self.task_id, question.name, addresses)
+        return local
 
     async def _ask_upstream(self, data: bytes, question: wire.Question, local: bytes | None, *, stream: bool) -> bytes:
         """`local` is the empty answer for a name of the swarm, which exists whatever the upstream servers say."""
@@ -172,9 +187,7 @@ class Server:
         except wire.Malformed as error:
             return error.reply
         answer = self._resolver.answer(question, self._networks, None, self.links, self.task_id)
-        if answer is None or may_be_public(question, answer):
-            answer = await self._ask_upstream(data, question, answer, stream=True)
-        return answer
+        return await self._complete(data, question, answer, stream=True)
 
 
 def _keep(tasks: set[asyncio.Task[Any]], work: Coroutine[None, None, T]) -> asyncio.Task[T]:

@@ -9,7 +9,7 @@ from flota.overlay.addresses import task_namespace
 from flota.overlay.desired.assignments import Model
 from flota.overlay.dns.resolver import Resolver, links_of
 from flota.overlay.dns.saved_names import SavedNames
-from flota.overlay.dns.server import Server
+from flota.overlay.dns.server import RouteToStarting, Server
 from flota.overlay.dns.sockets import ADDRESS, Sockets
 from flota.overlay.dns.upstream import HostConfiguration, Open, Upstream, make_socket
 from flota.overlay.kernel.threads import NamespaceThreads
@@ -26,6 +26,8 @@ class TaskServers:
 
     def __init__(self, run_directory: Path, model: Model, threads: NamespaceThreads, host: HostConfiguration) -> None:
         self.host = host
+        # None in a process that does not own the tasks' rules.
+        self.route_to_starting: RouteToStarting | None = None
         self._run_directory = run_directory
         self._threads = threads
         self._model = model
@@ -75,6 +77,7 @@ class TaskServers:
             host=self.host,
         )
         server.links, server.task_id = links_of(task), task.id
+        server.route_to_starting = self.route_to_starting
 
     async def stop(self, task_id: str) -> None:
         """Close a task's server, if it has one."""

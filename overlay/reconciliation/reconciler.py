@@ -13,7 +13,7 @@ This module decides neither the desired state (desired/node_state.py) nor which 
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Set
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 
 from flota.overlay.desired.node_state import DesiredState
@@ -30,6 +30,8 @@ from flota.overlay.wireguard.encryption import Encryption
 
 # Seconds after which a refused change is tried again.
 _RETRY = 1.0
+# Seconds for which a DNS answer waits for the rules that it needs.
+_LOOKUP_TIMEOUT = 0.5
 
 
 class Reconciler:
@@ -92,6 +94,16 @@ class Reconciler:
         wanted = self._rounds + self._in_round + self._wake.is_set()
         async with self._round_over:
             await self._round_over.wait_for(lambda: self._rounds >= wanted)
+
+    async def route_to_starting(self, task_id: str, name: str, addresses: frozenset[str]) -> None:
+        """Let a local task reach the starting tasks whose hostname it has looked up, and wait for its rules."""
+        if (task := self._wanted.tasks.get(task_id)) is None:
+            return
+        if self._wanted.note_lookup(task_id, name, addresses):
+            self.touch(attachment.network_id for attachment in task.networks)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_LOOKUP_TIMEOUT):
+                await self.in_force()
 
     async def withdrawn(self) -> None:
         """Wait until the kernel no longer sends connections to the tasks withdrawn so far.
@@ -218,7 +230,8 @@ class Reconciler:
         for task_id, on in self._wanted.networks_by_task().items():
             if not on & dirty:
                 continue
-            if all(growth[one].is_all for one in on & dirty) and self._balancer.is_checked(task_id):
+            is_deferred = all(growth[one].is_all for one in on & dirty) and self._balancer.is_checked(task_id)
+            if is_deferred and not self._wanted.starting_backends(task_id, on):
                 continue
             wanted = self._wanted.balance_of(task_id, on, balances)
             if on & dirty <= grow and self._balancer.may_wait(task_id, wanted):

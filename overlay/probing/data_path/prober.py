@@ -250,9 +250,6 @@ class DataPathProber:
             return 0
         if port:
             addresses = self._publisher.backends(network_id, ("tcp", port))
-        elif not any(peer.ready and peer.service_id == service_id for peer in self._model.peers(network_id)):
-            # The address may lead to a starting task, which need not have its network yet.
-            return 0
         else:
             addresses = self._wanted.balances([network_id])[network_id][0].get(address, ())
         return min(_MAX_BACKENDS, sum(1 for one in addresses if version_of(one) == version))

@@ -116,15 +116,19 @@ async def test_waiting_connections_leave_a_starting_task_and_established_ones_st
     assert established.accepted.recv(1) == b"x"
 
 
+@pytest.mark.parametrize("is_planned", [False, True])
 @in_testbed
-async def test_a_virtual_address_leads_to_a_starting_task_with_its_name_while_none_is_ready(testbed):
-    node = await testbed.node(APP, service("web", APP, 100))
-    member = await node.run(task("web5", APP), ready=False, starting=True)
-    other = await node.run(task("web6", APP), ready=False)
-    client = await node.run(task("client7", APP))
-    with pytest.raises(ConnectionRefusedError):
-        client.connect(VIRTUAL[0])
-    await testbed.assign(changed(member.peers[0], hostname="web"))
-    assert client.connect(VIRTUAL[0]).accepted.getsockname()[0].endswith(".5")
-    await testbed.assign(changed(other.peers[0], ready=True))
-    assert all(client.connect(VIRTUAL[0]).accepted.getsockname()[0].endswith(".6") for _ in range(2))
+async def test_only_members_and_clients_that_look_up_its_hostname_reach_a_starting_task(testbed, is_planned):
+    node = await testbed.node(APP, service("web", APP, 100, aliases=["www"], holds_connections=is_planned))
+    client, peer = await node.run(task("client7", APP)), await node.run(task("peer8", APP))
+    old = await node.run(task("web4", APP), hostname="web")
+    await node.run(task("web5", APP), ready=False, starting=True, hostname="web")
+    assert await client.resolve("web") == [VIRTUAL[0]]
+    await testbed.assign(changed(old.peers[0], ready=False))
+    member = await node.run(changed(task("member9", APP), in_quorum=True))
+    assert member.reaches(VIRTUAL[0]) == "web5"
+    assert await client.resolve("www") == await peer.resolve("web") == [VIRTUAL[0]]
+    assert {host.reaches(address) for host in (peer, member) for address in VIRTUAL} == {"web5"}
+    assert client.is_dropped(VIRTUAL[0]) if is_planned else client.reaches(VIRTUAL[0]) == REFUSED
+    await node.run(task("web6", APP), hostname="web")
+    assert {host.reaches(VIRTUAL[0]) for host in (client, peer, member) * 2} == {"web6"}
