@@ -275,6 +275,10 @@ class Budget:
         service = self._world.tables.services.get(missing.service_id) or self._service
         name, node = service.spec.annotations.name, self._world.node(missing.node_id)
         state = "is on an unreachable node" if is_down(node) else "is not ready"
+        if service.spec.stopped:
+            return f"service {name}, which is stopped (to go on: flota service start {name})"
+        if is_global(service) and not is_wanted(missing) and is_node_ready(node) and not is_active(node):
+            state = "is on a drained or paused node"
         if service.id != self._service.id and has_failed(service) and way_back(service) and not is_down(node):
             # A higher parallelism would give the failed version more members.
             return f"service {name}, whose update has failed (to go on: flota service rollback {name})"

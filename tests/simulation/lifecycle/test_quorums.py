@@ -127,7 +127,7 @@ async def test_a_stopped_member_holds_up_only_its_own_quorum_until_it_is_removed
     await cluster.deploy("slow:2", "a")
     await asyncio.sleep(20)
     assert cluster.answering("image") == ["slow:1" if waits else "slow:2"]
-    assert ("task b.1" in cluster.causes) == waits
+    assert ("b, which is stopped (to go on: flota service start b)" in cluster.causes) == waits
     await cluster.swarm.control.RemoveService(api.RemoveServiceRequest(service_id="b"), None)
     await cluster.until_answering("slow:2", 1)
 
@@ -172,6 +172,7 @@ async def test_a_drained_global_member_counts_until_a_constraint_excludes_its_no
     await cluster.operator.drain("n3")
     await cluster.operator.drain("n2")
     assert cluster.answering("node") == ["n1", "n2"]
+    assert "task a.n3, which is on a drained or paused node" in cluster.causes
     await cluster.edit("a", task={"placement": {"constraints": ["node.hostname!=n3"]}})
     await cluster.until_answering("slow:1", 1)
 
@@ -198,10 +199,30 @@ async def test_members_are_placed_apart_despite_the_load(cluster, quorum, nodes)
     assert len(set(cluster.answering("node"))) == nodes
 
 
-@pytest.mark.parametrize("volume", [True, False])
+@pytest.mark.parametrize(("quorum", "nodes"), [("db", 3), ("", 1)])
 @story
-async def test_a_rolling_reboot_keeps_a_majority_and_the_spread(cluster, volume):
-    await cluster.create(volume=volume)
+async def test_members_are_placed_apart_despite_binpack(cluster, quorum, nodes):
+    task = {
+        "placement": {"strategy": "PLACEMENT_STRATEGY_BINPACK"},
+        "resources": {"reservations": {"nano_cpus": 10**7}},
+    }
+    await cluster.create(quorum=quorum, task=task)
+    assert len(set(cluster.answering("node"))) == nodes
+    assert {task.in_quorum for task in cluster.swarm.store.tasks} == {bool(quorum)}
+
+
+@pytest.mark.parametrize(("mode", "warns"), [("replicated_job", True), ("replicated", False)])
+@story
+async def test_a_job_is_warned_that_it_is_no_member(cluster, mode, warns):
+    spec = ServiceSpec(annotations={"name": "a"}, quorum="db", task={"container": {"image": "slow:1"}}, **{mode: {}})
+    response = await cluster.swarm.control.CreateService(api.CreateServiceRequest(spec=spec), None)
+    assert ("quorum db is ignored" in str(response)) == warns
+
+
+@pytest.mark.parametrize("fields", [{}, {"volume": False}, {"names": "a", "global": {}}], ids=str)
+@story
+async def test_a_rolling_reboot_keeps_a_majority_and_the_spread(cluster, fields):
+    await cluster.create(**fields)
     await cluster.operator.reboot("n1", "n2", "n3")
     assert {node.reboot.phase for node in cluster.swarm.store.nodes} == {NodeReboot.PHASE_DONE}
     assert (cluster.fewest, cluster.answering("node")) == (2, ["n1", "n2", "n3"])
