@@ -41,7 +41,7 @@ async def of_changes(tx: Transaction, op: Operation, changes: Sequence[Change], 
     with checking("the objects that routes and policies name", findings.append):
         findings += await settings.of_references(tx, remaining)
     with checking("whether services form a quorum", findings.append):
-        findings += settings.undeclared_quorums(tx, remaining)
+        findings += await settings.undeclared_quorums(tx, remaining)
     with checking("whether the tasks find nodes", findings.append):
         findings += await placement.without_node(tx, changed, op.now())
     empty_copies: list[Finding] = []

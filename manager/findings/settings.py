@@ -57,15 +57,17 @@ def of_new_sockets(before: Service | None, after: Service) -> Iterator[Finding]:
             yield Finding(f"the API socket at {mount.source} {SOCKET_CONTROL}", Severity.NOTE, key="volumes")
 
 
-def undeclared_quorums(tx: Transaction, services: Sequence[Service]) -> Iterator[Finding]:
+async def undeclared_quorums(tx: Transaction, services: Sequence[Service]) -> list[Finding]:
     """Suggest the setting `quorum` for services that look like members, unless all have the same one."""
-    for members in apparent_quorums(services, tx):
+    findings = []
+    for members in await apparent_quorums(services, tx):
         declared = {member.spec.quorum for member in members}
         if len(declared) > 1 or not all(declared):
             names = ", ".join(member.spec.annotations.name for member in members)
             text = f"services {names} look like the members of one cluster, which a deploy may restart all at once"
             remedy = "to stop one at a time and place them apart, give each the same `x-flota: {quorum: NAME}`"
-            yield Finding(text, Severity.NOTE, remedy=remedy)
+            findings.append(Finding(text, Severity.NOTE, remedy=remedy))
+    return findings
 
 
 async def of_references(tx: Transaction, services: Sequence[Service]) -> list[Finding]:

@@ -138,7 +138,7 @@ async def _exposures(view: View) -> list[_Exposure]:
         elif service.spec.task.container.mounts:
             undeclared.append(service)
     if len(view.store.nodes) > 1:
-        async for services in each([*declared.values(), *apparent_quorums(undeclared, view.store)]):
+        async for services in each([*declared.values(), *await apparent_quorums(undeclared, view.store)]):
             services.sort(key=lambda service: service.spec.annotations.name)
             counts = _members_by_node(view, services)
             if max(counts.values(), default=0) > 1 and _risk(counts, needs_majority=True):

@@ -1,12 +1,15 @@
 """Which services look like the members of a quorum, and which changes give up their stable addresses."""
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 
 from flota.cli.swarm.subnets import losing_stable_addresses
 from flota.manager.findings.data import released_addresses
 from flota.manager.findings.settings import undeclared_quorums
 from flota.specs.ownership import STACK
-from flota.v1.objects_pb2 import Service
+from flota.v1.objects_pb2 import Config, Service
 from flota.v1.types_pb2 import Mount
 
 STABLE = {"driver_options": {"stable-address": "true"}}
@@ -42,8 +45,17 @@ def member(name, image="etcd", volume="data-NAME", peers="a:2380,b:2380", stack=
     ],
 )
 def test_the_setting_is_suggested_for_services_that_look_like_members(first, second, is_suggested):
-    findings = undeclared_quorums(None, [member("a", **first), member("b", **second)])
+    findings = asyncio.run(undeclared_quorums(None, [member("a", **first), member("b", **second)]))
     assert ["kv_a, kv_b" in finding for finding in findings] == [True] * is_suggested
+
+
+@pytest.mark.parametrize(("data", "suggestions"), [(b"\xff routes = [nats://a:6222,b.kv]", 1), (b"a_1 b-1", 0)])
+def test_members_may_name_each_other_in_a_config(data, suggestions):
+    members = [member(name, peers="") for name in "ab"]
+    for service in members:
+        service.spec.task.container.configs.add(config_id="routes")
+    tables = SimpleNamespace(configs={"routes": Config(spec={"data": data})})
+    assert len(asyncio.run(undeclared_quorums(tables, members))) == suggestions
 
 
 @pytest.mark.parametrize(
