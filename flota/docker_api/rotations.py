@@ -28,7 +28,7 @@ async def resolve_external(call: Call, asked: ServiceSpec, stored: ServiceSpec) 
     for kind in KINDS:
         before, after = mounted_by([stored], kind), mounted_by([asked], kind)
         dropped = [await _current(call, kind, name) for name in with_number(before - after)]
-        held = later_versions(filter(None, dropped))
+        held: dict[str, File] = later_versions(version for version in dropped if version is not None)
         for reference in getattr(asked.task.container, f"{kind}s"):
             name = getattr(reference, f"{kind}_name")
             current = await _current(call, kind, name) if name not in before else None
