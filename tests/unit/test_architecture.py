@@ -336,6 +336,7 @@ PLACEMENT_QUESTIONS = {
     "which nodes may keep a service's images": "images/replicator images/rights images/service_copies update/prefetch "
     "stacks/build_architectures",
     "which nodes may keep a service's data": "copies/plan placement/homes placement/common_homes "
+    "placement/empty_starts "
     "placement/bind_homes placement/bind_placement placement/external_volumes preflight/forecast control/one_offs",
     "whose firewalls a host-mode port may bypass": "findings/settings",
     "what managers of earlier releases do not report": "provisioning/uninstall_impact",
