@@ -106,6 +106,9 @@ class Reporter:
         try:
             await send([Update(task_id=task_id, status=one.status) for task_id, one in some.items()])
         except (InvalidArgument, PermissionDenied) as error:
+            if len(some) > 1:
+                await self._report_separately(send, some)
+                return
             _log.error("managers reject status updates of tasks", tasks=list(some), reason=str(error))
         metrics.REPORTS.inc()
         metrics.REPORTED.inc(len(some))
@@ -113,6 +116,12 @@ class Reporter:
             if self._waiting.get(task_id) is one:
                 del self._waiting[task_id]
         self._answers.notify()
+
+    async def _report_separately(self, send: Send, rejected: dict[str, _Waiting]) -> None:
+        """Send each status that is still current on its own. Managers reject a whole call for one bad status."""
+        for task_id, waiting in rejected.items():
+            if self._waiting.get(task_id) is waiting:
+                await self._report(send, {task_id: waiting})
 
     def _is_last_start(self) -> bool:
         """Whether an unsent status reports a running task, and no other task is still starting."""

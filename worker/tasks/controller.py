@@ -203,6 +203,10 @@ class Controller:
         """The health check results, read-only. None without a health check, and before the program starts."""
         return self._readiness.health.found if self._readiness.health is not None else None
 
+    @property
+    def is_removed(self) -> bool:
+        return self._removed.is_set()
+
     def assign(self, task: Task) -> None:
         """Apply the managers' current version of the task."""
         self.task = task

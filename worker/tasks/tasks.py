@@ -142,7 +142,9 @@ class Tasks:
             else:
                 seen.add(change.task.id)
                 self._assign(change.task)
-                if complete or change.task.HasField("set_aside"):
+                # Restored managers may assign a removed task again, after they have rejected the report of its end.
+                is_back = self._controllers[change.task.id].is_removed
+                if complete or is_back or change.task.HasField("set_aside"):
                     self._report_again(change.task)
         if complete:
             for task_id in [one for one in self._controllers if one not in seen]:

@@ -143,6 +143,24 @@ async def test_a_status_that_managers_always_reject_does_not_block_others() -> N
     running.cancel()
 
 
+@virtual
+async def test_a_rejected_status_does_not_take_the_others_of_its_call_along() -> None:
+    reporter, stored = Reporter(), []
+
+    async def send(updates):
+        task_ids = [update.task_id for update in updates]
+        if "bad" in task_ids:
+            raise InvalidArgument("no")
+        stored.extend(task_ids)
+
+    for task_id in ("a", "bad", "b"):
+        reporter.put(task_id, status(RUNNING))
+    running = asyncio.create_task(reporter.run(send))
+    await reporter.delivered("b")
+    assert (stored, len(reporter)) == (["a", "b"], 0)
+    running.cancel()
+
+
 def message(kind: AssignmentsMessage.Type.ValueType, before: int, *ids: str, more: bool = False) -> AssignmentsMessage:
     changes = [AssignmentChange(task=Task(id=id)) for id in ids]
     return AssignmentsMessage(type=kind, applies_to=before, results_in=before + 1, changes=changes, more=more)

@@ -57,6 +57,18 @@ async def test_a_status_that_the_managers_lack_is_reported_again(tmp_path: Path)
 
 
 @virtual
+async def test_a_task_that_is_assigned_again_during_its_removal_reports_its_end_again(tmp_path: Path) -> None:
+    worker = Worker(tmp_path, Node(delays={"remove": 60}))
+    worker.tasks.apply(update(named("removed"), named("kept")), complete=True)
+    await settle()
+    worker.tasks.apply(removal("removed"), complete=False)
+    await settle()
+    worker.reports.clear()
+    worker.tasks.apply(update(named("removed"), named("kept")), complete=False)
+    assert worker.reports == {"removed": "SHUTDOWN"}
+
+
+@virtual
 async def test_tasks_are_recovered_after_a_restart_before_any_manager_is_reachable(tmp_path: Path) -> None:
     node = Node(delays={"find": 0.0})
     first = Worker(tmp_path, node)
