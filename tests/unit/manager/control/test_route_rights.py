@@ -4,12 +4,16 @@ import asyncio
 
 import pytest
 
+from flota.manager.access.owners import caller_of, current_rights
+from flota.manager.access.route_rights import check_routes
 from flota.manager.operations import networks, secrets_and_configs, services
 from flota.rpc.errors import PermissionDenied
 from flota.specs.ownership import SHARED
 from flota.specs.syntax.traefik import routes_of_labels
+from flota.v1.objects_pb2 import Service
 from flota.v1.reverse_proxy import PAGE, PURPOSE, USERS
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
+from flota.v1.users_pb2 import Owner
 from tests.unit.manager.control.cluster import HeldProposer
 from tests.unit.manager.control.users import BIND, copy, denied, named, spec, volume
 
@@ -191,3 +195,47 @@ async def test_an_operators_error_service_and_tcp_middleware_resolve_only_in_the
     )
     db.routes.extend(routes_of_labels(db).routes)
     assert (await swarm.do("ben", services.create_service, db)).name_limits == {name: "shop"}
+
+
+async def test_a_path_on_the_operators_own_host_grants_none_on_another_host(swarm):
+    await swarm.create("", "site", "routes { host: 'bank.example.com' }", "bank")
+    await swarm.create("ben", "web", "routes { host: 'shop.example.com' path: '/login' }")
+    with denied("overlaps, is of the stack bank"):
+        await swarm.update("ben", "web", "routes { host: 'bank.example.com' path: '/login' }")
+
+
+async def test_a_plain_route_cannot_take_a_part_of_another_stacks_router(swarm):
+    await swarm.create("", "web", "routes { host: 'bank.example.com' }", "shop")
+    await swarm.do("", services.create_service, routed("pay", "bank", f"{BANK} && PathPrefix(`/pay`)", 100))
+    with denied("overlaps, is of the stack bank"):
+        await swarm.update("ben", "web", "routes { host: 'bank.example.com' path: '/pay/card' }")
+
+
+@pytest.mark.parametrize(("path", "refusal"), [("/p", None), ("/pay/card", "overlaps, is of the stack bank")])
+async def test_against_a_plain_route_only_the_length_of_a_routers_path_counts(swarm, path, refusal):
+    await swarm.create("", "web", "routes { host: 'bank.example.com' }", "shop")
+    await swarm.create("", "pay", "routes { host: 'bank.example.com' path: '/pay' }", "bank")
+    with denied(refusal):
+        await swarm.do("ben", services.update_service, "web", routed("web", "shop", f"{BANK} && PathPrefix(`{path}`)"))
+
+
+@pytest.mark.parametrize(("host", "theirs"), [("db.example.com", "protocol: PROTOCOL_TCP"), ("", "path: '/pay'")])
+async def test_a_low_priority_gives_a_tls_router_no_share_of_another_stacks_route(swarm, host, theirs):
+    await swarm.create("", "web", f"routes {{ host: '{host}' }}", "shop")
+    other = spec("db", f"routes {{ host: '{host}' {theirs} router {{ priority: 9 }} }}", "bank")
+    await swarm.cluster.put(Service(id="db", spec=other))
+    mine = spec("mine", f"routes {{ host: '{host}' protocol: PROTOCOL_TCP router {{ priority: 1 }} }}")
+    tx = swarm.store.trial()
+    ben = current_rights(tx, caller_of(Owner(user="ben", serial="1")))
+    with denied("overlaps, is of the stack bank"):
+        check_routes(tx, ben, mine, None)
+
+
+@pytest.mark.parametrize(("stack", "refusal"), [("shop", None), ("blog", "the service login is of the stack bank")])
+async def test_only_an_alias_in_the_same_stack_hides_another_stacks_auth_service(swarm, stack, refusal):
+    await swarm.do("", networks.create_network, NetworkSpec(annotations=named("net")))
+    await swarm.create("", "login", "routes { host: 'bank.example.com' }", "bank")
+    aliased = "routes { host: 'id.example.com' } task { networks { target: 'net' aliases: 'login' } }"
+    await swarm.create("cy", "id", aliased, stack)
+    with denied(refusal):
+        await swarm.create("cy", "web", "routes { host: 'shop.example.com' auth: 'http://login/check' }", "shop")

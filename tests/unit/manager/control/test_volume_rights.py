@@ -117,3 +117,26 @@ async def test_an_operator_cannot_redirect_an_admins_mount_by_a_label(swarm, sou
     await swarm.update("ben", "web", "replicated { replicas: 2 }")
     with denied(refusal):
         await swarm.update("ben", "web", "annotations { labels { key: 'data' value: 'ledger' } }")
+
+
+@pytest.mark.parametrize(
+    ("source", "refusal"), [("ledger{{.Task.Slot}}", "is of the stack bank"), ("ledger", None), ("ledger12", None)]
+)
+async def test_only_a_template_covers_the_volumes_that_begin_with_it(swarm, source, refusal):
+    await report_volume(swarm, "ledger1", labels={STACK: "bank"})
+    with denied(refusal):
+        await swarm.create("ben", "web", volume(source))
+
+
+async def test_the_operators_own_label_on_a_mount_opens_no_foreign_volume(swarm):
+    await report_volume(swarm, "ledger", labels={STACK: "bank"})
+    with denied("is of the stack bank"):
+        await swarm.create("ben", "web", volume("ledger", f"volume_labels {{ key: '{STACK}' value: 'shop' }}"))
+
+
+@pytest.mark.parametrize(("source", "labels"), [("unused", {STACK: "shop"}), ("shared", {}), ("blog_data", {})])
+async def test_a_mount_claims_only_a_volume_that_is_unused_and_has_no_owner(swarm, source, labels):
+    await report_volume(swarm, "shared", labels={SHARED: "shop"})
+    await swarm.create("cy", "web", volume(source), "shop")
+    await swarm.update("cy", "web", "replicated { replicas: 2 }")
+    assert swarm.cluster.service("web").spec.task.container.mounts[0].volume_labels == labels
