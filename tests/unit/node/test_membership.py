@@ -300,3 +300,17 @@ async def test_a_crashed_manager_asks_for_an_unlock_key_only_if_the_daemon_lacks
     ring.renew(key)
     await unlock(manager, unlock_key_text(key))
     assert manager.manager_config().unlock_keys == [key]
+
+
+async def test_a_node_judges_its_expiry_by_the_renewed_certificate(manager):
+    former = manager.identity.certificate
+    await manager.renewed(issued(NODE_ROLE_MANAGER))
+    assert manager.identity.certificate != former
+
+
+async def test_the_dashboards_key_is_private_and_an_existing_certificate_is_kept(manager):
+    manager.dashboard._write_files()
+    assert (manager.paths.dashboard / "key.pem").stat().st_mode & 0o777 == 0o600
+    (manager.paths.dashboard / "cert.pem").write_text("the admin's")
+    manager.dashboard._write_files()
+    assert (manager.paths.dashboard / "cert.pem").read_text() == "the admin's"
