@@ -6,7 +6,7 @@ import pytest
 
 from flota.manager.access.user_certificates import MAX_KEYS
 from flota.manager.ca import rotation
-from flota.manager.ca.certificates import Signer
+from flota.manager.ca.certificates import Signer, create_root
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
 from flota.v1.specs_pb2 import CaConfig
@@ -124,3 +124,12 @@ async def test_a_certificate_is_due_once_newer_keys_have_displaced_its_key(team)
     assert not (await status_of(team, certificate)).renew
     await renew(team, ann)
     assert (await status_of(team, certificate)).renew
+
+
+async def test_a_root_that_is_no_longer_trusted_is_refused_on_an_open_connection(team):
+    certificate = await team.create("ann")
+    team.authenticate(certificate)
+    async with team.changing_cluster() as cluster:
+        cluster.root_ca.certificate = create_root()[0]
+    with pytest.raises(Unauthenticated, match="not of this cluster"):
+        team.authenticate(certificate)

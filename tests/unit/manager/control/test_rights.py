@@ -8,6 +8,7 @@ from google.protobuf import text_format
 
 from flota.manager.access import audit
 from flota.manager.access.owners import caller_of
+from flota.manager.access.privileged_settings import holds
 from flota.manager.access.users import Users
 from flota.manager.controllers.acme.records import Secrets
 from flota.manager.operations import networks, secrets_and_configs, services
@@ -295,3 +296,9 @@ async def test_manager_owned_secrets_are_audited_and_never_overwrite_user_secret
         ("CreateSecret", "acme.account_2"),
         ("RemoveSecret", "acme.account_2"),
     ]
+
+
+@pytest.mark.parametrize("address", ["unix://name/run/x", ":24224"])
+async def test_a_log_address_without_a_remote_host_is_a_socket_of_the_node(swarm, address):
+    [hold] = holds(swarm.store.trial(), LOCAL, spec("web", log("fluentd", "fluentd-address", address)))
+    assert hold.startswith("a socket of the node")
