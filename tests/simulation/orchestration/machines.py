@@ -232,7 +232,9 @@ class Machine:
             self.kernel.end(id, 137)
         for program in self.world.promises.programs:
             known = self._journal.open().get(program.task.id)
-            if program.machine is self and known is not None and known.status.state <= TaskState.TASK_STATE_RUNNING:
+            # A task that restored managers have assigned again has no status yet.
+            status = known.status if known is not None else None
+            if program.machine is self and status is not None and status.state <= TaskState.TASK_STATE_RUNNING:
                 # The exit status was not recorded before the power loss.
                 program.succeeded = False
         self.kernel = self.kernel_kind(self)
