@@ -15,6 +15,7 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.problems.rules.volumes import volume_subject
+from flota.manager.volumes.copies.kept_states import is_kept
 from flota.manager.volumes.copies.plan import is_ready
 from flota.manager.volumes.states import lineages
 from flota.specs.node_names import node_name
@@ -97,7 +98,7 @@ def _can_accept(home: VolumeHome, node: Node) -> bool:
 @each_node
 def kept_states(view: View, node: Node) -> Findings:
     for volume in node.description.volumes:
-        if original_of(volume.name):
+        if is_kept(volume, node, view.store):
             size = node.kept_volume_bytes.get(volume.name)
             space = "" if size is None else f" takes {format_size(size)}, and"
             text = f"volume {volume.name} on {node_name(node)}{space} {_content(view, volume)}"
@@ -107,6 +108,8 @@ def kept_states(view: View, node: Node) -> Findings:
 
 def _content(view: View, kept: Volume) -> str:
     name = original_of(kept.name)
+    if not name:
+        return "was replaced with the volume on another node"
     if not is_diverged(kept.name):
         return f"has the data of volume {name} from before a restore"
     for home in view.store.volume_homes.by("name", name):

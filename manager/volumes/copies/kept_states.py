@@ -7,7 +7,7 @@ from functools import partial
 
 from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
-from flota.manager.store import Event, Store, Transaction
+from flota.manager.store import Event, ReadTables, Store, Transaction
 from flota.manager.volumes.copies import plan, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.placement.users import is_written_alone
@@ -18,7 +18,7 @@ from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import lacks, needs_choice
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
-from flota.v1.types_pb2 import OnLoss
+from flota.v1.types_pb2 import OnLoss, Volume
 from flota.v1.volume_moves import recorded_serial
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
@@ -31,7 +31,7 @@ class KeptStates(KeyedController[str]):
     """Maintains `Node.kept_volume_bytes`. The keys are the ids of nodes. Each volume is measured once."""
 
     name = "kept-states"
-    kinds = ("node",)
+    kinds = ("node", "volume_home")
     batch_delay = 0.5
 
     def __init__(self, store: Store, clock: Clock, nodes: CopyNodes) -> None:
@@ -42,11 +42,14 @@ class KeptStates(KeyedController[str]):
         return [node.id for node in self._store.nodes]
 
     def _keys_of(self, event: Event) -> Iterable[str]:
-        return [event.object.id]
+        if not isinstance(home := event.object, VolumeHome):
+            return [event.object.id]
+        holders = self._store.nodes.by("volume", home.name) if home.HasField("replaced_created_at") else []
+        return [node.id for node in holders]
 
     async def _reconcile(self, key: str) -> float | None:
         node = self._store.nodes.get(key) or Node()
-        names = {volume.name for volume in node.description.volumes if original_of(volume.name)}
+        names = {volume.name for volume in node.description.volumes if is_kept(volume, node, self._store)}
         if names == set(node.kept_volume_bytes) or not plan.is_ready(node):
             return None
         sizes = {name: size for name, size in node.kept_volume_bytes.items() if name in names}
@@ -59,6 +62,20 @@ class KeptStates(KeyedController[str]):
             sizes |= {name: use.bytes for name, use in measured.volumes.items() if not use.obstacle}
         await self._store.update(partial(_record, node_id=node.id, sizes=sizes))
         return None
+
+
+def is_kept(volume: Volume, node: Node, tables: ReadTables) -> bool:
+    """Whether the node's volume is a state that was taken out of use."""
+    return bool(original_of(volume.name)) or is_replaced(volume, node, tables)
+
+
+def is_replaced(volume: Volume, node: Node, tables: ReadTables) -> bool:
+    """Whether a user has replaced this volume with one on another node. It keeps its name, for `--accept`."""
+    match tables.volume_homes.by("name", volume.name):
+        case [home] if home.node_id != node.id and home.HasField("replaced_created_at"):
+            is_former = volume.created_at == home.replaced_created_at != home.lineage.created_at
+            return is_former and _is_bound(home, tables)
+    return False
 
 
 def _record(tx: Transaction, node_id: str, sizes: dict[str, int]) -> None:
@@ -115,15 +132,18 @@ def _strays(
     copy = answer.copies.get(home.name)
     if copy is None or not copy.serial or recorded_serial(home, node.id) or needs_choice(own, copy, chosen_epoch):
         return
+    if node.id == home.node_id and not _is_bound(home, store):
+        # A cache has started empty beside what a move had left.
+        return
     is_obsolete = node.obsolete_copies.get(f"{home.name}.copy") == created_at_of(copy.created)
     if not is_obsolete and (copy.created != own.created or lacks(own, copy)):
         yield VolumeCopy(node_id=node.id, epoch=copy.epoch, serial=copy.serial)
 
 
-def _is_bound(home: VolumeHome, store: Store) -> bool:
+def _is_bound(home: VolumeHome, tables: ReadTables) -> bool:
     """Whether the volume's writers never use another node's volume of its name, as replicas and caches do."""
-    writers = list(filter(None, map(store.services.by_name, home.writers)))
-    default = store.cluster.spec.volume_on_loss if store.cluster is not None else None
+    writers = list(filter(None, map(tables.services.by_name, home.writers)))
+    default = next((cluster.spec.volume_on_loss for cluster in tables.clusters), None)
     rules = [mount.volume_on_loss or default for writer in writers for mount in writer.spec.task.container.mounts]
     are_alone = all(is_written_alone(home.name, writer) for writer in writers)
     return bool(writers) and are_alone and OnLoss.ON_LOSS_EMPTY not in rules

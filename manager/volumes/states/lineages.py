@@ -168,6 +168,8 @@ def _record(home: VolumeHome, node: Node, volume: Volume) -> None:
 
 def start_anew(home: VolumeHome) -> None:
     """Clear the home's lineage and copies, in place. The next sync cycle renames the copies of the former data."""
+    if home.HasField("lineage"):
+        home.replaced_created_at.CopyFrom(home.lineage.created_at)
     home.ClearField("lineage")
     home.lineage_node_id = ""
     for state in home.later_states:

@@ -242,6 +242,20 @@ async def test_status_names_the_data_that_a_user_has_replaced_with_an_empty_volu
     assert left_by_move in kept
 
 
+@with_database("lease=8s")
+async def test_a_replaced_volume_that_was_never_copied_is_kept(world, home, other):
+    snapshots = world.take_snapshots()
+    await begin_move(world, "db", other.id)
+    await asyncio.sleep(20)
+    await world.restore(snapshots, [home, other], managers=False)
+    await asyncio.sleep(30)
+    restored = rows(home)
+    await must(world, (await world.choices("db"))[-1])
+    await asyncio.sleep(15)
+    await home.prune()
+    assert list((await world.kept_states()).values()) == [restored]
+
+
 @with_database("on-loss=empty")
 async def test_a_cache_keeps_its_name_on_a_node_that_it_has_left(world, home, other):
     await begin_move(world, "db", other.id)
@@ -251,6 +265,7 @@ async def test_a_cache_keeps_its_name_on_a_node_that_it_has_left(world, home, ot
     other.boot()
     await asyncio.sleep(40)
     assert other.volumes.get("db").serial
+    assert not await world.kept_states()
 
 
 @pytest.mark.parametrize("is_home_dead", [False, True])
