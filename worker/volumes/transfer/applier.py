@@ -49,6 +49,7 @@ class Applier:
 
     def __init__(self, root: Path, index: Index) -> None:
         self.index = index
+        self._root_path = root
         self._root = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         # Caches the directory of the last change, because changes arrive sorted by path.
         self._parent = (ROOT, os.dup(self._root))
@@ -64,6 +65,11 @@ class Applier:
             os.close(self._file.descriptor)
         os.close(self._parent[1])
         os.close(self._root)
+
+    def check_root(self) -> None:
+        """Fail if the root's path now leads to another directory than the one that receives the changes."""
+        if not os.path.samestat(os.fstat(self._root), self._root_path.stat()):
+            raise TransferError("the copy's directory was replaced, as by a disk that was mounted over it")
 
     def apply(self, change: Change) -> None:
         """Apply one change. It is not durable before `sync`."""

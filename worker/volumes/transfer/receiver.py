@@ -110,6 +110,8 @@ class Passes:
         directory, epoch = self.directory, self._epoch
         if begin != Change(frames.BEGIN, "", epoch):
             raise TransferError(f"a pass of epoch {begin.number} was refused: the home's is {epoch}")
+        # The journal and the record are written by path, and must not end up beside other data.
+        self.applier.check_root()
         if self._held_serial and journal.release(directory, self._held_serial):
             _apply_pass(self.applier, directory, epoch, None)
         had = journal.state(directory)
@@ -197,6 +199,7 @@ def _apply_pass(applier: Applier, directory: Path, epoch: int, changes: Iterator
         changes = journal.staged(directory)
         next(changes)
     end = journal.apply(applier, changes)
+    applier.check_root()
     is_same = end.data == applier.index.digest.to_bytes(16)
     if is_staged and not is_same:
         journal.record(directory, epoch, 0)
