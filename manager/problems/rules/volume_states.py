@@ -1,5 +1,7 @@
 """Problems of volumes that have more than one state, or that went back in time."""
 
+from collections.abc import Iterator
+
 from flota.manager.clock import seconds
 from flota.manager.problems.model import (
     ADVICE,
@@ -21,7 +23,7 @@ from flota.manager.volumes.states import lineages
 from flota.specs.node_names import node_name
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.kept_names import is_diverged, original_of
-from flota.v1.objects_pb2 import Node, VolumeHome
+from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.types_pb2 import Volume
 
 HOME_BEHIND = Code(
@@ -52,7 +54,7 @@ STATE_KEPT = Code(
 _WENT_BACK_SECONDS = 7 * 86400
 
 
-@whole_swarm("volume_home", every=300)
+@whole_swarm("volume_home", "node", every=300)
 async def other_states(view: View) -> AsyncFindings:
     async for home in each(view.store.volume_homes):
         if home.later_states:
@@ -79,15 +81,27 @@ async def other_states(view: View) -> AsyncFindings:
                 f"otherwise: flota problem ack --for 168h --reason restored {WENT_BACK.name} {home.name}"
             )
             yield WENT_BACK.problem(volume_subject(view, home), text, fix, episode=str(home.resumed_epoch))
-        for former in home.former_homes:
+        for former, remedy in _former_homes(view, home):
             if former.epoch + 1 == lineages.chosen_epoch(home) and _has_left_writes(home):
                 text = f"the failover of volume {home.name} has left {_left_writes(home)} on {former.hostname}"
             elif former.epoch + 1 < lineages.chosen_epoch(home):
                 text = f"an earlier failover of volume {home.name} may have left writes on {former.hostname}"
             else:
                 continue
-            fix = f"bring that node and its disk back: it then keeps them as a volume {home.name}.diverged-*"
+            fix = f"{remedy} then keeps them as a volume {home.name}.diverged-*"
             yield STATE_KEPT.problem(volume_subject(view, home), text, fix, part=str(former.epoch))
+
+
+def _former_homes(view: View, home: VolumeHome) -> Iterator[tuple[VolumeCopy, str]]:
+    """Yield the former homes whose volume has not been renamed, each with the beginning of its remedy."""
+    for former in home.former_homes:
+        yield former, "bring that node and its disk back: it"
+    # The managers forget a former home that answers without its volume, as during the repair of its disk.
+    listed = {state.node_id for state in (*home.former_homes, *home.later_states)}
+    for node in view.store.nodes.by("volume", home.name) if lineages.chosen_epoch(home) else ():
+        if node.id not in listed and (volume := lineages.left_behind(home, node)) is not None:
+            former = VolumeCopy(hostname=node_name(node), epoch=volume.epoch)
+            yield former, f"have that node and the home {home.hostname} up, with their disks: {former.hostname}"
 
 
 def _can_accept(home: VolumeHome, node: Node) -> bool:

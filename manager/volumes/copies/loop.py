@@ -145,7 +145,7 @@ class Copies(KeyedController[_Key]):
         await rounds.follow(group, holders if self._promoted.isdisjoint(home.id for home in group.homes) else [])
         if self._is_failover_due(group) or restored_nodes.may_resume(group, self._store):
             self.enqueue((_Job.FAIL_OVER, group.key))
-        text = plan.problem(group, self._store, holders, rounds.fault, rounds.since, now)
+        text = plan.problem(group, self._store, holders, rounds.fault, rounds.since, now) or rounds.loss
         if text and now < (deadline := promotion.reboot_deadline(group, self._store)) < math.inf:
             text = (
                 f"its home {group.homes[0].hostname} has shut down; a copy is promoted unless it returns by "
@@ -232,11 +232,19 @@ class Copies(KeyedController[_Key]):
         async with self._without_sync_cycles({home.id for home in choose().homes}):
             await self._store.catch_up()
             chosen = await last_writes.take_along(choose(), self._store, self._clock, self._nodes)
-            for home in chosen.homes:
-                await self._nodes.adopt(home, chosen.state_of(home))
+            await self._adopt(chosen)
             await self._store.update(lambda tx: promotion.promote(tx, chosen, unattended, self._clock.now()))
         _log.warning("a copy was promoted", volume=chosen.homes[0].name, node=chosen.adopted.hostname)
         return chosen
+
+    async def _adopt(self, chosen: promotion.Promotion) -> None:
+        try:
+            for home in chosen.homes:
+                await self._nodes.adopt(home, chosen.state_of(home))
+        except FailedPrecondition as error:
+            if why := promotion.explain_vanished_copies(chosen.homes, self._store):
+                raise FailedPrecondition(why) from error
+            raise
 
     @asynccontextmanager
     async def _without_sync_cycles(self, home_ids: set[str]) -> AsyncIterator[None]:

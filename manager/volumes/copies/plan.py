@@ -91,6 +91,14 @@ def reports(node: Node, name: str) -> bool:
     return any(volume.name == name for volume in node.description.volumes)
 
 
+def reports_copy(node: Node, home: VolumeHome) -> bool:
+    """Whether the node reports a copy of the volume. An interrupted promotion has given it the volume's name."""
+    if reports(node, f"{home.name}.copy"):
+        return True
+    volume = lineages.reported(node, home.name)
+    return volume is not None and any(copy.node_id == node.id and volume.epoch >= copy.epoch for copy in home.copies)
+
+
 def is_active(node: Node) -> bool:
     """Whether the node is neither paused nor drained."""
     return node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE

@@ -144,7 +144,30 @@ def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str) -> Volu
     if not usable:
         others = f"; --node chooses among {where}" if len(copies) > len(newest) else ""
         raise FailedPrecondition(f"{newest[0].hostname}, which has the copy of volume {name}, does not answer{others}")
-    return max(usable, key=lambda copy: not why_no_start(homes[0], copy, tables))
+    return max(usable, key=lambda copy: (not why_no_start(homes[0], copy, tables), not _is_gone(homes, copy, tables)))
+
+
+def _is_gone(homes: Sequence[VolumeHome], copy: VolumeCopy, tables: ReadTables) -> bool:
+    node = tables.nodes.get(copy.node_id) or Node()
+    return plan.is_ready(node) and not all(plan.reports_copy(node, home) for home in homes)
+
+
+def explain_vanished_copies(homes: Sequence[VolumeHome], tables: ReadTables) -> str:
+    """Return the finding and its remedies if all recorded copies are gone from their nodes, or an empty string."""
+    copies = plan.common_copies(homes)
+    if not copies or not all(_is_gone(homes, copy, tables) for copy in copies):
+        return ""
+    text = (
+        f"{copies[0].hostname} no longer has its copy; if a disk was mounted or unmounted there, undo that; "
+        f"or bring {homes[0].hostname} and its disk back"
+    )
+    node = tables.nodes.get(copies[0].node_id) or Node()
+    if all(lineages.left_behind(home, node) is not None for home in homes):
+        text += (
+            f"; or go on from the volume that a failover has left on {copies[0].hostname}, without all writes since "
+            f"that failover, with `flota volume promote {homes[0].name}`"
+        )
+    return text
 
 
 def _contains(copy: VolumeCopy, other: VolumeCopy) -> bool:

@@ -4,7 +4,7 @@ A home that is older than its record may still have the newest state that exists
 another state than the one that a promotion would ask for.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from flota.manager.clock import timestamp
@@ -136,6 +136,24 @@ async def with_actual_copies(homes: Sequence[VolumeHome], tables: ReadTables, no
     """Return the homes with the copies that their nodes have now, for a user's promotion."""
     answers = await surveys.ask(nodes, _recorded_nodes(homes, tables), [home.name for home in homes])
     return _corrected(homes, answers, tables, drops_all=False)
+
+
+async def vanished_copies(homes: Sequence[VolumeHome], holders: Iterable[Node], nodes: CopyNodes) -> dict[str, bool]:
+    """Return whether each holder that answers lacks the state that is recorded for it, by node id."""
+    records = {copy.node_id: copy for copy in plan.common_copies(homes)}
+    asked = [node for node in holders if node.id in records and features.supports(node, features.VOLUME_HISTORIES)]
+    answers = await surveys.ask(nodes, asked, [home.name for home in homes])
+    return {
+        node_id: not all(_has_record(answer, home, node_id) for home in homes) for node_id, answer in answers.items()
+    }
+
+
+def _has_record(answer: MeasureVolumesResponse, home: VolumeHome, node_id: str) -> bool:
+    recorded = next(copy for copy in home.copies if copy.node_id == node_id)
+    return any(
+        has_serial(use, recorded.serial) or compare(of_sync_cycle(use), of_sync_cycle(recorded)) is not Order.OLDER
+        for use in _of_volume(answer, home)
+    )
 
 
 def _corrected(

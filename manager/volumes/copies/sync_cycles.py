@@ -2,16 +2,16 @@
 
 import asyncio
 from collections import Counter
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 import structlog
 
-from flota.base.background import cancel
+from flota.base.background import cancel, until_any_set
 from flota.base.backoff import doubled
 from flota.manager.clock import Clock, seconds
 from flota.manager.store import Store, StoreError
-from flota.manager.volumes.copies import plan
+from flota.manager.volumes.copies import plan, restored_nodes
 from flota.manager.volumes.copies.nodes import CopyNodes, Link
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.copies import every, pause
@@ -24,6 +24,8 @@ _log = structlog.get_logger("copies")
 _RETRY, _MIN_PAUSE = 1.0, 0.5
 # After _FAILURES consecutive failures, other nodes are preferred for _AVOIDED seconds.
 _FAILURES, _AVOIDED = 3, 300.0
+# Seconds between checks of the copies while no sync cycle is due.
+_CHECK_INTERVAL = 30.0
 
 
 class Rounds:
@@ -45,6 +47,16 @@ class Rounds:
         self._serial = self._rate = 0
         self._failures = Counter[str]()
         self._avoided_until: dict[str, float] = {}
+        # Ids of the targets that report no copy, and of those that have answered without their recorded state.
+        self._unreported: set[str] = set()
+        self._vanished: set[str] = set()
+        self._check_due = asyncio.Event()
+
+    @property
+    def loss(self) -> str:
+        """A text about a recorded copy that has vanished and is not rebuilt yet, or an empty string."""
+        hostnames = [node.description.hostname for node in self._holders if node.id in self._vanished]
+        return f"{hostnames[0]} no longer has its copy" if hostnames else ""
 
     @property
     def failing(self) -> set[str]:
@@ -63,6 +75,10 @@ class Rounds:
         if targets.keys() != self._targets.keys() or group.mount != self.group.mount or rate != self._rate:
             await self.stop()
         self.group, self._holders, self._targets, self._rate = group, holders, targets, rate
+        unreported = {node.id for node in ready if not all(plan.reports_copy(node, home) for home in group.homes)}
+        if any(copy.node_id in unreported - self._unreported for copy in group.homes[0].copies):
+            self._check_due.set()
+        self._unreported = unreported
         if targets and self._running is None:
             self._running = asyncio.create_task(self._run(), name=f"copies of {group.homes[0].name}")
 
@@ -74,7 +90,7 @@ class Rounds:
     async def _run(self) -> None:
         failures = 0
         while True:
-            await asyncio.sleep(self._until_due())
+            await self._watch_copies(self._until_due())
             try:
                 async with AsyncExitStack() as stack:
                     link = await self._nodes.link(self._stored().homes, list(self._targets), stack)
@@ -85,6 +101,21 @@ class Rounds:
             _log.warning("a sync cycle failed", volume=self.group.homes[0].name, reason=self.fault)
             await asyncio.sleep(doubled(_RETRY, max(_RETRY, every(self.group.mount)), failures))
             failures += 1
+
+    async def _watch_copies(self, duration: float) -> bool:
+        """Wait for `duration` seconds. Return False as soon as a copy has vanished, as beneath a mounted disk."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(duration):
+                while True:
+                    await until_any_set(self._check_due, limit=_CHECK_INTERVAL)
+                    self._check_due.clear()
+                    homes, known = self._stored().homes, self._vanished
+                    found = await restored_nodes.vanished_copies(homes, self._targets.values(), self._nodes)
+                    self._vanished = {id for id in self._targets if found.get(id, id in known)}
+                    if self._vanished - known:
+                        self.fault = self.loss
+                        return False
+        return True
 
     def _stored(self) -> plan.Group:
         """The group with the copies that are recorded now."""
@@ -99,7 +130,8 @@ class Rounds:
         The time is computed from the stored copies, so a leader change does not reset it. A node without a copy is due
         at once.
         """
-        taken = {copy.node_id: seconds(copy.taken_at) for copy in plan.common_copies(self._stored().homes)}
+        copies = plan.common_copies(self._stored().homes)
+        taken = {copy.node_id: seconds(copy.taken_at) for copy in copies if copy.node_id not in self._vanished}
         period, failed = every(self.group.mount), +self._failures
         # A failing node must not make the writer pause more often than configured.
         oldest = min([taken.get(id, 0.0) for id in self._targets if id not in failed or id in taken], default=0.0)
@@ -133,9 +165,10 @@ class Rounds:
             if reached and not await self._store.update(write):
                 self.fault = "its home has changed"
                 return False
-        if not outcome.faults:
-            await asyncio.sleep(max(began + every(group.mount) - time(), _MIN_PAUSE))
-        return not outcome.faults
+            self._vanished -= {node.id for node in reached}
+        if outcome.faults:
+            return False
+        return await self._watch_copies(max(began + every(group.mount) - time(), _MIN_PAUSE))
 
     def _count(self, failed: set[str]) -> None:
         for id in self._targets:

@@ -57,6 +57,14 @@ def reported(node: Node, name: str) -> Volume | None:
     return next((volume for volume in node.description.volumes if volume.name == name), None)
 
 
+def left_behind(home: VolumeHome, node: Node) -> Volume | None:
+    """Return the node's volume if a failover has replaced it, and it has not been renamed yet."""
+    volume = reported(node, home.name)
+    if volume is None or node.id == home.node_id or volume.created_at != home.lineage.created_at:
+        return None
+    return volume if 0 < volume.epoch < chosen_epoch(home) else None
+
+
 def fault(home: VolumeHome, node: Node) -> str:
     """Return why the node's volume is not the home's data, phrased to follow "its storage".
 

@@ -115,6 +115,8 @@ class Snapshot:
 class Snapshots:
     """A fake of worker/volumes/copies/snapshots.py. It needs no freeze, because nothing else runs during a pass."""
 
+    failure_rate = 0.05
+
     def __init__(self, machine):
         self._machine = machine
 
@@ -131,7 +133,7 @@ class Snapshots:
     async def renew(self, snapshot, budget):
         rng = self._machine.world.rng
         await asyncio.sleep(rng.uniform(0.05, 1.0))
-        if rng.random() < 0.05:
+        if rng.random() < self.failure_rate:
             raise NoState("the pause was too short")
         with _as_in_a_helper():
             for mirror in snapshot.mirrors:

@@ -66,10 +66,22 @@ class Leader:
     async def ask(self, node_id, method, request, kind):
         await asyncio.sleep(self.delay)
         if kind is MeasureVolumesResponse:
-            return kind(**self.measured.get(node_id, {}))
+            return kind(**self.measured.get(node_id, {"copies": self._recorded_copies(node_id)}))
         self.last_rename = request
         self.renames.append((node_id, request.name, getattr(request, "new_epoch", "aside")))
         return kind()
+
+    def _recorded_copies(self, node_id):
+        return {
+            stored.name: {
+                "created": stored.lineage.created_at.ToJsonString(),
+                "epoch": copy.epoch,
+                "serial": copy.serial,
+            }
+            for stored in self.store.volume_homes
+            for copy in stored.copies
+            if copy.node_id == node_id
+        }
 
     async def call(self, node_id, method, requests):
         if method.endswith("ReceiveVolume"):
