@@ -1,6 +1,7 @@
 """The ports that a firewall closes for the machine's programs, but not for published ports."""
 
 from flota.overlay.firewall.bypassed_ports import bypassed_ports
+from flota.overlay.firewall.foreign_firewalls import FirewallExceptions
 from flota.v1.node_ports import TCP
 from tests.unit.overlay.testbed import in_testbed
 
@@ -90,3 +91,15 @@ async def test_only_the_addresses_of_the_evaluated_interface_are_reported(testbe
     node = await testbed.machine()
     assert list(bypassed_ports([UFW], "lan0")[0].addresses) == [node.address]
     assert not bypassed_ports([UFW], "")[0].addresses
+
+
+@in_testbed
+async def test_a_new_address_is_reported_although_no_rule_has_changed(testbed):
+    node = await testbed.machine()
+    node.nft("table inet own { chain input { type filter hook input priority 0; tcp dport 5432 drop; }; }")
+    exceptions = FirewallExceptions(lambda: 0)
+    exceptions.is_wanted = True
+    exceptions.repair()
+    node.ip("address add 203.0.113.1/32 dev lan0")
+    exceptions.repair_legacy()
+    assert set(exceptions.bypassed[0].addresses) == {node.address, "203.0.113.1"}
