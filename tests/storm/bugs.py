@@ -115,7 +115,7 @@ _VOLUMES = (
     Bug("a copy changes a byte", "findings of pg_amcheck", ".", "worker.volumes.transfer.applier",
         "os.pwrite(descriptor, data, offset)", "os.pwrite(descriptor, bytes(data).replace(b'deprecated, use', b'deprecated; use'), offset)"),
     Bug("a former home is deleted", "former homes", "has no db.diverged", "worker.volumes.copy_store",
-        "if not await asyncio.to_thread(_has_files, self.volumes.mountpoint(volume.name)):", "if True:"),
+        "if not await asyncio.to_thread(_may_have_data, self.volumes.directory / volume.name):", "if True:"),
 )  # fmt: skip
 _WEEK = (
     Bug("a release has no order", "new code without", "starts with code", "manager.controllers.stacks.admission",

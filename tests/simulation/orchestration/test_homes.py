@@ -102,7 +102,7 @@ def test_a_volume_has_one_writer_and_one_directory_under_random_faults(seed: int
 
 
 BUGS = {
-    "ForgetsHomes": (homes, "bindings", lambda *_: ()),
+    "ForgetsHomes": (homes, "volume_bindings", lambda *_: ()),
     "TakesAnyCopy": (homes, "_places", lambda name, _, __, tables: homes._hostnames(tables.nodes.by("volume", name))),
     "ReplacesASilentWriter": (replacing, "_awaited_volume", lambda *_: ""),
     "StartsFirst": (update_plan, "starts_first", lambda spec, config: True),
