@@ -10,7 +10,7 @@ from flota.client.errors import ClientError
 from flota.client.services import change
 from flota.dashboard import serving
 from flota.dashboard.cluster import Tables, Watched
-from flota.rpc.errors import Unavailable
+from flota.rpc.errors import NotFound, Unavailable
 from flota.specs.rollout.updates import is_paused
 from flota.v1.control_pb2 import UpdateNodeRequest
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream, SubscribeLogsMessage
@@ -231,7 +231,8 @@ async def test_logs_of_a_removed_service_are_found_by_name(site: Site) -> None:
 async def test_a_downloaded_log_has_whole_lines_and_says_what_is_missing(site: Site) -> None:
     context, long = LogContext(task_id="t1", service_name="gone", slot=2, node_id="n1"), "x" * 20_000
     lines = [LogMessage(context=context, data=data) for data in (b"\x1b[31mred\n", long.encode())]
-    site.daemon.logs.answers = [[SubscribeLogsMessage(messages=lines, warnings=["w1 is down"]), Unavailable("lost")]]
+    interrupted = [SubscribeLogsMessage(messages=lines, warnings=["w1 is down"]), Unavailable("no leader")]
+    site.daemon.logs.answers = [interrupted, [NotFound("lost")]]
     async with site.client.get(site.url("/lines/download?name=gone")) as answer:
         assert answer.content_disposition.filename == "gone.log"
         assert (await answer.text()).splitlines() == [
