@@ -69,7 +69,7 @@ async def _in_use_or_not(self, name):
 
 
 BUGS = {
-    "LeaseCountsFromItsAnswer": (35, "two writers", [(Leases, "_extend", _extend_from_now)]),
+    "LeaseCountsFromItsAnswer": (79, "two writers", [(Leases, "_extend", _extend_from_now)]),
     "NoMargin": (11, "two writers", [(rules, "margin", lambda lease: 0.0)]),
     "NewLeaderDoesNotWait": (1, "two writers", [(rules.Grants, "overdue", _withdraw_what_it_has_not_granted)]),
     "GrantsBesideAHolder": (11, "two writers", [(rules, "is_free_for", lambda task, _: rules.leased_volumes(task))]),
@@ -79,12 +79,12 @@ BUGS = {
     ]),
     "StatesTooYoungAnAge": (0, "older state", [(plan, "record", _record_its_end)]),
     "PromotesAnOlderCopy": (8, "older copy", [(promotion, "_copy", _the_oldest_copy)]),
-    "AppliesEachVolumeByItself": (29, "different moments", _passes_with(held=False)),
+    "AppliesEachVolumeByItself": (95, "different moments", _passes_with(held=False)),
     "StartsEmptyOnALostDisk": (10, "older state", [
         (homes, "_is_insured", lambda home, tables: False), (homes, "_has_data", lambda home: False),
     ]),
     "DeletesAFormerHome": (4, "on no disk", [(Copies, "_set_aside", _delete)]),
-    "MovesWithoutAStop": (7, "older state", [
+    "MovesWithoutAStop": (18, "older state", [
         (Runner, "_step", _never_waits_for_the_stop), (writes, "decide", _changes_the_home_anyway),
         (Copies, "unused", _in_use_or_not),
     ]),
