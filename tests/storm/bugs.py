@@ -124,7 +124,7 @@ _WEEK = (
         "    if not written_storage(service.spec):\n        return False", "    if True:\n        return False"),
     Bug("a commit applies the whole file", "starts of a service", "web starts", "stacks.difference",
         "return self._restored(new, live) if self.restores else self._released(new, live)",
-        "return self._restored(new, live) if self.restores else (new, None)"),
+        "return self._restored(new, live) if self.restores else Update(new, None)"),
     Bug("drift is not shown", "states shown", "not drifted", "manager.controllers.git_sync.decisions",
         "return lines[:_MAX_DRIFT]", "return []"),
 )  # fmt: skip

@@ -23,7 +23,7 @@ def _never_supersedes():
 
 
 def _applies_the_whole_file():
-    return [(difference.Baseline, "update_of", lambda self, new, live: (new, None))]
+    return [(difference.Baseline, "update_of", lambda self, new, live: difference.Update(new, None))]
 
 
 def _unrelated_commit_hides_a_failure():
