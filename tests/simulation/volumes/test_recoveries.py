@@ -33,7 +33,7 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.recovery_pb2 import LostVolume
 from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.store import Volumes
-from flota.worker.volumes.transfer import journal, receiver
+from flota.worker.volumes.transfer import journal
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.virtual_time import run
@@ -140,11 +140,11 @@ class Losses:
 
 
 def usable_rows(data):
-    """A move writes unfrozen data into a copy, which a promotion rolls back to its last complete state."""
+    """A promotion finishes an interrupted pass, and refuses a copy that has no complete state."""
     if data.parent.suffix != ".copy":
         return rows_in(data)
     with tempfile.TemporaryDirectory() as folder:
-        receiver.recover(duplicate := shutil.copytree(data.parent, Path(folder, "copy")))
+        journal.replay(duplicate := shutil.copytree(data.parent, Path(folder, "copy")))
         return rows_in(duplicate / "_data") if journal.state(duplicate)[1] else []
 
 
