@@ -36,7 +36,7 @@ class ReverseProxies:
         self._needed: set[Key] = set()
         # The versions of each certificate, by plain name and id, and each version's plain name.
         self._certificates: dict[str, dict[str, File]] = {}
-        self._certificate_names: dict[str, str] = {}
+        self._certificate_names: dict[Key, str] = {}
         # Services that have routes.
         self.routed: set[str] = set()
         self.catalog = Catalog()
@@ -98,11 +98,11 @@ class ReverseProxies:
         """Handle a secret or config that was created, relabelled or removed."""
         purpose = "" if removed else obj.spec.annotations.labels.get(PURPOSE)
         changed = set()
-        if former := self._certificate_names.pop(obj.id, ""):
+        if (former := self._certificate_names.pop(key, None)) is not None:
             del self._certificates[former][obj.id]
             changed.add(former)
         if purpose == CERTIFICATE and isinstance(obj, Secret):
-            name = self._certificate_names[obj.id] = name_of(obj)
+            name = self._certificate_names[key] = name_of(obj)
             self._certificates.setdefault(name, {})[obj.id] = obj
             changed.add(name)
         else:
