@@ -302,7 +302,7 @@ async def test_only_an_admins_plan_asks_nodes_for_a_path():
                 planned, tx = await make_plan(world.store, op, "shop", given), await op.trial()
                 for spec in planned.stack.services:
                     tx.create(Service(id="new", spec=spec))
-                assert len((await of_deploy(tx, op, planned)).findings) == count
+                assert len((await of_deploy(world.store, tx, op, planned)).findings) == count
 
 
 @on_virtual_time
