@@ -6,7 +6,7 @@ import pytest
 
 from flota.v1.problems_pb2 import Problem
 from tests.simulation.orchestration.homes import DRAIN, database, machines
-from tests.simulation.orchestration.test_moves import ACTIVE, swarm
+from tests.simulation.orchestration.move_scenes import ACTIVE, swarm
 from tests.simulation.scenes import in_scene
 from tests.unit.manager.problems.support import found
 

@@ -4,9 +4,8 @@ import asyncio
 
 import pytest
 
+from tests.simulation.volumes.database_scenes import AUTOMATIC, must, rows, texts, with_database
 from tests.simulation.volumes.stories import until
-from tests.simulation.volumes.test_restores import rows, with_database
-from tests.simulation.volumes.test_states import AUTOMATIC, must, texts
 from tests.simulation.volumes.transfers import Snapshots
 
 pytestmark = pytest.mark.slow

@@ -2,7 +2,6 @@
 
 import asyncio
 import copy
-from contextlib import asynccontextmanager
 
 import pytest
 
@@ -13,29 +12,12 @@ from flota.v1.volume_transfers_pb2 import RetireVolumeRequest
 from flota.worker.volumes import histories
 from flota.worker.volumes.copy_store import Copies
 from tests.simulation.orchestration.seeds import seeds
-from tests.simulation.scenes import in_scene, on_virtual_time
+from tests.simulation.scenes import on_virtual_time
 from tests.simulation.virtual_time import run
-from tests.simulation.volumes.record import rows_in
+from tests.simulation.volumes.database_scenes import rows, with_database
 from tests.simulation.volumes.restore_storm import storm
 from tests.simulation.volumes.restores import SnapshotWorld
 from tests.simulation.volumes.stories import begin_move, deploy, until
-
-
-def with_database(mount, plan="", nodes=2):
-    """Pass the test a swarm, the home of the service `db`, and the other machines."""
-
-    @asynccontextmanager
-    async def scene():
-        async with SnapshotWorld(1).alive(nodes) as world:
-            await world.deploy_database("db", mount, plan)
-            await asyncio.sleep(12)
-            yield world, *sorted(world.machines, key=lambda machine: machine is not world.home_of("db"))
-
-    return in_scene(scene, provided=1 + nodes)
-
-
-def rows(machine, name="db"):
-    return set(rows_in(machine.volumes.mountpoint(name)))
 
 
 @pytest.mark.parametrize("has_moved", [False, True])

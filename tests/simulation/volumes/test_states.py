@@ -5,22 +5,10 @@ import asyncio
 import pytest
 
 from flota.v1.backups_pb2 import RestoreVolumeRequest
+from tests.simulation.volumes.database_scenes import AUTOMATIC, MANUAL, must, rows, texts, with_database
 from tests.simulation.volumes.snapshots import drop_attributes, staggered
 from tests.simulation.volumes.stories import begin_move
-from tests.simulation.volumes.test_restores import rows, with_database
 from tests.unit.manager.problems.support import found
-
-MANUAL = "copies=2,every=4s,lease=8s"
-AUTOMATIC = f"{MANUAL},on-loss=copy"
-
-
-async def texts(world, *codes):
-    return [problem.text for problem in await found(world.store, world.clock.now(), *codes)]
-
-
-async def must(world, command):
-    answer = await world.run_command(command)
-    assert not isinstance(answer, Exception), answer
 
 
 async def restore_all(world, *order):

@@ -17,7 +17,7 @@ from flota.dashboard.time_series import Line, mean
 from flota.dashboard.usage_history import ALL, Figures, Requests, Used
 from flota.dashboard.view_models import Views
 from flota.v1.tasks_pb2 import RouteStats, StatsResponse, TaskStats
-from tests.unit.dashboard.test_view_models import cluster
+from tests.unit.dashboard.sample_cluster import cluster
 
 DAY = 86400
 (WEB,) = Views().services(cluster(replicas=2))
