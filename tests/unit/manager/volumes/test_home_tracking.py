@@ -87,7 +87,7 @@ def test_a_home_follows_only_the_last_writer(expected, given):
     no_home=([], NO_HOME),
     lost=([home()], node("a")),
     removed=([], node("a", **REMOVAL)),
-    recreated=([home(lineage__created_at=200)], node("a", volume(created_at=200), **REMOVAL)),
+    recreated=([home(lineage__created_at=200, replaced_created_at=100)], node("a", volume(created_at=200), **REMOVAL)),
     never_created=([], node("a"), unused_home()),
     insured=([unused_home(copies=[copy_on("b")])], node("a"), unused_home(copies=[copy_on("b")])),
     first_use=([home()], unused_home(), task()),
@@ -183,7 +183,12 @@ def test_storage_that_is_not_the_homes_data_is_refused(expected, given):
     never_written=(None, unused_home(), volume(generation=0)),
     unused_after_move=(None, unused_home(epoch=2), volume()),
     replaced=(
-        home(epoch=2, lineage__created_at=200, former_homes=[{"node_id": "c", "hostname": "c", "epoch": 1}]),
+        home(
+            epoch=2,
+            lineage__created_at=200,
+            replaced_created_at=100,
+            former_homes=[{"node_id": "c", "hostname": "c", "epoch": 1}],
+        ),
         WITH_COPY,
         REQUESTED,
     ),
