@@ -28,7 +28,7 @@ def times(case: Situation) -> str:
     return ", ".join(parts)
 
 
-def patience(case: Situation) -> str:
+def describe_timeout(case: Situation) -> str:
     """Return the reasons for which a wait outlasts its timeout."""
     result = rollout(case)
     reasons = ["work is under way"] if result.working else []
@@ -289,7 +289,7 @@ def test_long_work_and_expected_pauses_extend_a_wait():
         web=updating,rollback-delay-9s     | expects a pause of 5s
         web=rolling-back,rollback-delay-9s | expects a pause of 14s
     """
-    check(table, patience)
+    check(table, describe_timeout)
 
 
 def test_the_step_of_a_rollout():
