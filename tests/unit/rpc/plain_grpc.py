@@ -1,11 +1,14 @@
 """Provokes faults of grpcio without any workaround: python -m tests.unit.rpc.plain_grpc FUNCTION [ARGUMENT]"""
 
 import asyncio
+import os
 import resource
 import socket
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -15,26 +18,37 @@ import grpc.aio
 TIMEOUT = 120
 
 
-async def refused_streams():
-    """Print the first reason of a refusal that differs from the server's."""
+async def refused_stream():
+    """Print the reason that a client gets if the server's refusal arrives just before a message is sent."""
+    sending, refused = threading.Event(), threading.Event()
 
-    async def refuse(requests, context):
-        async for _ in requests:
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "the disk is full")
+    def refuse(requests, context):
+        context.add_callback(refused.set)
+        context.send_initial_metadata(())
+        sending.wait(TIMEOUT)
+        context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "the disk is full")
 
-    server = grpc.aio.server()
+    def serialize_until_refused(message):
+        """Block the client's loop between its check that the call is open and the send."""
+        sending.set()
+        refused.wait(TIMEOUT)
+        # The connection closes after the refusal, so gRPC's core has read the refusal once the state has changed.
+        server.stop(TIMEOUT).wait()
+        deadline = time.monotonic() + TIMEOUT
+        while channel.get_state() == grpc.ChannelConnectivity.READY and time.monotonic() < deadline:
+            os.sched_yield()
+        return message
+
+    server = grpc.server(ThreadPoolExecutor(1))
     server.add_registered_method_handlers("a.B", {"C": grpc.stream_unary_rpc_method_handler(refuse)})
     port = server.add_insecure_port("127.0.0.1:0")
-    await server.start()
+    server.start()
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-        for _ in range(1000):
-            try:
-                await channel.stream_unary("/a.B/C")(iter([bytes(10_000)] * 50), timeout=TIMEOUT)
-            except grpc.aio.AioRpcError as error:
-                if error.details() != "the disk is full":
-                    print(error.details())
-                    break
-    await server.stop(0)
+        call = channel.stream_unary("/a.B/C", request_serializer=serialize_until_refused)(timeout=TIMEOUT)
+        await call.initial_metadata()
+        with suppress(grpc.aio.AioRpcError):
+            await call.write(b"data")
+        print(await call.details())
 
 
 async def replaced_certificates(file):

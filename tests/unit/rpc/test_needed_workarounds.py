@@ -36,7 +36,7 @@ def test_draining_loop_is_needed_because_a_loop_handles_one_completion_at_a_time
 
 @pytest.mark.slow
 def test_ended_streams_is_needed_because_a_failed_send_hides_the_servers_reason():
-    assert provoke("refused_streams").stdout == "Internal error from Core\n"
+    assert provoke("refused_stream").stdout == "Internal error from Core\n"
 
 
 @pytest.mark.slow
