@@ -45,8 +45,9 @@ from tests.cluster.waiting import wait_until
 # In place of a lab's name: the row needs only the store, and tests/unit/cli/test_problem_fixes.py plays it.
 IN_PROCESS = "in process"
 _TIMEOUT = 240
-# How many rows cause their problems at a time. Their commands run on m1, and dozens would starve its worker.
-_MAX_STARTING = 12
+# How many rows cause their problems at a time. Their commands run on m1, and more would starve its daemons beside
+# other labs: calls to a node then time out.
+_MAX_STARTING = 5
 
 
 @dataclass(frozen=True)
@@ -125,6 +126,16 @@ class ProblemLab:
             return self.flota("node", "ls", "--format", "{{.Hostname}} {{.Status}}").splitlines()
 
         self._wait(lambda: f"{node} Down" in states(), f"{node} is down")
+
+    def wait_until_used(self, node, volume):
+        """Wait until the managers know that a task has used the volume. Before that, they cannot miss its data."""
+
+        def is_used():
+            with LabSwarm(self.lab) as swarm:
+                volumes = swarm.nodes()[node].description.volumes
+            return any(reported.name == volume and reported.generation for reported in volumes)
+
+        self._wait(is_used, f"{node} reports volume {volume}")
 
     def fault(self, node, name):
         """The file that switches on a fault of injection/sitecustomize.py."""

@@ -10,22 +10,23 @@ from tests.cluster.waiting import wait_until
 ON_M1 = ("--constraint", "node.hostname==m1")
 
 
-def directory_of(scene, volume):
+def used_volume(scene, volume):
+    """Run a service with a volume of its name on m1. Return the volume's directory."""
+    scene.service(volume, *ON_M1, "--mount", f"source={volume},target=/data")
+    scene.wait_until_used("m1", volume)
     return scene.nodes["m1"].disk / "flota/volumes" / volume
 
 
 @row("volume-lost", "services", "bereft", "waits for volume bereft on m1: that node has lost it")
 def deleted_directory(scene):
-    scene.service("bereft", *ON_M1, "--mount", "source=bereft,target=/data")
-    directory_of(scene, "bereft").rename(scene.nodes["m1"].disk / "bereft")
+    used_volume(scene, "bereft").rename(scene.nodes["m1"].disk / "bereft")
     scene.flota("task", "kill", "bereft.1")
     yield
 
 
 @row("volume-storage-changed", "services", "m1", "the storage of volume swapped on m1 is not mounted, or was replaced")
 def replaced_data(scene):
-    scene.service("swapped", *ON_M1, "--mount", "source=swapped,target=/data")
-    data = directory_of(scene, "swapped") / "_data"
+    data = used_volume(scene, "swapped") / "_data"
     data.rename(data.with_name("former"))
     data.mkdir()
     scene.flota("task", "kill", "swapped.1")
@@ -34,8 +35,7 @@ def replaced_data(scene):
 
 @row("volume-home-behind", "services", "dated", "volume dated on its home m1 is behind: w1 has a later state")
 def later_copy_on_another_node(scene):
-    scene.service("dated", *ON_M1, "--mount", "source=dated,target=/data")
-    record = json.loads((directory_of(scene, "dated") / "volume.json").read_text())
+    record = json.loads((used_volume(scene, "dated") / "volume.json").read_text())
     disk = scene.nodes["w1"].disk
     (disk / "dated/_data").mkdir(parents=True)
     (disk / "dated/volume.json").write_text(json.dumps(record | {"copy_of": "home", "epoch": 1, "serial": 5}))
