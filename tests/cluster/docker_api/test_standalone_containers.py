@@ -8,6 +8,7 @@ import tarfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -187,7 +188,9 @@ def test_the_health_of_an_image_s_own_check_is_shown(client: Any) -> None:
         assert root is not None
         change = "HEALTHCHECK --interval=100ms --retries=2 CMD cat /well"
         client.api.import_image_from_data(root.read(), repository="checked", tag="1", changes=[change])
-    checked = client.containers.run("checked:1", ["sh", "-c", "echo yes > /well; sleep 1000"], detach=True)
+    # The rename keeps a check from reading the file while it is empty.
+    script = "echo yes > /new; mv /new /well; trap 'exit 0' TERM; sleep 1000 & wait"
+    checked = client.containers.run("checked:1", ["sh", "-c", script], detach=True)
     unchecked = client.containers.run(
         "checked:1", ["sleep", "1000"], detach=True, healthcheck={"test": ["NONE"]}, name="unchecked"
     )
@@ -202,7 +205,7 @@ def test_the_health_of_an_image_s_own_check_is_shown(client: Any) -> None:
     wait_until(lambda: health()["Status"] == "healthy", "healthy")
     last = health()["Log"][-1]
     assert (last["ExitCode"], last["Output"]) == (0, "yes")
-    assert last["Start"] < last["End"]
+    assert datetime.fromisoformat(last["Start"]) < datetime.fromisoformat(last["End"])
     assert client.containers.list(filters={"health": "healthy"}) == [checked]
     assert client.api.containers(filters={"id": checked.id})[0]["Status"].endswith("(healthy)")
     unchecked.reload()
@@ -214,9 +217,8 @@ def test_the_health_of_an_image_s_own_check_is_shown(client: Any) -> None:
     assert "/well" in health()["Log"][-1]["Output"]
     checked.reload()
     assert checked.status == "running", "as Docker has it, it runs on"
-    client.services.create(
-        "checked:1", ["sh", "-c", "touch /well; trap 'exit 0' TERM; sleep 1000 & wait"], name="asked"
-    )
+    # With the image's two retries, a task would be replaced unless its shell wrote the file within 200 ms.
+    client.services.create("checked:1", ["sh", "-c", script], name="asked", healthcheck={"Retries": 1000})
     [task] = wait_until(lambda: client.containers.list(filters={"health": "healthy"}), "a task that is healthy")
     assert task.name.startswith("asked.1.")
     client.services.get("asked").remove()
