@@ -10,7 +10,7 @@ from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, ReadTables, Store, Transaction
 from flota.manager.volumes.copies import plan, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
-from flota.manager.volumes.placement.users import is_written_alone
+from flota.manager.volumes.placement.users import is_written_alone, mounts_of
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.kept_names import original_of
@@ -44,7 +44,7 @@ class KeptStates(KeyedController[str]):
     def _keys_of(self, event: Event) -> Iterable[str]:
         if not isinstance(home := event.object, VolumeHome):
             return [event.object.id]
-        holders = self._store.nodes.by("volume", home.name) if home.HasField("replaced_created_at") else []
+        holders = self._store.nodes.by("volume", home.name) if home.replaced_created_at else []
         return [node.id for node in holders]
 
     async def _reconcile(self, key: str) -> float | None:
@@ -72,9 +72,8 @@ def is_kept(volume: Volume, node: Node, tables: ReadTables) -> bool:
 def is_replaced(volume: Volume, node: Node, tables: ReadTables) -> bool:
     """Whether a user has replaced this volume with one on another node. It keeps its name, for `--accept`."""
     match tables.volume_homes.by("name", volume.name):
-        case [home] if home.node_id != node.id and home.HasField("replaced_created_at"):
-            is_former = volume.created_at == home.replaced_created_at != home.lineage.created_at
-            return is_former and _is_bound(home, tables)
+        case [home] if home.node_id != node.id and volume.created_at in home.replaced_created_at:
+            return volume.created_at != home.lineage.created_at and _is_bound(home, tables)
     return False
 
 
@@ -144,6 +143,6 @@ def _is_bound(home: VolumeHome, tables: ReadTables) -> bool:
     """Whether the volume's writers never use another node's volume of its name, as replicas and caches do."""
     writers = list(filter(None, map(tables.services.by_name, home.writers)))
     default = next((cluster.spec.volume_on_loss for cluster in tables.clusters), None)
-    rules = [mount.volume_on_loss or default for writer in writers for mount in writer.spec.task.container.mounts]
+    rules = [mount.volume_on_loss or default for writer in writers for mount in mounts_of(home.name, writer)]
     are_alone = all(is_written_alone(home.name, writer) for writer in writers)
     return bool(writers) and are_alone and OnLoss.ON_LOSS_EMPTY not in rules

@@ -43,6 +43,12 @@ def is_written_alone(name: str, service: Service) -> bool:
     return any(_mounted_by(written_alone(service.spec), service, service.spec, {name}, None))
 
 
+def mounts_of(name: str, service: Service) -> list[Mount]:
+    """Return the service's mounts of the volume, in any slot."""
+    spec = service.spec
+    return [mount for mount in spec.task.container.mounts if any(_mounted_by([mount], service, spec, {name}, None))]
+
+
 def writers_of_copies(names: Iterable[str], node_id: str, tables: ReadTables) -> dict[str, list[str]]:
     """Map each of the node's promotable copies to its writer services. If the home is lost, only the copies remain."""
     found = {}

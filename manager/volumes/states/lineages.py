@@ -8,6 +8,9 @@ from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import Volume, VolumeLineage
 from flota.v1.volume_moves import is_unfinished, newest_state
 
+# A home remembers this many replaced volumes. A cache adds one with each change of its node.
+_MAX_REPLACED = 16
+
 
 def is_stored(tables: ReadTables) -> bool:
     """Whether all managers maintain lineages."""
@@ -177,7 +180,8 @@ def _record(home: VolumeHome, node: Node, volume: Volume) -> None:
 def start_anew(home: VolumeHome) -> None:
     """Clear the home's lineage and copies, in place. The next sync cycle renames the copies of the former data."""
     if home.HasField("lineage"):
-        home.replaced_created_at.CopyFrom(home.lineage.created_at)
+        home.replaced_created_at.append(home.lineage.created_at)
+        del home.replaced_created_at[:-_MAX_REPLACED]
     home.ClearField("lineage")
     home.lineage_node_id = ""
     for state in home.later_states:

@@ -3042,8 +3042,8 @@ class VolumeHome(_message.Message):
         """The newest state of the data that a node has reported, and that node. Unset until a task has used it. Feature level 5."""
 
     @_builtins.property
-    def replaced_created_at(self) -> _timestamp_pb2.Timestamp:
-        """The creation time of the volume that a user has last replaced with another one, as with "start empty"."""
+    def replaced_created_at(self) -> _containers.RepeatedCompositeFieldContainer[_timestamp_pb2.Timestamp]:
+        """The creation times of the last volumes that a user has replaced with another one, as with "start empty"."""
 
     @_builtins.property
     def copy_test(self) -> Global___RestoreTest:
@@ -3077,11 +3077,11 @@ class VolumeHome(_message.Message):
         resumed_at: _timestamp_pb2.Timestamp | None = ...,
         lineage: _types_pb2.VolumeLineage | None = ...,
         lineage_node_id: _builtins.str = ...,
-        replaced_created_at: _timestamp_pb2.Timestamp | None = ...,
+        replaced_created_at: _abc.Iterable[_timestamp_pb2.Timestamp] | None = ...,
         copy_test: Global___RestoreTest | None = ...,
         restore: Global___VolumeRestore | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_test", b"copy_test", "lineage", b"lineage", "meta", b"meta", "move", b"move", "promoted", b"promoted", "replaced_created_at", b"replaced_created_at", "restore", b"restore", "resumed_at", b"resumed_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_test", b"copy_test", "lineage", b"lineage", "meta", b"meta", "move", b"move", "promoted", b"promoted", "restore", b"restore", "resumed_at", b"resumed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_epoch", b"abandoned_epoch", "chosen_epoch", b"chosen_epoch", "copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "has_newest_state", b"has_newest_state", "hostname", b"hostname", "id", b"id", "later_states", b"later_states", "lineage", b"lineage", "lineage_node_id", b"lineage_node_id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "replaced_created_at", b"replaced_created_at", "restore", b"restore", "resumed_at", b"resumed_at", "resumed_epoch", b"resumed_epoch", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...

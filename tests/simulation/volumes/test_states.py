@@ -4,10 +4,12 @@ import asyncio
 
 import pytest
 
+from flota.specs.syntax.mounts import parse_mount
 from flota.v1.backups_pb2 import RestoreVolumeRequest
 from tests.simulation.volumes.database_scenes import AUTOMATIC, MANUAL, must, rows, texts, with_database
+from tests.simulation.volumes.record import rows_in
 from tests.simulation.volumes.snapshots import drop_attributes, staggered
-from tests.simulation.volumes.stories import begin_move
+from tests.simulation.volumes.stories import begin_move, until
 from tests.unit.manager.problems.support import found
 
 
@@ -242,6 +244,46 @@ async def test_a_replaced_volume_that_was_never_copied_is_kept(world, home, othe
     await asyncio.sleep(15)
     await home.prune()
     assert list((await world.kept_states()).values()) == [restored]
+
+
+async def start_empty_elsewhere(world, home, other):
+    """Unmount the home's disk, and go on without it. Return the disk and its rows."""
+    disk = await home.swap("volumes")
+    await asyncio.sleep(20)
+    await must(world, f"flota volume create --accept --node {other.hostname} db")
+    await until(lambda: world.home_of("db") is other and world.runs_now("db"))
+    await asyncio.sleep(15)
+    return disk, set(rows_in(disk / "db/_data"))
+
+
+async def kept_after_prune(world, machine, disk):
+    await machine.swap("volumes", disk)
+    await asyncio.sleep(15)
+    await machine.prune()
+    return list((await world.kept_states()).values())
+
+
+@with_database("lease=8s")
+async def test_a_replaced_volume_is_kept_after_its_replacement_was_replaced_too(world, home, other):
+    disk, left = await start_empty_elsewhere(world, home, other)
+    second_disk = await other.swap("volumes")
+    world.promises.note_removal(set(rows_in(second_disk / "db/_data")))
+    await asyncio.sleep(20)
+    await must(world, (await world.choices("db"))[-1])
+    await until(lambda: world.runs_now("db"))
+    await asyncio.sleep(15)
+    assert await kept_after_prune(world, home, disk) == [left]
+
+
+@with_database("lease=8s")
+async def test_a_replaced_volume_is_kept_but_not_the_cache_of_its_task(world, home, other):
+    cache = parse_mount("source=cache,target=/cache,on-loss=empty")
+    await world.update(world.service_id("db"), lambda spec: spec.task.container.mounts.append(cache))
+    await until(lambda: home.volumes.get("cache") and world.runs_now("db"))
+    await asyncio.sleep(5)
+    disk, left = await start_empty_elsewhere(world, home, other)
+    assert world.home_of("cache") is other
+    assert await kept_after_prune(world, home, disk) == [left]
 
 
 @with_database("on-loss=empty")

@@ -87,7 +87,10 @@ def test_a_home_follows_only_the_last_writer(expected, given):
     no_home=([], NO_HOME),
     lost=([home()], node("a")),
     removed=([], node("a", **REMOVAL)),
-    recreated=([home(lineage__created_at=200, replaced_created_at=100)], node("a", volume(created_at=200), **REMOVAL)),
+    recreated=(
+        [home(lineage__created_at=200, replaced_created_at=[{"seconds": 100}])],
+        node("a", volume(created_at=200), **REMOVAL),
+    ),
     never_created=([], node("a"), unused_home()),
     insured=([unused_home(copies=[copy_on("b")])], node("a"), unused_home(copies=[copy_on("b")])),
     first_use=([home()], unused_home(), task()),
@@ -186,7 +189,7 @@ def test_storage_that_is_not_the_homes_data_is_refused(expected, given):
         home(
             epoch=2,
             lineage__created_at=200,
-            replaced_created_at=100,
+            replaced_created_at=[{"seconds": 100}],
             former_homes=[{"node_id": "c", "hostname": "c", "epoch": 1}],
         ),
         WITH_COPY,
@@ -325,3 +328,9 @@ async def test_a_failed_commit_is_repeated(monkeypatch):
         await put(store, ended("c", of=service("removed")))
         await asyncio.sleep(5)
     assert store.volume_homes.get("data").node_id == "b"
+
+
+def test_a_home_remembers_only_its_last_replaced_volumes():
+    replaced = home(replaced_created_at=[{"seconds": second} for second in range(50)])
+    lineages.start_anew(replaced)
+    assert [time.seconds for time in replaced.replaced_created_at] == [*range(35, 50), 100]
