@@ -110,8 +110,9 @@ def _is_later_than_copy(
     """Whether restored managers would pass over this directory if they promoted the lost home's newest copy."""
     if not restored_nodes.is_of_forgotten_handover(use, home, recorded_serial(home, node.id)):
         return False
-    at_copy = answers.get(home.copies[0].node_id, MeasureVolumesResponse())
-    copies = surveys.directories(at_copy, home.name)
+    # A failover takes another copy of the same age if the first is away or has vanished.
+    at_copies = (answers[copy.node_id] for copy in home.copies if copy.node_id in answers)
+    copies = [copy for answer in at_copies for copy in surveys.directories(answer, home.name)]
     return bool(copies) and needs_choice(copies[0], use, lineages.chosen_epoch(home))
 
 

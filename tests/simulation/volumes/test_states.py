@@ -317,3 +317,24 @@ async def test_restored_managers_promote_no_old_copy_of_a_moved_volume(world, ho
     await asyncio.sleep(15)
     assert world.runs_now("db")
     assert world.promises.on_disks("db") == rows(target)
+
+
+@with_database("copies=3,every=4s,lease=8s,on-loss=copy", nodes=4)
+async def test_restored_managers_find_a_moved_volume_while_one_copy_is_away(world, home, second, third, fourth):
+    [stored] = world.store.volume_homes
+    away, holder = (world.machine(copy.node_id) for copy in stored.copies)
+    [target] = {second, third, fourth} - {away, holder}
+    snapshots = world.take_snapshots()
+    await away.lose_power()
+    await holder.lose_power()
+    await asyncio.sleep(10)
+    await begin_move(world, "db", target.id)
+    await asyncio.sleep(100)
+    await home.lose_power()
+    await world.restore(snapshots, [holder], managers=True)
+    await asyncio.sleep(60)
+    assert not world.runs_now("db")
+    [command] = await world.choices("db")
+    await must(world, command)
+    await until(lambda: world.runs_now("db"))
+    assert world.promises.on_disks("db") == rows(target)
