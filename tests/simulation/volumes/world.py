@@ -113,6 +113,8 @@ class Machine(machines.Machine):
         self._calls = set()
         # Containers whose removal met a failed disk. A real worker finds their bundles at its next start.
         self.unreleased = []
+        # Containers without a program at a power loss. A real worker finds their directories, and removes them.
+        self._left_over = []
 
     def open_volumes(self):
         return FailingVolumes(self)
@@ -129,6 +131,11 @@ class Machine(machines.Machine):
     def is_reachable(self):
         return self.sends and self.receives and not self.stalled and bool(self.servicers)
 
+    async def lose_power(self):
+        kernel = self.kernel
+        await super().lose_power()
+        self._left_over += [container_id for container_id in kernel.exits if container_id not in self.kernel.exits]
+
     async def lose_disk(self):
         """Cut the machine's power and delete its volumes."""
         await self.lose_power()
@@ -138,7 +145,8 @@ class Machine(machines.Machine):
     async def _run(self):
         self.leases, self.volumes = Leases(lambda: self.kernel), self.open_volumes()
         self.volumes.changed = self._news.set
-        for container_id in self.unreleased:
+        left_over, self._left_over = self._left_over, []
+        for container_id in [*self.unreleased, *left_over]:
             with suppress(OSError):
                 await self.volumes.release(container_id)
         copies = copy_store.Copies(self.volumes, self._only_reads)
