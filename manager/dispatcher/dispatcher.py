@@ -17,6 +17,7 @@ from flota.manager.dispatcher.reports import ReportStream, heartbeat_response
 from flota.manager.dispatcher.term import Term
 from flota.manager.operations.in_use import described, uses_of_image
 from flota.manager.store import Store
+from flota.manager.volumes.placement import replaced_volumes
 from flota.manager.volumes.placement.users import services_naming, writers_of_copies
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import Unavailable, Unsupported
@@ -64,7 +65,7 @@ from flota.v1.images_pb2 import (
     RaiseImageCheckpointRequest,
     RaiseImageCheckpointResponse,
 )
-from flota.v1.objects_pb2 import NodeUsage
+from flota.v1.objects_pb2 import Node, NodeUsage
 from flota.v1.types_pb2 import NodeState, Peer
 
 
@@ -305,9 +306,12 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         for lost in self._store.cluster.recovery.volumes if self._store.cluster is not None else ():
             found.pop(lost.removing, None)
         found |= writers_of_copies(request.names, current_caller().node_id, self._store)
-        return GetVolumeUsersResponse(
-            users={name: GetVolumeUsersResponse.Users(services=users) for name, users in found.items()}
-        )
+        replaced = replaced_volumes.removable(found, node or Node(), self._store)
+        response = GetVolumeUsersResponse()
+        for name, users in found.items():
+            response.users[name].services.extend(users)
+            response.users[name].is_replaced = name in replaced
+        return response
 
     async def GetKeptVolumes(self, request: GetKeptVolumesRequest, context: Any) -> GetKeptVolumesResponse:
         """Raises Unavailable, Unsupported."""

@@ -39,7 +39,7 @@ from flota.rpc.errors import (
     Unsupported,
 )
 from flota.v1.checks_pb2 import CheckNodeResponse
-from flota.v1.dispatcher_pb2 import AssignmentChange, AttachNetworkRequest, SessionMessage
+from flota.v1.dispatcher_pb2 import AssignmentChange, AttachNetworkRequest, GetVolumeUsersResponse, SessionMessage
 from flota.v1.images_pb2 import (
     ClaimLayerRequest,
     ClaimLayerResponse,
@@ -257,7 +257,7 @@ class Membership:
             _log.warning("cannot ask the managers which services use an image", reason=str(error))
             return ""
 
-    async def volume_users(self, names: list[str]) -> dict[str, list[str]]:
+    async def volume_users(self, names: list[str]) -> GetVolumeUsersResponse:
         """Return the services that mount each of these volumes. Raises FlotaError."""
         return await self._now().volume_users(names)
 

@@ -34,6 +34,7 @@ from flota.v1.dispatcher_pb2 import (
     GetKeptVolumesRequest,
     GetRegistryAuthRequest,
     GetVolumeUsersRequest,
+    GetVolumeUsersResponse,
     HeartbeatRequest,
     HeartbeatResponse,
     SessionMessage,
@@ -194,10 +195,9 @@ class Session:
         request = GetNeededImagesRequest(references=references, for_users=True)
         return str((await reply(self._stub.GetNeededImages(request, timeout=_RESPONSE_LIMIT))).users)
 
-    async def volume_users(self, names: list[str]) -> dict[str, list[str]]:
+    async def volume_users(self, names: list[str]) -> GetVolumeUsersResponse:
         """Return the services that mount each of these volumes. Raises FlotaError."""
-        answer = await reply(self._stub.GetVolumeUsers(GetVolumeUsersRequest(names=names), timeout=_RESPONSE_LIMIT))
-        return {name: list(users.services) for name, users in answer.users.items()}
+        return await reply(self._stub.GetVolumeUsers(GetVolumeUsersRequest(names=names), timeout=_RESPONSE_LIMIT))
 
     async def kept_volumes(self, names: list[str]) -> dict[str, str]:
         """Return those of these volumes that a prune must keep, each with the reason. Raises FlotaError."""

@@ -345,7 +345,8 @@ class Volumes:
         Raises VolumeNotFound, VolumeInUse, OSError.
         """
         await asyncio.to_thread(self._check_unused, name)
-        if services := (await self.service_users([name])).services.get(name):
+        named = await self.service_users([name])
+        if (services := named.services.get(name)) and name not in named.replaced:
             raise VolumeInUse(
                 f"volume {name} is used by service {', '.join(sorted(services))}: remove the service or its mount first"
             )

@@ -1,10 +1,11 @@
 """Finds the services that mount this node's volumes: from the managers, or else from the node's own tasks."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 
 from flota.rpc.errors import FlotaError, Unsupported
+from flota.v1.dispatcher_pb2 import GetVolumeUsersResponse
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount
 
@@ -18,6 +19,8 @@ class ServiceUsers:
 
     services: Mapping[str, list[str]] = field(default_factory=dict)
     doubt: str = ""
+    # The volumes whose services mount a replacement on another node.
+    replaced: Set[str] = frozenset()
 
 
 async def no_services(names: list[str]) -> ServiceUsers:
@@ -27,13 +30,17 @@ async def no_services(names: list[str]) -> ServiceUsers:
 
 async def service_users(
     names: list[str],
-    ask: Callable[[list[str]], Awaitable[Mapping[str, list[str]]]],
+    ask: Callable[[list[str]], Awaitable[GetVolumeUsersResponse]],
     tasks: Callable[[], Iterable[Task]],
 ) -> ServiceUsers:
     """Query the managers with `ask`, or else scan `tasks`: this node's expanded tasks, including terminated ones."""
     try:
         async with asyncio.timeout(_LIMIT):
-            return ServiceUsers(await ask(names))
+            answered = (await ask(names)).users
+        return ServiceUsers(
+            {name: list(users.services) for name, users in answered.items()},
+            replaced={name for name, users in answered.items() if users.is_replaced},
+        )
     except Unsupported:
         # A leader of an older release does not support this call, so a retry would not help.
         doubt = ""

@@ -10,7 +10,7 @@ from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, ReadTables, Store, Transaction
 from flota.manager.volumes.copies import plan, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
-from flota.manager.volumes.placement.users import is_written_alone, mounts_of
+from flota.manager.volumes.placement.replaced_volumes import is_bound, is_replaced
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.kept_names import original_of
@@ -18,7 +18,7 @@ from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import lacks, needs_choice
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
-from flota.v1.types_pb2 import OnLoss, Volume
+from flota.v1.types_pb2 import Volume
 from flota.v1.volume_moves import recorded_serial
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
@@ -69,14 +69,6 @@ def is_kept(volume: Volume, node: Node, tables: ReadTables) -> bool:
     return bool(original_of(volume.name)) or is_replaced(volume, node, tables)
 
 
-def is_replaced(volume: Volume, node: Node, tables: ReadTables) -> bool:
-    """Whether a user has replaced this volume with one on another node. It keeps its name, for `--accept`."""
-    match tables.volume_homes.by("name", volume.name):
-        case [home] if home.node_id != node.id and volume.created_at in home.replaced_created_at:
-            return volume.created_at != home.lineage.created_at and _is_bound(home, tables)
-    return False
-
-
 def _record(tx: Transaction, node_id: str, sizes: dict[str, int]) -> None:
     if (node := tx.nodes.get(node_id)) is not None and dict(node.kept_volume_bytes) != sizes:
         changed = Node()
@@ -125,24 +117,15 @@ def _strays(
         return
     volume = answer.volumes.get(home.name)
     if node.id != home.node_id and volume is not None and volume.serial and not volume.users:
-        is_given_up = volume.epoch < chosen_epoch if volume.created == own.created else _is_bound(home, store)
+        is_given_up = volume.epoch < chosen_epoch if volume.created == own.created else is_bound(home, store)
         if is_given_up:
             yield VolumeCopy(node_id=node.id, epoch=volume.epoch)
     copy = answer.copies.get(home.name)
     if copy is None or not copy.serial or recorded_serial(home, node.id) or needs_choice(own, copy, chosen_epoch):
         return
-    if node.id == home.node_id and not _is_bound(home, store):
+    if node.id == home.node_id and not is_bound(home, store):
         # A cache has started empty beside what a move had left.
         return
     is_obsolete = node.obsolete_copies.get(f"{home.name}.copy") == created_at_of(copy.created)
     if not is_obsolete and (copy.created != own.created or lacks(own, copy)):
         yield VolumeCopy(node_id=node.id, epoch=copy.epoch, serial=copy.serial)
-
-
-def _is_bound(home: VolumeHome, tables: ReadTables) -> bool:
-    """Whether the volume's writers never use another node's volume of its name, as replicas and caches do."""
-    writers = list(filter(None, map(tables.services.by_name, home.writers)))
-    default = next((cluster.spec.volume_on_loss for cluster in tables.clusters), None)
-    rules = [mount.volume_on_loss or default for writer in writers for mount in mounts_of(home.name, writer)]
-    are_alone = all(is_written_alone(home.name, writer) for writer in writers)
-    return bool(writers) and are_alone and OnLoss.ON_LOSS_EMPTY not in rules

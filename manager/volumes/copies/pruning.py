@@ -4,8 +4,9 @@ import asyncio
 from collections.abc import Sequence
 
 from flota.manager.store import ReadTables
-from flota.manager.volumes.copies import kept_states, surveys
+from flota.manager.volumes.copies import surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
+from flota.manager.volumes.placement import replaced_volumes
 from flota.manager.volumes.states import lineages
 from flota.specs.node_names import node_name
 from flota.specs.volumes.lineage import created_at_of
@@ -46,7 +47,7 @@ async def _why_kept(tables: ReadTables, nodes: CopyNodes, node_id: str, name: st
     at_homes = await surveys.ask(nodes, homes, [volume])
     owns = [found.volumes[volume] for found in at_homes.values() if volume in found.volumes]
     reported = lineages.reported(node, name)
-    is_replaced = reported is not None and kept_states.is_replaced(reported, node, tables)
+    is_replaced = reported is not None and replaced_volumes.is_replaced(reported, node, tables)
     if is_replaced or _has_other_writes(node, name, answer, owns):
         where = node_name(homes[0]) if homes else stored[0].hostname
         return f"it may have writes that volume {volume} on {where} lacks"

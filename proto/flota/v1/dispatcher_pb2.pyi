@@ -1277,16 +1277,20 @@ class GetVolumeUsersResponse(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         SERVICES_FIELD_NUMBER: _builtins.int
+        IS_REPLACED_FIELD_NUMBER: _builtins.int
+        is_replaced: _builtins.bool
+        """A user has replaced the volume with one on another node, which the services mount instead. `volume rm` may remove it."""
         @_builtins.property
         def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
         def __init__(
             self,
             *,
             services: _abc.Iterable[_builtins.str] | None = ...,
+            is_replaced: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["services", b"services"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["is_replaced", b"is_replaced", "services", b"services"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,6 +23,7 @@ from flota.manager.clock import seconds
 from flota.manager.volumes.copies import pruning
 from flota.manager.volumes.copies.kept_states import KeptStates
 from flota.manager.volumes.copies.nodes import CalledNodes
+from flota.manager.volumes.placement import replaced_volumes
 from flota.manager.volumes.placement.users import services_naming, writers_of_copies
 from flota.rpc.errors import Unavailable
 from flota.v1.control_pb2 import CreateBackupMessage
@@ -54,6 +55,8 @@ class Promises(promises.Promises):
         super().__init__(world)
         self._destroyed = set()
         self._given_up = defaultdict(set)
+        # The rows that a restore has left only in unfinished transfers. Their directories may be renamed later.
+        self._unfinished = set()
         self._written_at = {}
         self._has_restored = False
 
@@ -107,6 +110,8 @@ class Promises(promises.Promises):
     def note_restore(self):
         self._has_restored = True
         self._destroyed = self._written.keys() - self.on_disks()
+        copies = self._world.folder.glob("*/volumes/*.copy")
+        self._unfinished |= {row for copy in copies for row in rows_in(copy / "_data")} & self._destroyed
         self._homes = {home.id: home for home in self._world.store.volume_homes}
 
     def check_nothing_is_destroyed(self):
@@ -119,7 +124,7 @@ class Promises(promises.Promises):
         lacking = self.on_disks(name) - set(rows_in(program.machine.volumes.mountpoint(name)))
         if unnamed := lacking - named_rows:
             raise BrokenRule(f"no problem says where {len(unnamed)} rows of {name} are")
-        if hidden := lacking - self._given_up[name]:
+        if hidden := lacking - self._given_up[name] - self._unfinished:
             raise BrokenRule(f"{name} silently runs without {len(hidden)} rows")
 
 
@@ -133,7 +138,8 @@ class Machine(disasters.Machine):
 
     async def _service_users(self, names):
         store = self.world.store
-        return ServiceUsers(services_naming(names, store.services, None) | writers_of_copies(names, self.id, store))
+        services = services_naming(names, store.services, None) | writers_of_copies(names, self.id, store)
+        return ServiceUsers(services, replaced=replaced_volumes.removable(names, store.nodes.get(self.id), store))
 
     async def _kept_by_managers(self, names):
         world = self.world

@@ -243,7 +243,14 @@ async def test_a_replaced_volume_that_was_never_copied_is_kept(world, home, othe
     await must(world, (await world.choices("db"))[-1])
     await asyncio.sleep(15)
     await home.prune()
-    assert list((await world.kept_states()).values()) == [restored]
+    [(removal, kept)] = (await world.kept_states()).items()
+    assert kept == restored
+
+    assert "is used by" in str(await world.run_command(f"flota volume rm --node {other.hostname} db"))
+    world.promises.note_removal(kept)
+    await must(world, removal)
+    assert home.volumes.get("db") is None
+    assert world.runs_now("db")
 
 
 async def start_empty_elsewhere(world, home, other):

@@ -13,6 +13,7 @@ from typing import Any, cast
 import pytest
 
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, Unsupported
+from flota.v1.dispatcher_pb2 import GetVolumeUsersResponse
 from flota.v1.local_pb2 import (
     CreateVolumeRequest,
     ListVolumesRequest,
@@ -363,7 +364,7 @@ async def test_a_volume_that_a_service_refers_to_counts_as_in_use(calls: VolumeC
     async def ask(names):
         if not answers:
             raise Unavailable("no manager can be reached")
-        return {"pages": ["wiki"]}
+        return GetVolumeUsersResponse(users={"pages": {"services": ["wiki"]}})
 
     calls.volumes.service_users = lambda names: service_users(names, ask, lambda: [task])
     for name in ("pages", "spare"):
@@ -377,6 +378,17 @@ async def test_a_volume_that_a_service_refers_to_counts_as_in_use(calls: VolumeC
     with pytest.raises(Unavailable, match="nothing was pruned"):
         await calls.PruneVolumes(PruneVolumesRequest(all=True), NO_CONTEXT)
     await calls.RemoveVolume(RemoveVolumeRequest(name="spare"), NO_CONTEXT)
+
+
+async def test_a_replaced_volume_is_removed_by_name_but_not_by_a_prune(calls: VolumeCalls) -> None:
+    async def ask(names):
+        return GetVolumeUsersResponse(users={"pages": {"services": ["wiki"], "is_replaced": True}})
+
+    calls.volumes.service_users = lambda names: service_users(names, ask, list)
+    await create(calls, "pages")
+    assert not (await calls.PruneVolumes(PruneVolumesRequest(all=True), NO_CONTEXT)).names
+    await calls.RemoveVolume(RemoveVolumeRequest(name="pages"), NO_CONTEXT)
+    assert await listed(calls) == {}
 
 
 @pytest.mark.needs("root", "CAP_SYS_ADMIN")
