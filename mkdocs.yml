@@ -59,6 +59,7 @@ nav:
           - guides/multiple-sites.md
       - Data:
           - guides/databases.md
+          - guides/replicated-databases.md
           - guides/backups.md
           - guides/recovery.md
           - guides/volume-failover.md
