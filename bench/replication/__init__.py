@@ -1,0 +1,1 @@
+"""The PostgreSQL example through planned changes and failures."""
