@@ -59,25 +59,30 @@ class LaterStates(KeyedController[str]):
             return None
         others = surveys.other_holders(home, self._store)
         if not is_unfinished(home.move) and not home.restore.active:
-            later = await self._later_states(home, others)
+            may_fail_over = bool(home.copies) and promotion.is_lost([home], self._store)
+            answers: surveys.Answers = {}
+            if may_fail_over or _can_answer(self._store.nodes.get(home.node_id)):
+                answers = await surveys.ask(self._nodes, filter(_can_answer, others), [home.name])
+            later = await self._later_states(home, others, answers, may_fail_over)
+            are_gone = may_fail_over and _are_copies_gone(home, answers)
             is_newest = False
             if not later and restored_nodes.went_back([home], self._store):
                 is_newest = (await restored_nodes.survey([home], self._store, self._nodes)).is_home_newest
-            if later != list(home.later_states) or is_newest != home.has_newest_state:
-                await self._store.update(partial(_record, home=home, later=later, is_newest=is_newest))
+            if (later, is_newest, are_gone) != (list(home.later_states), home.has_newest_state, home.are_copies_gone):
+                await self._store.update(
+                    partial(_record, home=home, later=later, is_newest=is_newest, are_gone=are_gone)
+                )
             elif not later:
                 await kept_states.set_aside_strays(home, self._store, self._nodes)
         return _INTERVAL if others or self._store.nodes.by("volume", f"{home.name}.copy") else None
 
-    async def _later_states(self, home: VolumeHome, others: list[Node]) -> list[VolumeCopy]:
+    async def _later_states(
+        self, home: VolumeHome, others: list[Node], answers: surveys.Answers, may_fail_over: bool
+    ) -> list[VolumeCopy]:
         """Return the later states, newest first. Without an answer from both nodes, the last result stands."""
         ids = {node.id for node in others}
         known = [state for state in home.later_states if state.node_id in ids]
         node = self._store.nodes.get(home.node_id)
-        may_fail_over = bool(home.copies) and promotion.is_lost([home], self._store)
-        if not (_can_answer(node) or may_fail_over):
-            return known
-        answers = await surveys.ask(self._nodes, filter(_can_answer, others), [home.name])
         at_home = await surveys.ask(self._nodes, [node] if answers and _can_answer(node) else [], [home.name])
         if at_home and (own := at_home[home.node_id].volumes.get(home.name)) is not None:
             later = _records(home, others, answers, lambda _, use: needs_choice(own, use, lineages.chosen_epoch(home)))
@@ -116,6 +121,13 @@ def _is_later_than_copy(
     return bool(copies) and needs_choice(copies[0], use, lineages.chosen_epoch(home))
 
 
+def _are_copies_gone(home: VolumeHome, answers: surveys.Answers) -> bool:
+    """Whether no recorded copy is complete, as on a machine that was restored to the middle of its first sync."""
+    return all(
+        copy.node_id in answers and not surveys.directories(answers[copy.node_id], home.name) for copy in home.copies
+    )
+
+
 def _compared(home: VolumeHome) -> tuple[object, ...]:
     """Return the fields whose change calls for a new comparison."""
     return home.epoch, home.move, home.lineage.created_at, bool(home.later_states)
@@ -125,13 +137,14 @@ def _can_answer(node: Node | None) -> bool:
     return plan.is_ready(node) and features.supports(node, features.VOLUME_HISTORIES)
 
 
-def _record(tx: Transaction, home: VolumeHome, later: list[VolumeCopy], is_newest: bool) -> None:
+def _record(tx: Transaction, home: VolumeHome, later: list[VolumeCopy], is_newest: bool, are_gone: bool) -> None:
     stored = tx.volume_homes.get(home.id)
     if stored is not None and stored.epoch == home.epoch and stored.lineage.created_at == home.lineage.created_at:
         changed = plan.changed(stored)
         del changed.later_states[:]
         changed.later_states.extend(later)
         changed.has_newest_state = is_newest
+        changed.are_copies_gone = are_gone
         tx.update(changed)
 
 

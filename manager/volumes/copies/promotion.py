@@ -155,7 +155,8 @@ def _is_gone(homes: Sequence[VolumeHome], copy: VolumeCopy, tables: ReadTables) 
 def explain_vanished_copies(homes: Sequence[VolumeHome], tables: ReadTables) -> str:
     """Return the finding and its remedies if all recorded copies are gone from their nodes, or an empty string."""
     copies = plan.common_copies(homes)
-    if not copies or not all(_is_gone(homes, copy, tables) for copy in copies):
+    are_gone = any(home.are_copies_gone for home in homes) or all(_is_gone(homes, copy, tables) for copy in copies)
+    if not copies or not are_gone:
         return ""
     text = (
         f"{copies[0].hostname} no longer has its copy; if a disk was mounted or unmounted there, undo that; "

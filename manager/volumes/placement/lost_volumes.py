@@ -90,7 +90,7 @@ def of_home(home: VolumeHome, targets: dict[str, bool], empty_on: str, tables: R
         remedies.append(Remedy(f"use the volume on {other}, which may be older or newer,", _accept(other, name)))
     if node is not None and home.has_newest_state and lineages.went_back(home, node):
         fault += ", and no node has a later one"
-    elif any(_may_have_copy(tables.nodes.get(copy.node_id), name) for copy in home.copies):
+    elif not home.are_copies_gone and any(_may_have_copy(tables.nodes.get(copy.node_id), name) for copy in home.copies):
         remedies.append(_promote(name))
     elif not fault:
         remedies += [_restore(name, target, " --set" * is_set) for target, is_set in targets.items()]

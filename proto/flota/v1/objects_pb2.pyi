@@ -2977,6 +2977,7 @@ class VolumeHome(_message.Message):
     CHOSEN_EPOCH_FIELD_NUMBER: _builtins.int
     ABANDONED_EPOCH_FIELD_NUMBER: _builtins.int
     HAS_NEWEST_STATE_FIELD_NUMBER: _builtins.int
+    ARE_COPIES_GONE_FIELD_NUMBER: _builtins.int
     RESUMED_EPOCH_FIELD_NUMBER: _builtins.int
     RESUMED_AT_FIELD_NUMBER: _builtins.int
     LINEAGE_FIELD_NUMBER: _builtins.int
@@ -3002,6 +3003,8 @@ class VolumeHome(_message.Message):
     """While this equals `epoch`, the home counts as lost, because a user has chosen a later state."""
     has_newest_state: _builtins.bool
     """The home went back in time, but no node has writes that it lacks."""
+    are_copies_gone: _builtins.bool
+    """The home is lost, and the nodes of `copies` have all answered that they have no complete state."""
     resumed_epoch: _builtins.int
     """The epoch that began when on-loss=copy last went on from such a home, and that time. Feature level 9."""
     lineage_node_id: _builtins.str
@@ -3073,6 +3076,7 @@ class VolumeHome(_message.Message):
         chosen_epoch: _builtins.int = ...,
         abandoned_epoch: _builtins.int = ...,
         has_newest_state: _builtins.bool = ...,
+        are_copies_gone: _builtins.bool = ...,
         resumed_epoch: _builtins.int = ...,
         resumed_at: _timestamp_pb2.Timestamp | None = ...,
         lineage: _types_pb2.VolumeLineage | None = ...,
@@ -3083,7 +3087,7 @@ class VolumeHome(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copy_test", b"copy_test", "lineage", b"lineage", "meta", b"meta", "move", b"move", "promoted", b"promoted", "restore", b"restore", "resumed_at", b"resumed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_epoch", b"abandoned_epoch", "chosen_epoch", b"chosen_epoch", "copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "has_newest_state", b"has_newest_state", "hostname", b"hostname", "id", b"id", "later_states", b"later_states", "lineage", b"lineage", "lineage_node_id", b"lineage_node_id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "replaced_created_at", b"replaced_created_at", "restore", b"restore", "resumed_at", b"resumed_at", "resumed_epoch", b"resumed_epoch", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_epoch", b"abandoned_epoch", "are_copies_gone", b"are_copies_gone", "chosen_epoch", b"chosen_epoch", "copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "has_newest_state", b"has_newest_state", "hostname", b"hostname", "id", b"id", "later_states", b"later_states", "lineage", b"lineage", "lineage_node_id", b"lineage_node_id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "replaced_created_at", b"replaced_created_at", "restore", b"restore", "resumed_at", b"resumed_at", "resumed_epoch", b"resumed_epoch", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,7 @@ import pytest
 
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.backups_pb2 import RestoreVolumeRequest
+from flota.worker.volumes.transfer import journal
 from tests.simulation.volumes.database_scenes import AUTOMATIC, MANUAL, must, rows, texts, with_database
 from tests.simulation.volumes.record import rows_in
 from tests.simulation.volumes.snapshots import drop_attributes, staggered
@@ -251,6 +252,23 @@ async def test_a_replaced_volume_that_was_never_copied_is_kept(world, home, othe
     await must(world, removal)
     assert home.volumes.get("db") is None
     assert world.runs_now("db")
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+@with_database(MANUAL)
+async def test_a_promotion_is_offered_only_while_a_complete_copy_exists(world, home, other, is_complete):
+    await home.swap("volumes")
+    await other.lose_power()
+    if not is_complete:
+        # A machine's snapshot was taken during the first sync.
+        journal.record(other.volumes.directory / "db.copy", 0, 0)
+    other.boot()
+    await asyncio.sleep(30)
+    choices = await world.choices("db")
+    assert ("flota volume promote db" in choices) == is_complete
+    world.promises.note_restore()
+    await must(world, choices[0])
+    await until(lambda: world.runs_now("db"))
 
 
 async def start_empty_elsewhere(world, home, other):
