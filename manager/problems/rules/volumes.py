@@ -24,6 +24,7 @@ from flota.manager.volumes.placement.homes import awaited_copies
 from flota.manager.volumes.placement.lost_volumes import of_copies
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
+from flota.specs.rules.mounts import TEMPLATE
 from flota.specs.volumes import backup_status
 from flota.specs.volumes.backup_rules import are_one_set
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP
@@ -286,7 +287,8 @@ def unprotected_volumes(view: View, service: Service) -> Findings:
     saved = {plan.path for plan in service.spec.backups if plan.schedule}
     for mount in written_alone(service.spec):
         if _is_local(mount) and not is_copied(mount) and saved.isdisjoint(("", mount.target)):
-            text = f"volume {mount.source} of service {name} has neither a copy nor a backup"
+            volume = TEMPLATE.sub(lambda found: name if found[1] == "Service.Name" else "*", mount.source)
+            text = f"volume {volume} of service {name} has neither a copy nor a backup"
             fix = f"flota service update --backup-add path={mount.target},to=TARGET,schedule=@daily {name}"
             yield UNPROTECTED.problem(service, text, fix, part=mount.target)
 

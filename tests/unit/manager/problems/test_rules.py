@@ -455,6 +455,13 @@ async def test_a_written_volume_needs_a_copy_or_a_backup(swarm, mount, spec, cou
     assert len(await swarm.said("volume-unprotected")) == count
 
 
+@pytest.mark.parametrize(("source", "shown"), [("{{.Service.Name}}-{{.Task.Slot}}", "web-*"), ("db", "db")])
+async def test_an_unprotected_volume_is_named_without_its_template(swarm, source, shown):
+    await swarm.add(f'task {{ container {{ mounts {{ type: TYPE_VOLUME source: "{source}" target: "/d" }} }} }}')
+    (line,) = await swarm.said("volume-unprotected")
+    assert f"volume {shown} of service web has" in line
+
+
 @pytest.mark.parametrize(("progress", "count"), [({}, 0), ({"m1": 900}, 0), ({"m1": 870}, 1), ({"other": 0}, 0)])
 async def test_a_stalled_volume_move_is_reported(swarm, progress, count):
     await swarm.put(VolumeHome(id="h1", name="db", hostname="w1", move={"id": "m1"}))
