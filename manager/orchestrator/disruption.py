@@ -125,7 +125,8 @@ class Budget:
             return f"to go on: flota service rollback {self._service.spec.annotations.name}"
         flag = "--rollback-parallelism" if is_rolling_back(self._service) else "--update-parallelism"
         parallelism = len(self._disrupted) + sum(key not in self._disrupted for key in keys)
-        return f"to go on: flota service update {flag} {parallelism} {self._service.spec.annotations.name}"
+        risk = ", at the risk of losing the quorum" if self._service.spec.quorum else ""
+        return f"to go on{risk}: flota service update {flag} {parallelism} {self._service.spec.annotations.name}"
 
     @cached_property
     def _is_complete(self) -> bool:

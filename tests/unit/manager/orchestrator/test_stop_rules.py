@@ -154,6 +154,10 @@ def test_a_stop_waits_for_a_slot_that_is_back_soon():
         task2=slot2,starting task3=slot3,starting | * (* --update-parallelism 3 web)
         task2=slot2,starting web=rolling-back     | * (* --rollback-parallelism 2 web)
 
+        # The advice names the risk of stopping another member of a declared quorum.
+        task2=slot2,starting web=declares-quorum | * (to go on, at the risk of losing the quorum: *)
+        task2=slot2,starting                     | * (to go on: *)
+
         # The advice is a rollback only if the update has failed and also has a version to go back to.
         task2=slot2,starting web=update-failed     | * (* --update-parallelism 2 web)
         task2=slot2,starting web=has-previous-spec | * (* --update-parallelism 2 web)

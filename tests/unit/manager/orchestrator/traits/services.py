@@ -80,6 +80,8 @@ rollback-rolls-back: has the failure action `rollback` for its rollbacks
     spec.rollback.failure_action=FAILURE_ACTION_ROLLBACK
 rollback-deadline-<duration>: fails a rollback after <duration> without progress
     spec.rollback.deadline=<duration>
+declares-quorum: declares that its tasks are the members of a quorum
+    spec.quorum='members'
 largest-parallelism: has the largest parallelism that the field can hold
     spec.update.parallelism=18446744073709551615
 rollback-start-first: starts a task before it stops the other one in a rollback
