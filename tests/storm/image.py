@@ -1,4 +1,4 @@
-"""Builds the images for the storm and the development guide from Debian packages, and caches them in .cache.
+"""Builds the images for the storm and the development guide from Debian packages, and caches them.
 
 Every lab node has to unpack the images, so each contains only busybox, a few programs and their libraries.
 """
@@ -17,7 +17,8 @@ from pathlib import Path
 
 from flota.lab import busybox
 
-CACHE = Path(__file__).resolve().parents[2] / ".cache" / "storm"
+# All checkouts share the images, so a fresh clone does not build them again.
+CACHE = Path("/var/cache/flota-tests/storm")
 _POSTGRES = "usr/lib/postgresql/15"
 _PATH = f"PATH=/{_POSTGRES}/bin:/usr/sbin:/usr/bin:/bin"
 _PACKAGES = "postgresql-15,nginx,libc-bin,python3-flask,python3-psycopg2"
