@@ -12,6 +12,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import cache
+from glob import glob
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -193,7 +194,9 @@ class Machine:
         """Control groups of containers and their monitors, deepest first."""
         names = (self.name, f"{self.name}-monitors", f"{self.name}-stack-monitors")
         ours = [group for kind in ("", "*/") for name in names for group in CGROUPS.glob(f"{kind}{name}")]
-        found = [one for group in ours for one in (group, *group.glob("*/"), *group.glob("*/*/"))]
+        # Unlike Path.glob, this function skips a group that is removed meanwhile.
+        below = [group / path for group in ours for depth in ("*/", "*/*/") for path in glob(depth, root_dir=group)]
+        found = [*ours, *below]
         return sorted(found, key=lambda path: len(path.parts), reverse=True)
 
     def processes(self) -> set[int]:
