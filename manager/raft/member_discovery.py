@@ -32,17 +32,28 @@ class Finder:
         self._raft, self._transport, self._quorum = raft, transport, quorum
         # Candidate addresses, as an ordered set with the newest last.
         self._hints: dict[str, None] = {}
-        # Members that have connected from a new address. Such a member may wrongly look reachable: its messages arrive,
-        # and a different manager may now accept the replies at its old address.
-        self._doubted: set[int] = set()
+        # By Raft id: the address that a member announced when it last connected, and where a search has found it since.
+        self._announced: dict[int, str] = {}
+        self._confirmed: dict[int, str] = {}
         self._changed = asyncio.Event()
 
     def introduced(self, member: Member) -> None:
         """Handle the address that a member announces when it connects to this one."""
-        if member.address != self._transport.address_of(member.raft_id):
-            self._doubted.add(member.raft_id)
+        self._announced[member.raft_id] = member.address
+        self._confirmed.pop(member.raft_id, None)
+        if self._is_doubted(member.raft_id):
             self.hint([member.address])
             self._changed.set()
+
+    def _is_doubted(self, raft_id: int) -> bool:
+        """Whether a member's messages go to an address that it has not announced, and where no search has found it.
+
+        Such a member may wrongly look reachable: its messages arrive, and a different manager accepts the replies. The
+        address can also change after the announcement, while this member replays its log.
+        """
+        if raft_id not in self._announced:
+            return False
+        return self._transport.address_of(raft_id) not in (self._announced[raft_id], self._confirmed.get(raft_id))
 
     def hint(self, addresses: Iterable[str]) -> None:
         """Add addresses at which managers may be found."""
@@ -76,9 +87,10 @@ class Finder:
 
     def _missing(self) -> list[Member]:
         others = (member for member in self._raft.conf.members if member.raft_id != self._raft.id)
-        return [one for one in others if one.raft_id in self._doubted or not self._quorum.takes_part(one.raft_id)]
+        return [one for one in others if self._is_doubted(one.raft_id) or not self._quorum.takes_part(one.raft_id)]
 
     async def _search(self) -> None:
+        self.hint(self._announced.get(member.raft_id, "") for member in self._missing())
         addresses = self.addresses
         answers = await asyncio.gather(*map(self._transport.ask, addresses))
         found: dict[str, list[str]] = {}
@@ -88,8 +100,8 @@ class Finder:
                 self.hint(answer.other_addresses)
         for member in self._missing():
             candidates = sorted(found.get(member.node_id, ()))
-            if self._transport.address_of(member.raft_id) in candidates:
-                self._doubted.discard(member.raft_id)
+            if (address := self._transport.address_of(member.raft_id)) in candidates:
+                self._confirmed[member.raft_id] = address
             elif candidates:
                 _log.info("a manager answers at another address", node_id=member.node_id, address=candidates[0])
                 self._transport.redirect(member.raft_id, candidates[0])

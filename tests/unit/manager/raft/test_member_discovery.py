@@ -6,7 +6,7 @@ import pytest
 
 from flota.manager.raft.interface import RaftConfig
 from flota.manager.raft.storage import Storage
-from flota.v1.raft_pb2 import Member, RaftCheckResponse
+from flota.v1.raft_pb2 import ConfChange, Entry, Member, RaftCheckResponse
 from tests.unit.manager.raft.driver import driven, failing, settle
 
 
@@ -37,6 +37,21 @@ async def test_a_members_new_address_is_used_only_if_it_has_left_its_old_one(dri
     node.add_sender(Member(raft_id=2, address=chosen))
     await asyncio.sleep(3)
     assert not driver.peers.asked
+
+
+@pytest.mark.parametrize("announced", ["moved", "m4:2377"])
+@driven
+async def test_a_member_that_connects_before_the_log_names_it_is_sought_only_if_it_has_moved(driver, announced):
+    node = await driver.start()
+    driver.peers.answers = {announced: RaftCheckResponse(node_id="m4")}
+    node.add_sender(Member(raft_id=4, node_id="m4", address=announced))
+    added = ConfChange.Change(type="TYPE_ADD_LEARNER", member=Member(raft_id=4, node_id="m4", address="m4:2377"))
+    data = ConfChange(changes=[added]).SerializeToString()
+    await driver.append(Entry(type=Entry.TYPE_CONF_CHANGE, data=data), commit=2)
+    assert driver.peers.address_of(4) == "m4:2377"
+    await asyncio.sleep(1.1)
+    assert driver.peers.address_of(4) == announced
+    assert bool(driver.peers.asked) == (announced == "moved")
 
 
 @driven
