@@ -187,10 +187,17 @@ async def test_without_a_quorum_a_write_fails_and_names_the_missing_managers(
     assert [status.node_id for status in first.node.members] == ["m1"]
 
 
-async def test_a_graceful_stop_transfers_leadership_first(machines: Machines) -> None:
-    first, second, third = await machines.up(3)
-    await machines.stop(first)
-    assert second.node.raft.role.value == "leader" or third.node.raft.role.value == "leader"
+async def test_a_graceful_stop_transfers_leadership_first(tmp_path: Path) -> None:
+    # The Raft clock never ticks, so only a transfer can start an election.
+    machines = Machines(tmp_path, RaftConfig(tick=600, heartbeat=600, election=1200, request_timeout=60, silence=600))
+    try:
+        first, *others = group = await machines.up(3)
+        await eventually(lambda: all(len(machine.node.raft.conf.voters) == 3 for machine in group))
+        await eventually(lambda: all(member.reachable for machine in group for member in machine.node.members))
+        await machines.stop(first)
+        assert await machines.leader() in others
+    finally:
+        await machines.down()
 
 
 async def test_removal_preserves_the_quorum_and_notifies_the_removed_member(machines: Machines) -> None:
