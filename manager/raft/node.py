@@ -49,7 +49,7 @@ from flota.manager.raft.sender import Sender
 from flota.manager.raft.snapshotter import Snapshotter
 from flota.manager.raft.state_check import StateCheck
 from flota.manager.raft.storage import Storage
-from flota.manager.raft.timings import LeaderOutage, Timings
+from flota.manager.raft.timings import NO_DELAYS, LeaderOutage, Timings
 from flota.manager.raft.transport import RaftTransport
 from flota.specs.rules.cluster import MAX_LEASE
 from flota.v1.raft_pb2 import ConfChange, ConfState, Entry, Member, RaftMessage
@@ -90,6 +90,8 @@ class RaftNode:
         self._storage, self._state_machine, self._metrics = storage, state_machine, metrics
         self._wake = asyncio.Event()
         self._wake_during_write = asyncio.Event()
+        # Set by every write and change of state, after which `_tick` may be needed again.
+        self._activity = asyncio.Event()
         self._next_disk_transfer = 0.0
         # Ids of proposals and reads. They are never reused, because an old response can arrive late.
         ids = itertools.count(SystemRandom().getrandbits(62) << 1)
@@ -268,6 +270,10 @@ class RaftNode:
         return self.raft.leads and not self._disk.problem and not self._stopping and not self.exclusion
 
     @property
+    def _leads_alone(self) -> bool:
+        return self.is_leader and len(self.raft.conf.members) == 1
+
+    @property
     def exclusion(self) -> str:
         """Why this member's state is not the group's: it was removed, or its log conflicts. Otherwise empty."""
         return self.quorum.removal or self.quorum.conflict
@@ -325,10 +331,14 @@ class RaftNode:
         return self.quorum.error() if self.quorum.cannot_commit else None
 
     async def watch_quorum(self) -> AsyncIterator[bool]:
-        """Periodically yield whether entries can be committed, starting at once. Ends when the node stops."""
+        """Yield whether entries can be committed: at once, and whenever that may have changed, until the node stops."""
         while not self._stopping:
+            changed = self._changed
             yield not self.quorum.cannot_commit
-            await asyncio.sleep(max(self.quorum.valid_until - time.monotonic(), self.config.tick))
+            if self._leads_alone:
+                await changed.wait()
+            else:
+                await asyncio.sleep(max(self.quorum.valid_until - time.monotonic(), self.config.tick))
 
     async def leadership(self) -> AsyncIterator[bool]:
         """Yield whether this member is the leader, at once and on every change. Ends when the node stops.
@@ -394,6 +404,7 @@ class RaftNode:
             await self._changed.wait()
 
     def _notify(self) -> None:
+        self._activity.set()
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -559,6 +570,9 @@ class RaftNode:
     async def _tick(self) -> None:
         """Tick the core. Ticks without a due timer are slept through, so that an idle manager uses almost no CPU."""
         while True:
+            if not self._needs_ticks():
+                self._activity.clear()
+                await self._activity.wait()
             asleep, tick = time.monotonic(), self.config.tick
             ticks = self._ticks_ahead = self.raft.quiet_ticks
             self._tick_ends = asleep + tick
@@ -580,6 +594,12 @@ class RaftNode:
             self._metrics.commit_index.set(self.raft.log.committed)
             self._metrics.applied_index.set(self.raft.log.applied)
             self._wake_up()
+
+    def _needs_ticks(self) -> bool:
+        """Whether time can change anything. A group's only member sends no heartbeats, and cannot be replaced."""
+        is_busy = self.raft.log.applied < self.raft.log.last_index or self._disk.busy_since is not None
+        # A reported delay has to fade.
+        return not self._leads_alone or is_busy or self.timings.report != NO_DELAYS
 
     def _adapt_timeouts(self) -> None:
         self.timings.update()
@@ -713,6 +733,7 @@ class RaftNode:
         # The commit of a membership change must be written too, so that the voters are known after a restart.
         regrouped = any(entry.type == Entry.TYPE_CONF_CHANGE for entry in ready.committed)
         if ready.entries or regrouped or restored or self._disk.must_write(state):
+            self._activity.set()
             if regrouped:
                 # Flush now: a removed member must learn of its removal before it stops being a peer.
                 self._sender.flush()

@@ -20,12 +20,11 @@ from flota.manager.raft.core import Raft, Role
 from flota.manager.raft.interface import MemberStatus, NoQuorum, RaftConfig, RaftError
 from flota.manager.raft.log_writer import LogWriter
 from flota.manager.raft.quorum import has_quorum
-from flota.manager.raft.timings import Timings
+from flota.manager.raft.timings import NO_DELAYS, Timings
 from flota.manager.raft.transport import RaftTransport
 from flota.v1.raft_pb2 import Member, MemberTimings
 
 _NEVER = float("-inf")
-_NO_DELAYS = MemberTimings()
 
 
 class QuorumWatch:
@@ -64,7 +63,7 @@ class QuorumWatch:
     def measure(self) -> None:
         """Update `write_time` and `lag` from the members' reports."""
         voters = self._raft.conf.voters
-        if all(self._report_of(id) == _NO_DELAYS for id in voters):
+        if all(self._report_of(id) == NO_DELAYS for id in voters):
             self.write_time = self.lag = 0.0
             return
         reports, needed = self.reports(), len(voters) // 2 + 1
@@ -80,7 +79,7 @@ class QuorumWatch:
     def _report_of(self, raft_id: int) -> MemberTimings:
         if raft_id == self._raft.id:
             return self._timings.report
-        return self._transport.timings_of(raft_id) or _NO_DELAYS
+        return self._transport.timings_of(raft_id) or NO_DELAYS
 
     def quicker_member(self) -> MemberStatus | None:
         """On a leader whose write is overdue, return the member that should lead instead, if there is one.

@@ -18,6 +18,7 @@ from flota.v1.raft_pb2 import MemberTimings
 _log = structlog.get_logger("raft")
 # Delays are rounded down to this many milliseconds, so that a good machine's report never changes.
 _RESOLUTION_MS = 50
+NO_DELAYS = MemberTimings()
 
 
 @dataclass(frozen=True)
