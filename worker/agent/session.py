@@ -252,11 +252,12 @@ class Session:
                 check_clock(sent_at, answer.leader_time.ToNanoseconds() / 1e9, wall_time())
             described, held = now, images
             period = answer.period.seconds + answer.period.nanos / 1e9
-            # Rate-limit the heartbeats that changes trigger.
-            await asyncio.sleep(min(_MIN_HEARTBEAT_GAP, period * _EARLY))
+            earliest = loop.time() + _MIN_HEARTBEAT_GAP
             with suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, period * _EARLY - _MIN_HEARTBEAT_GAP)):
+                async with asyncio.timeout(period * _EARLY):
                     await self._description.changed(described, held)
+                    # Rate-limit the heartbeats that changes trigger.
+                    await asyncio.sleep(earliest - loop.time())
 
     async def _hedged_heartbeat(self, request: HeartbeatRequest, hedge_after: float) -> HeartbeatResponse:
         """Send a heartbeat. After `hedge_after` seconds, end the session if a new connection answers sooner.
