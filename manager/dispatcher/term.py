@@ -17,6 +17,7 @@ import structlog
 
 from flota.base.background import TaskGroup
 from flota.base.deadlines import MAX_DELAY, RESTART_TIMEOUT, TOLERATED_PAUSE
+from flota.base.timer_alignment import aligned
 from flota.manager.availability import is_restarting
 from flota.manager.clock import Clock, seconds
 from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
@@ -56,6 +57,8 @@ _log = structlog.get_logger("dispatcher")
 DEFAULT_PERIOD = 1.0
 # The longest time in seconds between checks of the heartbeat deadlines. A deadline may become earlier during a sleep.
 _POLL_INTERVAL = 0.25
+# The same in a swarm of one node, while its heartbeats are on time.
+_CALM_POLL_INTERVAL = 1.0
 # The event loop iterations that gRPC needs to accept a call (grpc/_cython/_cygrpc/aio/server.pyx.pxi).
 _ROUNDS = 5
 # A timer that is late by more than these seconds shows that the process was stalled, not merely busy.
@@ -445,9 +448,7 @@ class Term:
 
     async def _watch_presence(self, group: TaskGroup) -> None:
         while True:
-            period = self._presence.period
-            alarm = self._presence.next_alarm()
-            self._poll_at = min(self._time() + min(period / 2, _POLL_INTERVAL), math.inf if alarm is None else alarm)
+            self._poll_at = self._next_poll()
             await asyncio.sleep(max(0.0, self._poll_at - self._time()))
             self._discount_stall()
             if self._presence.missing:
@@ -456,6 +457,12 @@ class Term:
             self._late_nodes.poll(group)
             for session in self._presence.expire(self._time()):
                 session.end(FailedPrecondition("the session expired: no heartbeats"))
+
+    def _next_poll(self) -> float:
+        now, alarm = self._time(), self._presence.next_alarm()
+        regular = now + min(self._presence.period / 2, _POLL_INTERVAL)
+        calm = min(now + aligned(_CALM_POLL_INTERVAL), self._presence.calm_until())
+        return min(max(regular, calm), math.inf if alarm is None else alarm)
 
     def _discount_stall(self) -> None:
         """Postpone all deadlines by the time for which this process has just stood still, if it has."""

@@ -309,7 +309,7 @@ class Presence:
 
     def late(self, now: float) -> list[str]:
         """Return the nodes to probe: those that are at most half a heartbeat timeout away from being marked DOWN."""
-        lead = GRACE * self.asked_period / 2
+        lead = self._probe_lead
         managers = self._unreachable() if self._managers_due < math.inf else ()
         return [
             node_id
@@ -317,6 +317,17 @@ class Presence:
             if node.deadline < now + lead or -math.inf < node.quiet < now - lead or node_id in managers
             if node.state != NodeState.NODE_STATE_DOWN and not node.restarts
         ]
+
+    @property
+    def _probe_lead(self) -> float:
+        return GRACE * self.asked_period / 2
+
+    def calm_until(self) -> float:
+        """Return when the leader's node becomes late, if it is the only node and is connected. Otherwise -inf."""
+        node = self._nodes.get(self._own_node_id)
+        if len(self._nodes) > 1 or node is None or node.state != NodeState.NODE_STATE_READY or node.quiet > -math.inf:
+            return -math.inf
+        return node.deadline - self._probe_lead
 
     def restarting(self) -> list[str]:
         """Return the nodes that have announced a restart."""

@@ -266,3 +266,47 @@ def test_a_replaced_task_gets_no_traffic_when_its_replacement_stops():
             assert not scene.gets_traffic["t1"]
 
     run(story())
+
+
+@asynccontextmanager
+async def one_machine():
+    scene = ServerAndClient()
+    await scene.create(Node(id="m1"))
+    scene.lead()
+    try:
+        await scene.connect("m1")
+        yield scene
+    finally:
+        await cancel(*(loop for loops in scene.loops.values() for loop in loops))
+
+
+@pytest.mark.parametrize("phase", [0.0, 0.3, 0.6, 0.9, 1.2])
+def test_the_only_node_is_probed_in_time_when_its_worker_stalls(phase):
+    async def story():
+        async with one_machine() as scene:
+            await asyncio.sleep(10 + phase)
+            assert not scene.probes
+            scene.machine_answers = True
+            await scene.stall("m1", 28)
+            assert scene.store.nodes.get("m1").status.state == READY
+            await asyncio.sleep(4)
+            assert scene.store.nodes.get("m1").status.state == DOWN
+
+    run(story())
+
+
+@pytest.mark.parametrize("phase", [0.0, 0.3, 0.6, 0.9, 1.2])
+@pytest.mark.parametrize("pause", [1, 2, 3, 60])
+def test_the_only_node_stays_ready_through_a_pause_of_its_machine(phase, pause):
+    async def story():
+        async with one_machine() as scene:
+            await asyncio.sleep(10 + phase)
+            version = scene.store.nodes.get("m1").meta.version.index
+            await scene.stall("m1", 0)
+            asyncio.get_running_loop().jump(pause)
+            await asyncio.sleep(0.4)
+            scene.term.heartbeat("m1", scene.sessions["m1"])
+            await asyncio.sleep(1)
+            assert scene.store.nodes.get("m1").meta.version.index == version
+
+    run(story())

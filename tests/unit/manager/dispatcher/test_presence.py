@@ -260,3 +260,16 @@ def test_one_late_node_extends_no_deadline(watched: Watched) -> None:
     presence.heartbeat("dead", dead.id, 9.5)
     presence.heartbeat("late", late.id, 10.0)
     assert dead in presence.expire(12.9)
+
+
+def test_only_a_swarm_of_one_connected_node_is_calm_until_that_node_is_late() -> None:
+    presence = Presence(Random(3), lambda *_: None, "m1")
+    session, _ = presence.open("m1", "", 0.0)
+    calm_until = presence.calm_until()
+    assert (presence.late(calm_until), presence.late(calm_until + 0.01)) == ([], ["m1"])
+    presence.open("w1", "", 0.0)
+    assert presence.calm_until() < 0
+    presence.forget("w1")
+    assert presence.calm_until() == calm_until
+    presence.detach(session, 0.1)
+    assert presence.calm_until() < 0
