@@ -15,6 +15,7 @@ from typing import Any
 import structlog
 
 from flota.base.background import TaskGroup
+from flota.base.timer_alignment import aligned
 from flota.manager import stored_times
 from flota.manager.clock import SteadyClock
 from flota.manager.raft.interface import RaftError
@@ -44,7 +45,7 @@ class ClockSteps:
                 self._follow()
             elif self._clock.step():
                 self._stepped.set()
-            await asyncio.sleep(_POLL_INTERVAL)
+            await asyncio.sleep(aligned(_POLL_INTERVAL))
 
     async def lead(self, loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run `loops` until cancelled, and restart it after each clock step."""

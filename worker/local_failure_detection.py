@@ -12,6 +12,7 @@ from contextlib import closing
 import structlog
 
 from flota.base.background import cancel
+from flota.base.timer_alignment import aligned
 from flota.overlay import Network, OverlayError
 from flota.overlay.probing.liveness.hold_limit import HoldLimit
 from flota.overlay.probing.liveness.probes import TIMEOUT
@@ -124,7 +125,7 @@ class Autonomy:
             await self._probe()
             if self._has_session() and self._suspicion.is_calm:
                 await self._network.probes.mute()
-                await asyncio.sleep(TIMEOUT)
+                await asyncio.sleep(aligned(TIMEOUT))
 
     async def probe_data_path(self) -> None:
         """Report paths that lose traffic, including those to tasks that this node avoids. Runs until cancelled."""

@@ -7,5 +7,8 @@ _TOLERANCE = 0.005
 
 
 def aligned(pause: float) -> float:
-    """Shorten a pause of at least a second, so that it ends at a whole second of the event loop's clock."""
-    return pause + _TOLERANCE - (asyncio.get_running_loop().time() + pause + _TOLERANCE) % 1
+    """Shorten a pause so that it ends at a whole second of the event loop's clock.
+
+    A pause of less than a second ends at a multiple of its own length.
+    """
+    return pause + _TOLERANCE - (asyncio.get_running_loop().time() + pause + _TOLERANCE) % min(pause, 1)

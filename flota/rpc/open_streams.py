@@ -14,6 +14,7 @@ from contextlib import aclosing, contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from flota.base.timer_alignment import aligned
 from flota.rpc.auth.rights import INTO_TASKS, check_call, check_rights_kept
 from flota.rpc.errors import FlotaError, PermissionDenied
 from flota.rpc.forward import kind_of, rpc_handler
@@ -169,7 +170,7 @@ class OpenStreams:
                     self._check(*self._pending.pop())
         finally:
             self._used += time.thread_time() - began
-            self._schedule(0 if self._pending else max(self._interval, self._used / _SHARE))
+            self._schedule(0 if self._pending else max(aligned(self._interval), self._used / _SHARE))
 
     def _check(self, calling: Calling, calls: _Calls) -> None:
         try:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 
 import structlog
 
+from flota.base.timer_alignment import aligned
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import FlotaError
@@ -59,7 +60,7 @@ class Features:
                     _log.info("all managers have this feature level", level=level)
                 except FlotaError as error:
                     _log.info("the feature level cannot be raised yet", reason=str(error))
-            await asyncio.sleep(_EVERY)
+            await asyncio.sleep(aligned(_EVERY))
 
 
 def raise_level(tx: Transaction, level: int) -> None:

@@ -14,6 +14,7 @@ from contextlib import suppress
 
 import structlog
 
+from flota.base.timer_alignment import aligned
 from flota.manager.raft.core import Raft
 from flota.manager.raft.quorum_watch import QuorumWatch
 from flota.manager.raft.transport import RaftTransport
@@ -81,9 +82,9 @@ class Finder:
             self._changed.clear()
             if self._missing():
                 await self._search()
-                pause = min(pause * 1.5, _MAX_PAUSE)
+                pause = min(max(pause, _FIRST_PAUSE) * 1.5, _MAX_PAUSE)
             else:
-                pause = _FIRST_PAUSE
+                pause = aligned(_FIRST_PAUSE)
 
     def _missing(self) -> list[Member]:
         others = (member for member in self._raft.conf.members if member.raft_id != self._raft.id)

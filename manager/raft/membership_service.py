@@ -12,6 +12,7 @@ from typing import Any
 
 import structlog
 
+from flota.base.timer_alignment import aligned
 from flota.manager.raft import membership
 from flota.manager.raft.core import Raft, Role
 from flota.manager.raft.interface import MembershipRefused, NotLeader, RaftError
@@ -82,7 +83,7 @@ class GroupChanges:
                 await self._wait_for_message(_POLL_INTERVAL)
             else:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(_SLOW_POLL_INTERVAL):
+                    async with asyncio.timeout(aligned(_SLOW_POLL_INTERVAL)):
                         await self._joined.wait()
                 self._joined.clear()
             try:

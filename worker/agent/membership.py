@@ -25,6 +25,7 @@ from flota.base.background import cancel, reason
 from flota.base.conditions import Code
 from flota.base.deadlines import ANNOUNCE_TIMEOUT, MAX_ANNOUNCE_TIMEOUT, MAX_SEARCH_DELAY
 from flota.base.notifier import Notifier
+from flota.base.timer_alignment import aligned
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import (
     AlreadyExists,
@@ -395,7 +396,7 @@ class Membership:
         reported_root = self._identity.root_pem
         while self._identity.certificate_pem == link.certificate_pem:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_POLL_INTERVAL):
+                async with asyncio.timeout(aligned(_POLL_INTERVAL)):
                     await _first(link.until_lost(), serving)
             if link.lost is not None:
                 raise link.lost

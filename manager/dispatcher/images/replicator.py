@@ -17,6 +17,7 @@ import structlog
 
 from flota.base.background import TaskGroup
 from flota.base.message_cache import MessageCache
+from flota.base.timer_alignment import aligned
 from flota.manager.dispatcher.images.grants import Claim, Granter, claims_of
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.needed import NeededImages, Use
@@ -104,7 +105,7 @@ class ImageReplicator:
                 if (holders := self._holders()) is not None:
                     await self._check_services(holders, group)
                     await self._round(holders, group)
-                await asyncio.sleep(_PERIOD)
+                await asyncio.sleep(aligned(_PERIOD))
 
     async def _check_services(self, holders: ImageHolders, group: TaskGroup) -> None:
         """Check new claims to private images, and start the missing copies of each service's images."""
@@ -118,7 +119,9 @@ class ImageReplicator:
 
         @cache
         def may_need_work(key: str) -> bool:
-            return holders.may_be_private(key) or only_holder(self._store, holders, key) is not None
+            if holders.may_be_private(key):
+                return True
+            return len(self._store.nodes) > 1 and only_holder(self._store, holders, key) is not None
 
         for number, service in enumerate(list(self._store.services), 1):
             if number % _BATCH_SIZE == 0:
