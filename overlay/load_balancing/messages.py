@@ -1,4 +1,4 @@
-"""Encodes the rules of desired/virtual_addresses.py as netlink messages. Pure.
+"""Encodes the rules of desired/virtual_addresses.py as netlink messages.
 
 Each IP version has a table `flota`. Its map `services` leads from a virtual address to a chain, whose rule chooses a
 task. Connections to an address in the set `addresses` are refused if no rule has translated them:
@@ -43,6 +43,7 @@ them. It records every destination, because a flow may be older than its virtual
 import socket
 from collections.abc import Iterable, Iterator
 from functools import cache, lru_cache
+from itertools import count
 
 from flota.overlay.desired.virtual_addresses import CHAIN, MAX_HELD_RATE, ROW, Command, Do
 from flota.overlay.kernel import nft_messages as nft
@@ -52,6 +53,8 @@ _CALLED, _CALLED_MASK = "called", 0xFFF
 _OUTPUT, _REFUSE, _PREROUTING, _FORWARD = "output", "refuse", "prerouting", "forward"
 # The name template for a rule's anonymous map. The kernel fills in the number.
 _ANONYMOUS_ROW = "__map%d"
+# The numbers by which a transaction's messages refer to its anonymous maps. Named sets have the number 1.
+_row_numbers = count(2)
 
 
 @cache
@@ -95,15 +98,15 @@ def call_record(address: str) -> bytes:
 
 
 def messages(commands: Iterable[Command]) -> Iterator[bytes]:
-    """Yield the netlink messages that execute `commands`."""
-    for number, (do, address, tasks, length) in enumerate(commands, 1):
+    """Yield the netlink messages that execute `commands`, which may set each address's rule only once."""
+    for do, address, tasks, length in commands:
         version, _, row = _names(address)
         if do is Do.FILL_PLACES:
             yield from nft.add_to_row(version, row, tasks)
         elif do is Do.CLEAR_PLACES:
             yield from nft.remove_from_row(version, row, tasks)
         elif do is Do.SET_RULE and len(tasks) > 1:
-            yield from _rule_with_row(address, tuple(tasks.values()), number)
+            yield from _rule_with_row(address, tuple(tasks.values()))
         else:
             yield from _constant(do, address, tasks.get(0, ""), length)
 
@@ -117,19 +120,21 @@ def _names(address: str) -> tuple[int, str, str]:
 
 # Cached, because every task of a node gets the same messages when a backend is added or removed.
 @lru_cache(maxsize=1024)
-def _rule_with_row(address: str, tasks: tuple[str, ...], number: int) -> tuple[bytes, ...]:
-    """Return messages that replace a chain's rule and create its map. `number` must be unique in the transaction."""
+def _rule_with_row(address: str, tasks: tuple[str, ...]) -> tuple[bytes, ...]:
+    """Return messages that replace a chain's rule and create its map."""
     version = _names(address)[0]
-    flush, new_row, rule = _rule_without_elements(address, len(tasks), number)
+    number, flush, new_row, rule = _rule_without_elements(address, len(tasks))
     return flush, new_row, *nft.add_to_row(version, _ANONYMOUS_ROW, dict(enumerate(tasks)), number), rule
 
 
 @lru_cache(maxsize=1024)
-def _rule_without_elements(address: str, length: int, number: int) -> tuple[bytes, bytes, bytes]:
+def _rule_without_elements(address: str, length: int) -> tuple[int, bytes, bytes, bytes]:
     version, chain, _ = _names(address)
+    # No other address ever gets this number, so the cached messages fit into any transaction.
+    number = next(_row_numbers)
     turn = nft.in_turn(version, length, _ANONYMOUS_ROW, number)
     new_row = nft.new_row(version, _ANONYMOUS_ROW, number, length)
-    return nft.flush_chain(version, chain), new_row, nft.new_rule(version, chain, turn)
+    return number, nft.flush_chain(version, chain), new_row, nft.new_rule(version, chain, turn)
 
 
 @lru_cache(maxsize=1024)
