@@ -19,6 +19,9 @@ _ATTRIBUTE = struct.Struct("=HH")
 _NESTED = 0x8000
 _REQUEST, _CREATE, _APPEND = 0x1, 0x400, 0x800  # NLM_F_…
 _BEGIN, _END, _SUBSYSTEM = 0x10, 0x11, 10  # NFNL_MSG_BATCH_…, NFNL_SUBSYS_NFTABLES
+_BATCH_BEGIN, _BATCH_END = (
+    HEADER.pack(20, kind, _REQUEST, 0, 0) + _FAMILY.pack(0, 0, _SUBSYSTEM) for kind in (_BEGIN, _END)
+)
 _NEWTABLE, _NEWCHAIN, _DELCHAIN, _NEWRULE, _DELRULE = 0, 3, 5, 6, 8  # NFT_MSG_…
 _NEWSET, _DELSET, _NEWSETELEM, _GETSETELEM, _DELSETELEM = 9, 11, 12, 13, 14
 _ANONYMOUS, _CONSTANT, _MAP, _DYNAMIC = 0x1, 0x2, 0x8, 0x20  # NFT_SET_…
@@ -91,15 +94,12 @@ def _message(kind: int, version: int, *attributes: bytes, how: int = 0) -> bytes
 
 def transaction(messages: Iterable[bytes]) -> bytearray:
     """Wrap the messages in one atomic batch. The kernel acknowledges the last message once the batch is applied."""
-    first, last = (HEADER.pack(20, kind, _REQUEST, 0, 0) + _FAMILY.pack(0, 0, _SUBSYSTEM) for kind in (_BEGIN, _END))
-    together = bytearray(first)
-    start = 0
-    for one in messages:
-        start = len(together)
-        together += one
+    parts = [_BATCH_BEGIN, *messages, _BATCH_END]
+    together = bytearray().join(parts)
+    start = len(together) - len(_BATCH_END) - len(parts[-2])
     (flags,) = struct.unpack_from("=H", together, start + 6)
     struct.pack_into("=H", together, start + 6, flags | ACKNOWLEDGE)
-    return together + last
+    return together
 
 
 def new_table(version: int) -> bytes:
