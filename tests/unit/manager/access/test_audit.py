@@ -12,8 +12,8 @@ from flota.rpc.contract import methods
 from flota.rpc.errors import InvalidArgument, PermissionDenied, ResourceExhausted
 from flota.v1.audit_pb2 import AuditRecord, ListAuditRequest, ReportCallRequest
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.control_pb2 import RemoveNodeRequest, UpdateNodeRequest
-from flota.v1.objects_pb2 import Task
+from flota.v1.control_pb2 import RemoveNodeRequest, RemoveSecretRequest, UpdateNodeRequest
+from flota.v1.objects_pb2 import Secret, Task
 from flota.v1.users_pb2 import UserRole
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 from tests.unit.manager.control.cluster import ControlPlane
@@ -94,3 +94,22 @@ async def test_only_a_node_reports_calls_and_only_its_own(monkeypatch: pytest.Mo
     with pytest.raises(ResourceExhausted):
         await report("service web")
     assert [record.who for record in log._waiting] == ["service web", f"node {node_id} for service bank"]
+
+
+@pytest.mark.parametrize(("role", "recorded"), [(UserRole.USER_ROLE_VIEWER, 11), (UserRole.USER_ROLE_UNSPECIFIED, 10)])
+async def test_only_a_removed_users_records_are_limited_per_minute(role, recorded: int) -> None:
+    """A removed user has no role."""
+    cluster = ControlPlane()
+    log, ann = Audit(cluster.store, cluster.clock), Caller(Kind.CALLER_USER, user="ann", user_role=role)
+    for _ in range(11):
+        log.note(methods()["/flota.v1.Control/RemoveNode"], ann, RemoveNodeRequest(node_id="n1"))("refused")
+    assert len(log._waiting) == recorded
+
+
+async def test_a_record_names_the_object_that_a_request_gives_by_id() -> None:
+    cluster = ControlPlane()
+    await cluster.put(Secret(id="s1", spec={"annotations": {"name": "password"}}))
+    log = Audit(cluster.store, cluster.clock)
+    for id in ("s1", "unknown"):
+        log.note(methods()["/flota.v1.Control/RemoveSecret"], LOCAL, RemoveSecretRequest(secret_id=id))("")
+    assert [one.subject for one in log._waiting] == ["password", "unknown"]

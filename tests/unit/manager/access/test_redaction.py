@@ -36,3 +36,8 @@ def test_keys_and_credentials_stay_in_the_store(stored) -> None:
     assert shown(stored).id == "1"
     assert "confidential" not in str(shown(stored))
     assert "confidential" in str(stored)
+
+
+def test_a_cluster_shows_a_root_rotation_only_while_it_has_one() -> None:
+    assert not shown(Cluster(root_ca={"certificate": b"old"})).root_ca.HasField("rotation")
+    assert shown(Cluster(root_ca={"rotation": {"certificate": b"new"}})).root_ca.rotation.certificate == b"new"

@@ -145,3 +145,8 @@ async def test_an_oversized_certificate_request_is_refused(swarm: TrustStore) ->
     request, _ = create_request()
     with pytest.raises(InvalidArgument, match=f"{LARGEST_REQUEST} are allowed"):
         Signer.of(swarm.root).sign(b"x" * LARGEST_REQUEST + request, "n1", WORKER, "c1")
+
+
+async def test_only_a_demoted_node_counts_as_a_former_manager(swarm: TrustStore) -> None:
+    _, shown = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=WORKER))
+    assert not swarm.who(shown).was_manager

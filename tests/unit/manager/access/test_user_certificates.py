@@ -133,3 +133,8 @@ async def test_a_root_that_is_no_longer_trusted_is_refused_on_an_open_connection
         cluster.root_ca.certificate = create_root()[0]
     with pytest.raises(Unauthenticated, match="not of this cluster"):
         team.authenticate(certificate)
+
+
+async def test_a_user_is_told_when_their_certificate_expires(team):
+    certificate = await team.create("ann", life={"seconds": DAY})
+    assert (await status_of(team, certificate)).expires_at.seconds == team.now() + DAY

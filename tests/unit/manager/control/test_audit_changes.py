@@ -153,3 +153,27 @@ def test_many_changes_of_one_field_do_not_hide_the_others():
 )
 def test_a_refusal_is_recorded_without_credentials(error, shown):
     assert audit_changes.hide_credentials(error) == shown
+
+
+def changes_between(old, new):
+    write = Write(Service(spec=spec("web", old)), Service(spec=spec("web", new)))
+    return [change_text(change) for change in audit_changes.changes_of([write])]
+
+
+def test_a_removed_setting_is_recorded_with_its_former_value():
+    assert changes_between("replicated { replicas: 2 }", "") == ["replicated.replicas: 2 → (none)"]
+
+
+def test_only_the_removed_element_of_a_list_is_recorded():
+    first, second = "routes { host: 'a.example.com' }", "routes { host: 'b.example.com' }"
+    assert changes_between(first + second, second) == ["routes[0].host: a.example.com → (none)"]
+
+
+def test_a_long_value_is_truncated_instead_of_left_out():
+    [change] = changes_between("", f"task {{ container {{ dir: '{'x' * 1000}' }} }}")
+    assert change == f"task.container.dir: (none) → {'x' * 159}…"
+
+
+def test_a_time_is_recorded_as_one_value():
+    old, new = (Cluster(users={"ann": {"expires_at": {"seconds": seconds}}}) for seconds in (1, 2))
+    assert list(map(change_text, audit_changes.changes_of([Write(old, new)]))) == ["users[ann].expires_at: 1 → 2"]

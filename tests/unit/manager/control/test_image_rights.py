@@ -89,3 +89,10 @@ def test_the_node_checks_the_owner_of_the_image_that_a_reference_resolves_to(
     reference, owner, names, stacks, is_refused
 ):
     assert bool(why_refused(reference, ID, {BUILT_FOR: owner} if owner else {}, names, stacks)) == is_refused
+
+
+async def test_an_image_restriction_ends_when_an_admin_sets_that_image_again(swarm):
+    await swarm.create("ben", "look", runs("bank-web"))
+    await swarm.update("", "look", runs("busybox"))
+    await swarm.update("", "look", runs("bank-web"))
+    assert limits(swarm) == {}

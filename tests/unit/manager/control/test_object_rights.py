@@ -2,6 +2,7 @@
 
 import pytest
 
+from flota.manager.access import delegations
 from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.access.permissions import may_read_secret
 from flota.manager.access.users import Users
@@ -10,7 +11,7 @@ from flota.manager.operations.secrets_and_configs import CONFIG, create_file, re
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.ownership import BACKUP_SECRET, HOOK, HOOK_SERVICE, HOOK_USER, SHARED
 from flota.v1.following_pb2 import FollowedStack
-from flota.v1.objects_pb2 import Config, Secret
+from flota.v1.objects_pb2 import Config, Secret, Service
 from flota.v1.reverse_proxy import CERTIFICATE, PURPOSE, USERS
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec
 from flota.v1.stack_records import RECORD
@@ -121,3 +122,18 @@ async def test_the_new_owner_of_a_followed_stack_needs_the_stack_and_its_secrets
         await transfer("cy")
     await transfer("ann")
     assert swarm.store.followed_stacks.get("f1").owner == Owner(user="ann", serial="1")
+
+
+async def test_a_config_that_only_names_a_service_and_a_user_is_no_webhook(swarm):
+    await swarm.create("", "web")
+    labels = {HOOK_SERVICE: swarm.cluster.service("web").id, HOOK_USER: "eve"}
+    for id, kind in (("plain", {}), ("hook", {RECORD: HOOK})):
+        await swarm.cluster.put(Config(id=id, spec={"annotations": named(id, **labels, **kind)}))
+        assert len(list(delegations.of_webhooks(swarm.store))) == (id == "hook")
+
+
+def test_a_service_that_follows_no_image_needs_no_owner_for_that():
+    service = Service(followed_image={"owner": {"user": "eve"}})
+    assert list(delegations.of_service(service)) == []
+    service.spec.follow_image.SetInParent()
+    assert [one.owner.user for one in delegations.of_service(service)] == ["eve"]

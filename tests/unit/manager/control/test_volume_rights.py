@@ -140,3 +140,8 @@ async def test_a_mount_claims_only_a_volume_that_is_unused_and_has_no_owner(swar
     await swarm.create("cy", "web", volume(source), "shop")
     await swarm.update("cy", "web", "replicated { replicas: 2 }")
     assert swarm.cluster.service("web").spec.task.container.mounts[0].volume_labels == labels
+
+
+async def test_an_image_mount_is_not_taken_for_a_volume_of_the_same_name(swarm):
+    await report_volume(swarm, "ledger", labels={STACK: "bank"})
+    await swarm.create("ben", "web", "task { container { mounts { type: TYPE_IMAGE source: 'ledger' target: '/a' } } }")
