@@ -12,7 +12,8 @@ from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.finder import Finder, restore_request
 from flota.manager.volumes.backups.in_place import InPlaceRestores
 from flota.manager.volumes.backups.jobs import BackupJobs, Cause
-from flota.manager.volumes.backups.loop import BackupLoop
+from flota.manager.volumes.backups.loop import BackupLoop, RestoreTestLoop
+from flota.manager.volumes.backups.restore_tests import RestoreTests
 from flota.manager.volumes.backups.search import BackupSearches
 from flota.manager.volumes.backups.series import Series, planned
 from flota.rpc.auth.callers import Caller, set_caller
@@ -644,3 +645,65 @@ def test_each_node_of_a_global_job_has_its_volume_backed_up():
     job.spec.global_job.SetInParent()
     leader = Leader(job, node("a", "data-a"), node("b", "data-b"))
     assert {series.volume for series in planned(leader.store).values()} == {"data-a", "data-b"}
+
+
+@on_virtual_time
+async def test_the_newest_backup_of_an_origin_is_found_although_an_earlier_volume_was_lost():
+    leader = Leader(LOST, backups={"data": [BACKUP, changed(BACKUP, id="successor", origin="later")]})
+    async with Finder(leader.jobs).holding(node("a"), NAS, "data", "", False, "later") as found:
+        assert found["data"].id == "successor"
+
+
+@on_virtual_time
+async def test_an_undo_leaves_out_a_volume_whose_name_only_ends_like_the_kept_one():
+    leader = Leader(node("a", "data", "data.replaced-1", "logs-1"))
+    async with running(InPlaceRestores(leader.jobs, Random(0))):
+        answer = await leader.calls.UndoRestore(UndoRestoreRequest(name="data.replaced-1"), None)
+    assert list(answer.kept) == ["data"]
+
+
+@on_virtual_time
+async def test_a_backup_of_one_nodes_volume_does_not_follow_a_home_that_moves_away():
+    leader = Leader(backed_up(replicas=None), home(restore__active=True))
+    [series] = planned(leader.store).values()
+    backup = asyncio.create_task(leader.jobs.back_up(series, Cause.SCHEDULE))
+    await asyncio.sleep(0.5)
+    await put(leader.store, home("b"), node("b", "data"))
+    await backup
+    assert leader.asked_nodes == "a"
+
+
+@on_virtual_time
+async def test_a_backup_without_retention_keeps_the_rest_of_its_plan():
+    plan = {"to": "nas", "pause": {"seconds": 9}}
+    leader = Leader(service(spec__backups=[plan | {"keep_last": 3}]), changed(STATUS, damage="a pack is missing"))
+    await leader.jobs.back_up(*planned(leader.store).values(), Cause.SCHEDULE)
+    assert leader.requests[0][1].plan == BackupPlan(**plan)
+
+
+@cases(
+    not_scheduled=("", STATUS),
+    no_backup=("", changed(STATUS, last=None, restore_test__due_at=1)),
+    due=("b", changed(STATUS, restore_test__due_at=1)),
+)
+@on_virtual_time
+async def test_a_scheduled_restore_test_needs_a_due_time_and_a_backup(expected, given):
+    leader = Leader(*given)
+    async with running(RestoreTestLoop(leader.jobs, RestoreTests(leader.jobs))):
+        assert leader.asked_nodes == expected
+
+
+@on_virtual_time
+async def test_a_restore_test_runs_the_image_for_its_nodes_architecture():
+    variant = {"image": "db", "architecture": "arm64", "id": "sha256:1"}
+    tested = backed_up(spec__task__container__image="db", spec__task__container__image_variants=[variant])
+    leader = Leader(tested, node("a", "data", description__platform__architecture="arm64"))
+    await leader.calls.VerifyBackup(VerifyRequest(location=DATA), None)
+    assert leader.requests[0][1].task.spec.container.image == "db@sha256:1"
+
+
+@on_virtual_time
+async def test_the_list_of_targets_includes_one_that_the_store_has_yet_to_apply():
+    leader = Leader()
+    leader.store.catch_up = partial(put, leader.store, USB)
+    assert [target.name for target in (await leader.calls.ListBackupTargets(None, None)).targets] == ["nas", "usb"]

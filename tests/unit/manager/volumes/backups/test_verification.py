@@ -91,3 +91,8 @@ def test_only_the_plans_test_clears_a_failure_of_release_0_3_0_and_counts_for_it
     status = BackupStatus(restore_test={"error": "bad", "schedule": "@daily"})
     verification.record(status, verification.result_of("a", ["count"], is_custom, ""), RestoreTest(), 1.0)
     assert (bool(status.restore_test.error), status.restore_test.HasField("due_at")) == (is_custom, not is_custom)
+
+
+def test_a_failed_test_clears_no_other_failure():
+    """The mistyped command is forgiven by the last test. The failure of the plan's command is not."""
+    assert after("a fails count, a fails --typo --count, b passes --true").restore_test.error
