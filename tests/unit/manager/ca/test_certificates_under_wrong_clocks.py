@@ -7,7 +7,7 @@ import pytest
 from cryptography import x509
 
 from flota.manager.access import user_certificates
-from flota.manager.ca.certificates import NODE_LIFE, Signer, create_request, create_root
+from flota.manager.ca.certificates import NODE_LIFE, Signer, create_request, create_root, cross_sign
 from flota.node.certificate import is_good
 from flota.node.cluster_sync import renewal_time
 from flota.rpc.auth.authentication import CertificateAuthenticator
@@ -64,3 +64,15 @@ def test_a_user_certificate_stays_valid_and_is_due_after_a_third_of_its_lifetime
 def test_a_join_tokens_ca_certificate_is_valid_in_any_year(year):
     authority = x509.load_pem_x509_certificate(join_authority(JoinToken.make(ROOT)))
     assert is_good(authority, datetime.datetime(year, 1, 1, tzinfo=datetime.UTC))
+
+
+def test_a_root_is_valid_under_a_clock_that_is_years_behind():
+    root, _ = create_root()
+    assert is_good(x509.load_pem_x509_certificate(root), datetime.datetime(2021, 1, 1, tzinfo=datetime.UTC))
+
+
+def test_roots_are_valid_at_once_under_a_clock_that_is_before_their_usual_start(monkeypatch):
+    monkeypatch.setattr("flota.manager.ca.certificates.EARLIEST", NOW + datetime.timedelta(days=365))
+    root, _ = create_root()
+    for certificate in (root, cross_sign(root, ROOT, KEY)):
+        assert is_good(x509.load_pem_x509_certificate(certificate), datetime.datetime.now(datetime.UTC))

@@ -4,14 +4,16 @@ import asyncio
 import datetime
 import re
 import socket
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from OpenSSL import SSL
 
 from flota.manager.access.trust import ClusterTrust
 from flota.manager.ca.certificates import Signer, create_request
-from flota.manager.ca.clocks import clock_at
+from flota.manager.ca.clocks import clock_at, with_deadline
 from flota.manager.ca.join import probe
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.auth.identity import Identity
@@ -82,3 +84,17 @@ async def test_a_manager_with_another_root_than_the_tokens_is_refused(manager: s
     expected = JoinToken.make(new_root().certificate)
     with pytest.raises(FailedPrecondition, match="is of another cluster"):
         await asyncio.to_thread(probe, manager, expected, *joiner_certificate(TOKEN))
+
+
+async def test_a_wrong_token_is_reported_although_the_managers_clock_cannot_be_read(manager: str, monkeypatch) -> None:
+    monkeypatch.setattr("flota.manager.ca.join.clock_at", lambda address: None)
+    with pytest.raises(PermissionDenied, match="refused the join token"):
+        await join(manager, JoinToken.make(ROOT.certificate), 0)
+
+
+def test_a_tls_step_times_out_if_its_deadline_has_passed() -> None:
+    def unanswered() -> None:
+        raise SSL.WantReadError
+
+    with socket.socket() as raw, pytest.raises(TimeoutError):
+        with_deadline(None, raw, unanswered, time.monotonic() - 1)

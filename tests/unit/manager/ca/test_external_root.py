@@ -77,10 +77,13 @@ def test_an_invalid_root_is_refused_with_the_requirement_that_it_violates() -> N
 
 def test_a_root_must_be_valid_now_and_for_another_year() -> None:
     key = pem_of(P256)
-    refused(root(days=(1, 3650)), key, "it is good from 2026-06-02 00:00:00 UTC on only, and now is 2026-06-01")
-    refused(root(days=(-20, -1)), key, "it was good until 2026-05-31 00:00:00 UTC: one that is good for a year")
-    refused(root(days=(-20, 364)), key, "it is good until 2027-05-31 00:00:00 UTC only: one that is good for a year")
-    lasting = root(days=(-20, 365))
+    for days, reason in (
+        ((1, 3650), "it is good from 2026-06-02 00:00:00 UTC on only, and now is 2026-06-01"),
+        ((-20, -1), "it was good until 2026-05-31 00:00:00 UTC: one that is good for a year"),
+        ((-20, 364), "it is good until 2027-05-31 00:00:00 UTC only: one that is good for a year"),
+    ):
+        refused(root(days=days), key, f"invalid CA certificate: {reason}")
+    lasting = root(days=(0, 365))
     assert given_root(lasting, key, NOW) == (lasting, key)
 
 

@@ -261,3 +261,21 @@ def test_a_node_of_another_root_with_the_same_name_does_not_count_as_rotated() -
     reported = TlsInfo(issuer_subject=facts.subject_der, issuer_public_key=facts.public_key_der)
     assert x509_facts.is_issuer(root, reported)
     assert not x509_facts.is_issuer(new_root().certificate, reported)
+
+
+async def test_a_rotation_that_has_ended_before_the_rotators_transaction_leaves_the_root_alone() -> None:
+    store, root = Store(), new_root()
+    LocalProposer(store)
+    await store.update(lambda tx: tx.create(Cluster(id="c1", root_ca=root)))
+    await store.update(rotation._advance)
+    assert store.cluster.root_ca == root
+
+
+def test_a_rotation_waits_until_a_node_uses_the_certificate_that_it_was_issued() -> None:
+    root = new_root()
+    rotation.begin(root, CaConfig(), NOW)
+    node = Node(certificate={"certificate_chain": node_of(root)[0]})
+    assert rotation.nodes_behind([node], root) == [node]
+    issuer, reported = x509_facts.read(root.rotation.certificate), node.description.tls_info
+    reported.issuer_subject, reported.issuer_public_key = issuer.subject_der, issuer.public_key_der
+    assert rotation.nodes_behind([node], root) == []

@@ -22,7 +22,7 @@ from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.local_pb2 import InitRequest
-from flota.v1.raft_pb2 import SnapshotMeta
+from flota.v1.raft_pb2 import ConfChange, Entry, SnapshotMeta
 from flota.v1.store_pb2 import StoreSnapshot
 
 LATER = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=400)
@@ -89,3 +89,20 @@ async def test_the_roots_key_is_found_after_the_log_was_compacted(tmp_path: Path
     storage.save_snapshot(SnapshotMeta(index=last.index, term=last.term), [state])
     storage.close()
     assert cluster_on_disk(tmp_path / "raft", ()) == cluster
+
+
+async def test_only_the_stores_entries_after_the_snapshot_are_read(tmp_path: Path) -> None:
+    await manager(tmp_path, with_cluster=True)
+    storage, loaded = Storage.open(tmp_path / "raft")
+    last = loaded.entries[-1]
+    # The snapshot lacks the cluster that the last entry has created.
+    storage.save_snapshot(SnapshotMeta(index=last.index, term=last.term), [b""])
+    change = ConfChange(changes=[{"member": {"raft_id": 2, "node_id": "m2", "address": "127.0.0.1:2"}}])
+    entry = Entry(index=last.index + 1, term=last.term, type=Entry.TYPE_CONF_CHANGE, data=change.SerializeToString())
+    storage.persist(None, [entry])
+    storage.close()
+    assert cluster_on_disk(tmp_path / "raft", ()) is None
+
+
+def test_a_directory_without_a_snapshot_has_no_cluster(tmp_path: Path) -> None:
+    assert cluster_on_disk(tmp_path / "raft", ()) is None

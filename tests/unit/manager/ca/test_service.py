@@ -14,9 +14,10 @@ from flota.manager.access.trust import ClusterTrust
 from flota.manager.ca.certificates import create_request
 from flota.manager.ca.service import KEPT_REMOVALS, NodeCa, certificate_end, refusing, wants_new_certificate
 from flota.rpc.auth.authentication import CertificateAuthenticator
-from flota.rpc.auth.callers import Caller, set_caller
+from flota.rpc.auth.callers import Caller, Trust, set_caller
 from flota.rpc.auth.identity import MANAGER_OU, USER_OU, WORKER_OU
 from flota.rpc.auth.tokens import JoinToken, joiner_certificate
+from flota.rpc.auth.x509_facts import lifetime
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unauthenticated
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import IssueNodeCertificateRequest, IssueServerCertificateRequest
@@ -162,3 +163,30 @@ async def test_a_weak_key_gets_no_certificate(swarm):
     request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, SHA256())
     with pytest.raises(InvalidArgument, match="must be an elliptic curve key"):
         await swarm.join(csr=request.public_bytes(Encoding.PEM))
+
+
+@pytest.mark.parametrize(("token", "role"), [("worker", NODE_ROLE_WORKER), ("manager", NODE_ROLE_MANAGER)])
+async def test_a_certificate_states_its_role_to_a_node_that_has_no_store(swarm, token, role):
+    chain = (await swarm.join(token)).certificate.certificate_chain
+    without_store = CertificateAuthenticator(lambda: Trust(swarm.store.cluster.root_ca.certificate))
+    assert without_store(chain).role == role
+
+
+@pytest.mark.parametrize("reads_usage_period", [False, True])
+async def test_a_node_of_an_older_release_finds_its_certificates_start_in_not_before(swarm, reads_usage_period):
+    chain = (await swarm.join(reads_usage_period=reads_usage_period)).certificate.certificate_chain
+    certificate = x509.load_pem_x509_certificate(chain)
+    assert (certificate.not_valid_before_utc == lifetime(certificate)[0]) != reads_usage_period
+
+
+async def test_a_server_certificate_comes_with_the_root_that_verifies_it(swarm):
+    request = IssueServerCertificateRequest(csr=create_request()[0], names=["m1"])
+    assert (await swarm.ca.IssueServerCertificate(request, None)).root == swarm.store.cluster.root_ca.certificate
+
+
+async def test_the_holder_of_a_token_cannot_grow_the_cache_of_certificates_without_limit(swarm):
+    swarm.authenticate(swarm.joiner("worker"))
+    cache = swarm.authenticate._cache
+    cache.update(dict.fromkeys(range(10_000)))
+    swarm.authenticate(swarm.joiner("worker"))
+    assert len(cache) == 1
