@@ -16,6 +16,7 @@ from flota.v1.types_pb2 import NodeRole
         ("ipv6:[::1]:4711", "::1"),
         ("unix:", ""),
         ("unix:/run/flota.sock", ""),
+        ("unix:/run/10.0.0.1:4711", ""),
     ],
 )
 def test_the_host_is_parsed_from_a_grpc_peer(peer: str, host: str) -> None:

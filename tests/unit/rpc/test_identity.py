@@ -87,3 +87,24 @@ def test_an_interrupted_replacement_leaves_the_old_or_the_new_identity(
 def test_finish_ignores_a_missing_directory(tmp_path: Path) -> None:
     Identity.finish(tmp_path / "nowhere")
     assert not (tmp_path / "nowhere").exists()
+
+
+def test_the_directory_is_synced_before_and_after_the_files_are_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced = []
+
+    def sync(directory: Path) -> None:
+        synced.append({path.name for path in directory.iterdir()})
+
+    monkeypatch.setattr("flota.rpc.auth.identity.sync_directory", sync)
+    Identity.store(tmp_path, *issue("n1"))
+    assert synced == [{"cert.pem.new", "key.pem.new", "root.pem.new"}, {"cert.pem", "key.pem", "root.pem"}]
+
+
+def test_a_new_key_is_not_read_until_its_certificate_is_in_place(tmp_path: Path) -> None:
+    Identity.store(tmp_path, *issue("n1"))
+    identity = Identity(tmp_path)
+    (tmp_path / "key.pem").write_bytes(create_request()[1])
+    identity.reload()
+    assert fits(identity)

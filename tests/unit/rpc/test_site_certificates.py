@@ -2,7 +2,8 @@
 
 import pytest
 
-from flota.rpc.auth.site_certificates import HANDOVER, Summary, preference, warning_time
+from flota.manager.ca.certificates import create_root
+from flota.rpc.auth.site_certificates import HANDOVER, Summary, normalized, preference, warning_time
 
 DAY = 86400
 HOST = "www.example.com"
@@ -26,3 +27,9 @@ def test_the_hosts_own_certificate_is_served_until_shortly_before_it_expires(now
 def test_warnings_cover_the_last_quarter_of_the_life_and_at_most_three_weeks():
     assert warning_time(EXACT) == EXACT.end - 2 * DAY
     assert warning_time(WILDCARD) == WILDCARD.end - 21 * DAY
+
+
+def test_a_pasted_bundle_is_stored_as_canonical_pem_with_its_key_last():
+    certificate, key = create_root()
+    pasted = b"Bag Attributes\n" + key.replace(b"\n", b"\r\n") + certificate.replace(b"\n", b"\n\n")
+    assert normalized(pasted) == certificate + key
