@@ -301,3 +301,23 @@ def test_a_private_address_behind_nat_is_a_mismatch_only_if_it_does_not_route_to
         missing_addresses={}, other_managers=list,
     )  # fmt: skip
     assert len(faults(node)) == count
+
+
+async def test_an_advertised_ip_address_is_not_stored_as_a_dns_name() -> None:
+    record = NodeRecord(listen_address="0.0.0.0:2377")
+    await addresses._set_advertised(record, "192.0.2.2", "", having(ETH0))
+    assert (record.advertise_address, record.advertise_name) == ("192.0.2.2:2377", "")
+
+
+def test_a_machine_reaches_its_manager_on_loopback_only_if_it_listens_everywhere() -> None:
+    assert addresses.local_target("0.0.0.0:99").startswith("127.")
+    assert addresses.local_target("192.0.2.2:99") == "192.0.2.2:99"
+
+
+async def test_the_interface_of_an_address_is_remembered_while_the_address_is_gone() -> None:
+    record = NodeRecord(
+        listen_address="0.0.0.0:2377", advertise_address="192.0.2.2:2377", data_path_address="192.0.2.2"
+    )
+    for interfaces in (having(ETH0), having(ETH1)):
+        await addresses.note_interfaces(record, interfaces)
+        assert record.advertise_interface == "eth0"

@@ -1,6 +1,7 @@
 """The permissions of the Docker API socket."""
 
 import os
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -33,3 +34,12 @@ def test_a_file_at_the_links_path_is_neither_replaced_nor_removed(tmp_path: Path
         gateway.open()
     gateway.close()
     assert foreign.readlink() == Path("of-another-daemon")
+
+
+@pytest.mark.parametrize(("listen", "flags"), [("", ["--plain"]), ("127.0.0.1:0", ["--plain", "--secure"])])
+def test_the_server_gets_a_tls_socket_only_if_the_daemon_listens_on_tcp(tmp_path: Path, listen, flags) -> None:
+    gateway = Gateway((), tmp_path / "docker.sock", tmp_path / "flota.sock", listen=listen)
+    with closing(gateway):
+        gateway.open()
+        passed = [f"{flag}={one.fileno()}" for flag, one in zip(flags, gateway._sockets, strict=True)]
+    assert gateway._argv[1:] == passed

@@ -7,14 +7,16 @@ from unittest.mock import AsyncMock
 import pytest
 
 from flota.manager.raft.storage import Storage
+from flota.node import addresses
+from flota.node import record as records
 from flota.node.join import init, join
 from flota.node.paths import NodePaths
 from flota.node.process import ChildFailed
 from flota.node.restore import restore
 from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
 from flota.rpc.backups import write_backup
-from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
-from flota.v1.local_pb2 import InitRequest, JoinRequest, RestoreRequest
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unavailable
+from flota.v1.local_pb2 import AgentStatusResponse, InitRequest, JoinRequest, RestoreRequest
 from flota.v1.raft_pb2 import Member
 from flota.v1.store_pb2 import BackupHeader, StoreSnapshot
 from tests.addresses import free_address
@@ -175,3 +177,41 @@ async def test_the_manager_of_a_drill_knows_from_its_start_that_it_must_not_writ
     newcomer.manager.start.side_effect = lambda config: given.ParseFromString(Path(config().restore_file).read_bytes())
     await by_restore(newcomer, swarm, recovery={"drill": True})
     assert given.objects[0].cluster.recovery.drill
+
+
+async def test_a_join_with_an_unknown_availability_is_refused(newcomer, swarm):
+    request = JoinRequest(addresses=[swarm.address], token=ROOT.join_tokens.manager, availability=7, **own_addresses())
+    with pytest.raises(InvalidArgument, match="invalid availability 7"):
+        await join(newcomer, request)
+
+
+async def test_a_member_that_is_given_a_new_manager_stores_it_and_restarts_nothing(manager, swarm):
+    manager.record.managers[1].address = manager.record.join_addresses[0] = free_address()
+    await addresses.note_interfaces(manager.record, addresses.machine_interfaces)
+    assert (await join(manager, JoinRequest(addresses=[swarm.address]))).was_member
+    assert records.load(manager.paths.record).join_addresses[0] == swarm.address
+    manager.worker.reconfigure.assert_not_called()
+    manager.worker.ensure_running.assert_not_called()
+
+
+async def test_a_member_stores_no_address_at_which_no_manager_answers(manager, swarm, monkeypatch):
+    monkeypatch.setattr("flota.node.rejoin._CONNECT", 0)
+    monkeypatch.setattr("flota.node.rejoin.worker_status", AsyncMock(return_value=AgentStatusResponse(session=True)))
+    with pytest.raises(Unavailable, match="nothing was changed"):
+        await join(manager, JoinRequest(addresses=[free_address()]))
+    assert records.load(manager.paths.record).join_addresses == [swarm.address]
+
+
+async def test_a_sole_manager_that_is_told_of_another_restarts_with_that_address(manager, swarm):
+    """It may be a restored machine that leads a swarm of its own."""
+    del manager.record.managers[1]
+    await join(manager, JoinRequest(addresses=[swarm.address]))
+    manager.manager.ensure_running.assert_awaited_once()
+    assert manager.manager_config().rejoin_addresses == [swarm.address]
+
+
+async def test_a_removed_node_must_leave_before_it_joins_again(manager, swarm, monkeypatch):
+    monkeypatch.setattr("flota.node.rejoin.worker_status", AsyncMock(return_value=AgentStatusResponse(removed=True)))
+    with pytest.raises(FailedPrecondition, match="already part of a swarm"):
+        await join(manager, JoinRequest(addresses=[swarm.address]))
+    manager.manager.stop.assert_not_called()

@@ -1,24 +1,33 @@
 """What a node keeps on its disk, and which processes it runs, as its membership changes."""
 
+import asyncio
 from datetime import timedelta
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
 
+from flota.base.background import cancel
 from flota.manager.raft.encryption import KeyRing
 from flota.node import certificate, clone, join, leave
 from flota.node import record as records
 from flota.node.autolock import Keys, is_sealed
 from flota.node.cluster_sync import ClusterSync
+from flota.node.node import Node
+from flota.node.options import DaemonOptions
+from flota.node.paths import NodePaths
 from flota.node.process import ChildFailed
+from flota.node.serving import Local
 from flota.node.unlock import unlock
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
 from flota.v1.dispatcher_pb2 import SessionMessage
-from flota.v1.local_pb2 import InitRequest, ManagerReport
+from flota.v1.local_pb2 import InfoRequest, InitRequest, ManagerReport
 from flota.v1.process_pb2 import NodeRecord
+from flota.v1.specs_pb2 import DashboardConfig
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER
+from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.roots import new_root
 from tests.unit.node.machines import GRACE_PERIOD, ROOT, daemon, has_log, issued, restarted
 
@@ -314,3 +323,78 @@ async def test_the_dashboards_key_is_private_and_an_existing_certificate_is_kept
     (manager.paths.dashboard / "cert.pem").write_text("the admin's")
     manager.dashboard._write_files()
     assert (manager.paths.dashboard / "cert.pem").read_text() == "the admin's"
+
+
+@pytest.mark.parametrize(("days_left", "renews"), [(80, False), (10, True)])
+async def test_a_certificate_is_renewed_before_it_expires(manager, monkeypatch, days_left, renews):
+    former = manager.identity.certificate
+    monkeypatch.setattr("flota.node.cluster_sync._now", lambda: former.not_valid_after_utc - timedelta(days=days_left))
+    await ClusterSync(manager)._renew_if_due()
+    assert (manager.identity.certificate != former) == renews
+
+
+@on_virtual_time
+async def test_a_session_message_makes_the_node_check_its_certificate_at_once():
+    identity = SimpleNamespace(node_id="n1")
+    node = AsyncMock(lock=asyncio.Lock(), identity=identity)
+    sync, checks = ClusterSync(node), []
+
+    async def check():
+        checks.append("checked")
+        await asyncio.sleep(0.1)
+        return True
+
+    sync._renew_if_due, sync._seconds_left = check, lambda: 10
+    renewing = asyncio.create_task(sync._renew())
+    await asyncio.sleep(1)
+    assert checks == []
+    await sync._apply(SessionMessage(node={"id": "n1"}))
+    await asyncio.sleep(1)
+    assert checks == ["checked"]
+    await cancel(renewing)
+
+
+@on_virtual_time
+async def test_the_wait_for_encrypted_keys_ends_with_the_managers_report(tmp_path):
+    node = daemon(NodePaths(tmp_path, tmp_path), None)
+    waiting = asyncio.create_task(node.until_keys_locked())
+    for is_locked in (False, True):
+        await node.apply_manager_report(ManagerReport(locked=is_locked))
+        await asyncio.sleep(1)
+        assert waiting.done() == is_locked
+
+
+async def test_a_worker_gets_no_identity_before_the_node_has_a_record(newcomer):
+    await newcomer.take_identity(issued(NODE_ROLE_WORKER))
+    assert newcomer.worker_config().node_id == ""
+
+
+async def test_info_describes_the_machine_and_its_manager_if_the_worker_does_not(manager):
+    manager.worker.error = manager.manager.error = manager.worker.last_failure = manager.manager.last_failure = ""
+    info = await Local(manager).Info(InfoRequest(), None)
+    assert (info.description.hostname, info.description.platform.os) == (manager.hostname, "linux")
+    assert info.local_manager == manager.record.listen_address
+
+
+def test_the_names_of_a_machine_outside_a_swarm_include_no_unspecified_address(tmp_path):
+    node = Node(DaemonOptions(docker_listen="0.0.0.0:2376"), NodePaths(tmp_path, tmp_path))
+    assert set(node.names()) == {node.hostname, "localhost", "127.0.0.1"}
+
+
+@on_virtual_time
+async def test_the_dashboard_stops_on_its_former_port_when_it_is_moved_or_turned_off(tmp_path):
+    dashboard, served = daemon(NodePaths(tmp_path, tmp_path), None).dashboard, set()
+
+    async def serve(wanted):
+        served.add(wanted.port)
+        try:
+            await asyncio.sleep(3600)
+        except asyncio.CancelledError:
+            served.remove(wanted.port)
+            raise
+
+    dashboard._serve = serve
+    for port, ports in ((8443, {8443}), (9443, {9443}), (0, set())):
+        await dashboard.apply(DashboardConfig(port=port))
+        await asyncio.sleep(1)
+        assert served == ports

@@ -69,3 +69,10 @@ def test_an_invalid_image_disk_is_quoted_as_it_was_typed(text, capsys, monkeypat
     monkeypatch.setattr("flota.node.__main__.run", lambda _: pytest.fail("the daemon was started"))
     assert main([f"--image-disk={text}"]) == 1
     assert capsys.readouterr().err.startswith(f"flota daemon: invalid --image-disk {text!r}: ")
+
+
+def test_labels_and_the_cgroup_parent_reach_the_daemon(monkeypatch):
+    given = []
+    monkeypatch.setattr("flota.node.__main__.run", given.append)
+    main(["--label=disk=ssd", "--label=query=a=b", "--cgroup-parent=tasks"])
+    assert (given[0].engine_labels, given[0].cgroup_parent) == ({"disk": "ssd", "query": "a=b"}, "tasks")

@@ -1,10 +1,12 @@
 """The time that the daemon gives a child to stop."""
 
+import os
 import signal
 
 import pytest
 
 from flota.node import process
+from flota.node.prefork import Forked
 
 
 @pytest.mark.slow
@@ -16,3 +18,8 @@ async def test_only_a_child_that_has_asked_for_more_time_may_stop_slowly(message
     await child.configure(b"")
     await child.end()
     assert await child.wait() == status
+
+
+async def test_a_forked_child_reports_its_exit_status():
+    pid = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 3"], {})  # noqa: ASYNC221 - only this test uses the loop
+    assert await Forked(pid, None, None).wait() == 3
