@@ -1,0 +1,1 @@
+"""The peers, measurements and reports of `bench.swarm`."""
