@@ -1,6 +1,6 @@
 """Benchmarks, in one package for each subject. docs/internals/benchmarks.md has their commands and results.
 
-At the top are the comparison with Docker Swarm (`bench.swarm`), its parts, which other benchmarks share,
+At the top are the comparison with Docker Swarm and Nomad (`bench.swarm`), the parts of it that other benchmarks share,
 `bench.many_nodes` and `bench.data_path`. A benchmark's docstring describes its method.
 Benchmarks may import from tests/, but not the reverse.
 """

@@ -9,17 +9,19 @@ import os
 import subprocess
 import tarfile
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 
 import docker
 from docker.errors import DockerException
 
-from bench.processor import used_seconds
-from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, NO_MONITORING, Running, until
+from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, MANAGERS, NO_MONITORING, Running, until
 from flota.lab import Lab, LabNode
 from tests.cluster.dockerd import daemon_command
 
 _NAME = f"d{os.getpid()}"
+# Otherwise dockerd tries to pull the image for each task, although the machine has it.
+_NO_PULL = "export DOCKER_SERVICE_PREFER_OFFLINE_IMAGE=1;"
 
 
 class DockerNode:
@@ -53,19 +55,16 @@ class DockerNode:
         return {name: int(sizes[name]) / 1024 for name in ("dockerd", "containerd")}
 
 
-class DockerSwarm:
-    """The workload's operations on Docker Swarm."""
+class DockerMachines:
+    """Lab machines that each run a dockerd and have the workload's image."""
 
-    name = "swarm"
     machines = 0
-    # One round takes half a minute.
-    rounds = 1
 
-    def __init__(self) -> None:
+    def __init__(self, programs: tuple[Path, ...] = ()) -> None:
+        """Docker's programs are searched in the folders `programs`, and then in PATH."""
+        self._programs = programs
         self._lab: Lab | None = None
         self.nodes: list[DockerNode] = []
-        # Cache of hostnames by node ID.
-        self._hosts: dict[str, str] = {}
 
     @property
     def lab(self) -> Lab:
@@ -73,19 +72,64 @@ class DockerSwarm:
         assert self._lab is not None
         return self._lab
 
+    def _boot(self, lab: str, machines: int, before_dockerd: str = "") -> None:
+        command = ["/bin/sh", "-c", f"{before_dockerd} {_NO_PULL} {daemon_command(lab, self._programs)}"]
+        managers = min(machines, MANAGERS)
+        self._lab = Lab.up(lab, managers, machines - managers, swarm=False, command=command)
+        self.nodes = [DockerNode(node) for node in self.lab.nodes.values()]
+        self.machines = machines
+        repository, tag = IMAGE.split(":")
+        tree = root_file_system()
+        for node in self.nodes:
+            node.wait_until_up()
+            node.api.import_image_from_data(tree, repository=repository, tag=tag)
+
+    def version(self) -> str:
+        versions = {part["Name"]: part["Version"] for part in self.nodes[0].api.version()["Components"]}
+        return f"Docker {versions['Engine']} (containerd {versions.get('containerd')}, runc {versions.get('runc')})"
+
+    def containers(self, index: int) -> int:
+        return len(self.nodes[index].api.containers(quiet=True))
+
+    def hostname(self, index: int) -> str:
+        return self.nodes[index].name
+
+    def kill(self, index: int) -> None:
+        self.lab.kill(self.nodes[index].name)
+
+    def limits(self) -> dict[str, float]:
+        """Return no lower bounds: flota's side measures them, and they apply to all sides."""
+        return {}
+
+    def down(self) -> None:
+        for node in self.nodes:
+            node.api.close()
+            node.impatient.close()
+        if self._lab is not None:
+            self._lab.down()
+
+
+class DockerSwarm(DockerMachines):
+    """The workload's operations on Docker Swarm."""
+
+    name = "swarm"
+    manager_command = "dockerd"
+
+    def __init__(self, programs: tuple[Path, ...] = ()) -> None:
+        super().__init__(programs)
+        # Cache of hostnames by node ID.
+        self._hosts: dict[str, str] = {}
+
     def docker_host(self) -> str:
         return self.nodes[0].host
 
     def up(self, machines: int) -> None:
-        self._lab = Lab.up(_NAME, 3, machines - 3, swarm=False, command=["/bin/sh", "-c", daemon_command(_NAME)])
-        self.nodes = [DockerNode(node) for node in self.lab.nodes.values()]
-        self.machines = machines
-        for node in self.nodes:
-            node.wait_until_up()
-        repository, tag = IMAGE.split(":")
-        tree = root_file_system()
-        for node in self.nodes:
-            node.api.import_image_from_data(tree, repository=repository, tag=tag)
+        self._boot(_NAME, machines)
+
+    def leader(self) -> int:
+        nodes = self.nodes[0].api.nodes()
+        [hostname] = [node["Description"]["Hostname"] for node in nodes if node.get("ManagerStatus", {}).get("Leader")]
+        return [node.name for node in self.nodes].index(hostname)
 
     def init(self) -> None:
         self.nodes[0].api.init_swarm(advertise_addr=self.nodes[0].address)
@@ -106,6 +150,13 @@ class DockerSwarm:
             mode=docker.types.ServiceMode("replicated", replicas),
             update_config=docker.types.UpdateConfig(parallelism, delay=0, monitor=NO_MONITORING, order="stop-first"),
         )
+
+    def create_on_network(self, network: str, names: list[str]) -> None:
+        api = self.nodes[0].api
+        api.create_network(network, driver="overlay")
+        container = docker.types.ContainerSpec(IMAGE, command=list(COMMAND))
+        for name in names:
+            api.create_service(docker.types.TaskTemplate(container, networks=[network]), name=name)
 
     def _update(self, name: str, change: Any) -> None:
         api = self.nodes[0].api
@@ -146,40 +197,11 @@ class DockerSwarm:
             if task["Status"]["State"] == "running"
         ]
 
-    def containers(self, index: int) -> int:
-        return len(self.nodes[index].api.containers(quiet=True))
-
-    def hostname(self, index: int) -> str:
-        return self.nodes[index].name
-
-    def kill(self, index: int) -> None:
-        self.lab.kill(self.nodes[index].name)
-
     def answers(self, via: int) -> bool:
         try:
             return bool(self.nodes[via].impatient.nodes())
         except (DockerException, OSError):
             return False
-
-    def rss_mib(self, index: int) -> float:
-        return self.nodes[index].rss_mib()["dockerd"]
-
-    def node_rss_mib(self, index: int) -> float:
-        return sum(self.nodes[index].rss_mib().values())
-
-    def processor_seconds(self, index: int) -> float:
-        return used_seconds(self.lab, self.hostname(index))
-
-    def limits(self) -> dict[str, float]:
-        """Return no lower bounds: flota's side measures them, and they apply to both sides."""
-        return {}
-
-    def down(self) -> None:
-        for node in self.nodes:
-            node.api.close()
-            node.impatient.close()
-        if self._lab is not None:
-            self._lab.down()
 
 
 def seconds(timestamp: str) -> float:

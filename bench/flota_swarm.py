@@ -4,17 +4,17 @@ import json
 import os
 import sys
 import tempfile
+from importlib import metadata
 from pathlib import Path
 
 import grpc
 from google.protobuf.duration_pb2 import Duration
 
-from bench.memory import together_mib
-from bench.processor import used_seconds
-from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, Running
+from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, MANAGERS, Running
 from flota.lab import Lab, busybox
 from flota.manager.clock import seconds
 from flota.v1.control_pb2 import (
+    CreateNetworkRequest,
     CreateServiceRequest,
     GetServiceRequest,
     ListFilters,
@@ -27,8 +27,22 @@ from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.local_pb2 import AgentStatusRequest, InitRequest, JoinRequest
 from flota.v1.local_pb2_grpc import AgentStub, LocalStub
 from flota.v1.objects_pb2 import Service
-from flota.v1.specs_pb2 import ContainerSpec, ReplicatedService, ServiceSpec, TaskSpec
-from flota.v1.types_pb2 import TASK_STATE_RUNNING, Annotations, JoinTokens, UpdateConfig, UpdateStatus
+from flota.v1.specs_pb2 import (
+    ContainerSpec,
+    NetworkSpec,
+    ReplicatedService,
+    ServiceSpec,
+    TaskSpec,
+)
+from flota.v1.types_pb2 import (
+    TASK_STATE_RUNNING,
+    Annotations,
+    Driver,
+    JoinTokens,
+    NetworkAttachmentConfig,
+    UpdateConfig,
+    UpdateStatus,
+)
 
 _NAME = f"b{os.getpid()}"
 _LIMIT = 20.0
@@ -39,7 +53,7 @@ class FlotaSwarm:
 
     name = "flota"
     machines = 0
-    rounds = 3
+    manager_command = "-m flota.manager"
 
     def __init__(self) -> None:
         self._lab: Lab | None = None
@@ -63,7 +77,8 @@ class FlotaSwarm:
         with tempfile.TemporaryDirectory() as folder:
             archive = Path(folder) / f"{IMAGE}.tar"
             busybox.write_archive(archive, IMAGE)
-            self._lab = Lab.up(_NAME, managers=3, workers=machines - 3, load=[archive], swarm=False)
+            managers = min(machines, MANAGERS)
+            self._lab = Lab.up(_NAME, managers, machines - managers, load=[archive], swarm=False)
         self._connect(machines)
 
     def _connect(self, machines: int) -> None:
@@ -71,6 +86,14 @@ class FlotaSwarm:
         self._nodes = list(self.lab.nodes.values())[:machines]
         self.machines = machines
         self._channels = [grpc.insecure_channel(node.host, options) for node in self._nodes]
+
+    def version(self) -> str:
+        return f"flota {metadata.version('flota')}"
+
+    def leader(self) -> int:
+        nodes = self._control(0).ListNodes(ListNodesRequest(), timeout=_LIMIT).nodes
+        [hostname] = [node.description.hostname for node in nodes if node.manager_status.leader]
+        return [node.name for node in self._nodes].index(hostname)
 
     def init(self) -> None:
         request = InitRequest(advertise_address=self._nodes[0].address)
@@ -98,6 +121,16 @@ class FlotaSwarm:
         request = CreateServiceRequest(spec=spec)
         answer = self._control(via).CreateService(request, timeout=CALL_TIMEOUT if via else _LIMIT)
         self._services[name] = answer.service.id
+
+    def create_on_network(self, network: str, names: list[str]) -> None:
+        control = self._control(0)
+        overlay = NetworkSpec(annotations=Annotations(name=network), driver=Driver(name="overlay"))
+        control.CreateNetwork(CreateNetworkRequest(spec=overlay), timeout=_LIMIT)
+        container = ContainerSpec(image=IMAGE, command=COMMAND)
+        task = TaskSpec(container=container, networks=[NetworkAttachmentConfig(target=network)])
+        for name in names:
+            spec = ServiceSpec(annotations=Annotations(name=name), task=task, replicated=ReplicatedService(replicas=1))
+            control.CreateService(CreateServiceRequest(spec=spec), timeout=_LIMIT)
 
     def scale(self, name: str, replicas: int) -> None:
         service = self._service(name)
@@ -146,15 +179,6 @@ class FlotaSwarm:
         except grpc.RpcError:
             return False
 
-    def rss_mib(self, index: int) -> float:
-        return together_mib([self._memory(index)["flota.manager"]])
-
-    def node_rss_mib(self, index: int) -> float:
-        return together_mib(self._memory(index).values())
-
-    def processor_seconds(self, index: int) -> float:
-        return used_seconds(self.lab, self.hostname(index))
-
     def limits(self) -> dict[str, float]:
         limits: dict[str, float] = json.loads(
             self._nodes[-1].exec([sys.executable, "-m", "bench.container_baseline"]).stdout
@@ -177,14 +201,3 @@ class FlotaSwarm:
     def _update(self, service: Service) -> None:
         request = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
         self._control(0).UpdateService(request, timeout=_LIMIT)
-
-    def _memory(self, index: int) -> dict[str, tuple[str, str]]:
-        """/proc/PID/smaps and smaps_rollup of each of a node's flota processes."""
-        script = "import json, pathlib; print(json.dumps([[(p / name).read_text() for name in"
-        script += " ('cmdline', 'smaps', 'smaps_rollup')] for p in pathlib.Path('/proc').glob('[0-9]*')]))"
-        found: dict[str, tuple[str, str]] = {}
-        for words, *maps in json.loads(self._nodes[index].exec(["python3", "-c", script]).stdout):
-            name = words.partition("\0-m\0")[2].partition("\0")[0]
-            if name in ("flota.node", "flota.manager", "flota.worker"):
-                found[name] = (maps[0], maps[1])
-        return found

@@ -1,4 +1,4 @@
-"""What everyday operations cost in a swarm that is in use: the second part of `bench.swarm`.
+"""What everyday operations cost in a swarm that is in use: the part "full" of `bench.swarm`.
 
 Three nodes run services of three replicas on one overlay network. Each task is a web server. Both sides get the same
 calls of Docker's API. Processor time is that of the nodes' cgroups, containers included. It counts SETTLE more seconds,
@@ -23,9 +23,10 @@ from typing import Any, NamedTuple
 from docker import APIClient, types
 
 from bench.processor import lab_seconds
-from bench.workload import IMAGE, NO_MONITORING, Swarm
+from bench.workload import IMAGE, NO_MONITORING, Rows, Swarm
 from flota.lab import Lab
 
+MACHINES = 3
 SERVICES = 60
 REPLICAS = 3
 CHECKED_SERVICES, CHECK_INTERVAL = 10, 5
@@ -132,29 +133,22 @@ def wait_until(condition: Callable[[], bool], interval: float = _POLL_INTERVAL) 
         time.sleep(interval)
 
 
-def measure(swarm: Swarm) -> dict[str, float]:
-    """Return this part's rows of the table."""
-    try:
-        swarm.up(3)
-        swarm.init()
-        for index in (1, 2):
-            swarm.join(index, manager=False)
-        with closing(connect(swarm.docker_host())) as api:
-            api.ping()
-            full = FullSwarm(swarm.lab, api)
-            deploy = full.cost(lambda: full.deploy(SERVICES))
-            full.add()
-            idle = full.idle_percent()
-            update = full.cost(full.update)
-            full.add_checked(CHECKED_SERVICES)
-            checks = full.idle_percent() - idle
-    finally:
-        swarm.down()
-    return {
-        "full_deploy": deploy.seconds,
-        "full_deploy_processor": deploy.processor_seconds,
-        "full_idle_processor": idle,
-        "full_checks_processor": checks,
-        "full_update": update.seconds,
-        "full_update_processor": update.processor_seconds,
-    }
+def measure(swarm: Swarm) -> Rows:
+    """Run this part on MACHINES machines that are up."""
+    swarm.init()
+    for index in range(1, swarm.machines):
+        swarm.join(index, manager=False)
+    with closing(connect(swarm.docker_host())) as api:
+        api.ping()
+        full = FullSwarm(swarm.lab, api)
+        deploy = full.cost(lambda: full.deploy(SERVICES))
+        yield "full_deploy", deploy.seconds
+        yield "full_deploy_processor", deploy.processor_seconds
+        full.add()
+        idle = full.idle_percent()
+        yield "full_idle_processor", idle
+        update = full.cost(full.update)
+        yield "full_update", update.seconds
+        yield "full_update_processor", update.processor_seconds
+        full.add_checked(CHECKED_SERVICES)
+        yield "full_checks_processor", full.idle_percent() - idle

@@ -1,13 +1,18 @@
-"""flota compared with a real Docker Swarm on this machine: `python -m bench.swarm [--json] [--runs N] [--only SIDE]`.
+"""flota compared with Docker Swarm and Nomad on this machine: `python -m bench.swarm [--runs N] [--save FILE]`.
 
-Both sides run bench/workload.py through their APIs, on three managers and two workers in network namespaces. Needs
-root, and Debian's docker.io (installed when missing). Cleans up after itself. The column "limit" is the lower bound for
-a row's container operations, measured in the same lab by bench/container_baseline.py. The last rows are from
-bench/full_swarm.py.
+Needs root. Docker is the newest that Debian has. Nomad takes part if `nomad` is in PATH. Cleans up after itself.
+
+Every side runs the same parts through its API, on machines in network namespaces:
+- "cluster": bench/workload.py, on three managers and two workers.
+- "full": bench/full_swarm.py, which needs an overlay network and so leaves out Nomad.
+- "idle": bench/comparison/idle_machine.py, for all sides at the same time.
+
+"ratio" is the better peer's figure divided by flota's. "limit" is the lower bound for a row's container operations,
+measured in flota's lab by bench/container_baseline.py.
 
 A task counts as running from the time that the managers store, because polling would slow down what is measured. Memory
-is read after 12 seconds without work: shared pages count by their proportional share (Pss_Anon), and mapped files once.
-flota starts and removes the containers three times in each run.
+is read after at least 12 seconds without work: shared pages count by their proportional share (Pss_Anon), and mapped
+files once. bench/comparison/nomad.py lists what differs for Nomad.
 
 The rolling update keeps two cores busy: the workers take half of its processor time, the managers a third (about 70
 Raft entries), and crun the rest. Three quarters of an idle leader's time go to the manager process, which sends and
@@ -19,43 +24,20 @@ import json
 import os
 import shutil
 import signal
-import statistics
 import subprocess
 import sys
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from bench import full_swarm
-from bench.workload import LIMIT, Swarm, day
-from flota.lab import LabError
+from bench import full_swarm, workload
+from bench.comparison import chart, idle_machine, newest_docker, table
+from bench.comparison.results import SIDES, Results
+from bench.comparison.rows import ROWS
+from bench.workload import Cluster, Rows
 
-# Each row's meaning, its unit, and flota's goal relative to Docker Swarm, if it has one.
-ROWS: dict[str, tuple[str, str, float | None]] = {
-    "init": ("swarm init", "s", 3),
-    "join": ("swarm join", "s", 3),
-    "create_1": ("1 replica, create → running", "s", 5),
-    "create_50_first": ("the first 50 replicas after the start, create → running", "s", 8),
-    "create_50": ("50 replicas, create → running", "s", 8),
-    "scale_100": ("scale 50 → 100", "s", 8),
-    "remove_100": ("remove 100, all containers gone", "s", 8),
-    "update_20": ("rolling update, 20 by 5, no delay, monitor 0", "s", 10),
-    "worker_kill": ("worker killed → its tasks run elsewhere", "s", 5),
-    "leader_answer": ("leader killed → API answers", "s", 8),
-    "leader_task": ("leader killed → a new task runs", "s", 8),
-    "manager_rss_idle": ("memory of the manager (dockerd; flota.manager), idle", "MiB", 1),
-    "manager_rss_100": ("the same, 100 tasks in the cluster", "MiB", 1),
-    "node_rss_idle": ("memory of all daemons of a manager's machine, shared pages once, idle", "MiB", 1),
-    "node_rss_100": ("the same, 100 tasks in the cluster", "MiB", 1),
-    "idle_processor": ("processor time of all daemons of the leader's machine, idle", "%", None),
-    "full_deploy": ("60 services on one network, create → running", "s", 10),
-    "full_deploy_processor": ("its processor time", "s", 10),
-    "full_update": ("rolling update of one service among them", "s", None),
-    "full_update_processor": ("its processor time", "s", 2),
-    "full_idle_processor": ("processor time of their three nodes, idle", "%", 1),
-    "full_checks_processor": ("what 30 more tasks add to it, with a health check every 5 s", "%", 5),
-}
-# flota's goal: at most this multiple of the machine's lower bound.
-OF_LIMIT = 1.5
+PARTS = ("cluster", "full", "idle")
 _PACKAGE = "docker.io"
 _POLICY = Path("/usr/sbin/policy-rc.d")
 
@@ -85,103 +67,164 @@ def note(line: str) -> None:
     print(f"· {line}", file=sys.stderr, flush=True)
 
 
-def docker() -> Swarm:
-    from bench.docker_swarm import DockerSwarm
-
+def docker_programs() -> tuple[Path, ...]:
+    """Return the folders with the newest Docker, or none if that is the installed one. Raises RuntimeError."""
+    if newest_docker.must_be_unpacked():
+        return newest_docker.unpack()
     install_peer()
-    return DockerSwarm()
+    return ()
 
 
-def flota() -> Swarm:
+def new_cluster(side: str) -> Cluster:
+    # Imported here, because other benchmarks import this module for `note` alone.
+    from bench.comparison.nomad import NomadCluster
+    from bench.docker_swarm import DockerSwarm
     from bench.flota_swarm import FlotaSwarm
 
-    return FlotaSwarm()
+    if side == "flota":
+        return FlotaSwarm()
+    return NomadCluster(docker_programs()) if side == "nomad" else DockerSwarm(docker_programs())
 
 
-SIDES: dict[str, Callable[[], Swarm]] = {"flota": flota, "swarm": docker}
+class Comparison:
+    """Runs the parts. A side's failure ends only its current part."""
+
+    def __init__(self, sides: list[str], file: Path | None) -> None:
+        self.results = Results()
+        self._sides = sides
+        self._file = file
+
+    def run(self, parts: list[str]) -> None:
+        """Run each part once. The sides alternate, because a machine's speed can vary over time."""
+        if "cluster" in parts:
+            for side in self._sides:
+                self._run_part(side, "cluster", workload.MACHINES, workload.measure)
+        if "full" in parts:
+            for side in self._sides:
+                if side != "nomad":
+                    self._run_part(side, "full", full_swarm.MACHINES, full_swarm.measure)
+        if "idle" in parts:
+            self._run_idle_machines()
+
+    def _run_part(self, side: str, part: str, machines: int, measure: Callable[..., Rows]) -> None:
+        began = time.monotonic()
+        with self._recording(side, part), ExitStack() as cleanup:
+            cluster = new_cluster(side)
+            cleanup.callback(cluster.down)
+            cluster.up(machines)
+            self.results.versions[side] = cluster.version()
+            note(f"{side}, {part}: {self.results.versions[side]}")
+            for row, value in measure(cluster):
+                self._add(side, row, value)
+        note(f"{side}, {part}: took {time.monotonic() - began:.0f} s")
+
+    def _run_idle_machines(self) -> None:
+        began = time.monotonic()
+        clusters, windows = {}, {}
+        with ExitStack() as cleanup:
+            for side in self._sides:
+                with self._recording(side, "idle"), ExitStack() as on_failure:
+                    cluster = new_cluster(side)
+                    on_failure.callback(cluster.down)
+                    idle_machine.start(cluster)
+                    self.results.versions[side] = cluster.version()
+                    cleanup.enter_context(on_failure.pop_all())
+                    clusters[side] = cluster
+            if not clusters:
+                return
+            time.sleep(idle_machine.REST)
+            for side, cluster in clusters.items():
+                with self._recording(side, "idle"):
+                    windows[side] = idle_machine.Window(cluster)
+            time.sleep(idle_machine.WINDOW)
+            for side, window in windows.items():
+                with self._recording(side, "idle"):
+                    for row, value in window.rows().items():
+                        self._add(side, row, value)
+        note(f"idle: took {time.monotonic() - began:.0f} s")
+
+    def _add(self, side: str, row: str, value: float) -> None:
+        note(f"{side}: {row} {value:.2f}")
+        self.results.add(side, row, value)
+
+    @contextmanager
+    def _recording(self, side: str, part: str) -> Iterator[None]:
+        """Record the block's failure instead of raising it, and save the results however it ends."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - each side's client has its own errors
+            self.results.failures.append(f"{side}, {part}: {type(error).__name__}: {error}")
+            note(f"failed: {self.results.failures[-1]}")
+        finally:
+            if self._file is not None:
+                self.results.save(self._file)
 
 
-def measure(sides: list[str], runs: int) -> dict[str, dict[str, float]]:
-    """Return each row's median by side. The sides alternate, because a machine's speed can vary over time."""
-    days: dict[str, list[dict[str, float]]] = {side: [] for side in sides}
-    for run in range(1, runs + 1):
-        for side in sides:
-            note(f"{side}: day {run} of {runs}")
-            rows: dict[str, float] = {}
-            for part in (day, full_swarm.measure):
-                measured = part(SIDES[side]())
-                # A later failure must not lose these figures.
-                note(", ".join(f"{row} {value:.2f}" for row, value in measured.items()))
-                rows |= measured
-            days[side].append(rows)
-    return {side: {row: statistics.median(one[row] for one in of) for row in of[0]} for side, of in days.items()}
+def as_json(results: Results) -> str:
+    rows = {}
+    for name in results.measured_rows():
+        values = results.medians(name) | results.compared(name)
+        if (goal := ROWS[name].goal) is not None:
+            values["goal"] = goal
+        rows[name] = {key: round(value, 3) for key, value in values.items()}
+    return json.dumps(rows)
 
 
-def compared(figures: dict[str, dict[str, float]], row: str) -> dict[str, float]:
-    """Return a row's computed columns: the ratio of the sides, the lower bound, and flota's multiple of that bound."""
-    result = {}
-    if len(figures) == len(SIDES):
-        result["ratio"] = figures["swarm"][row] / figures["flota"][row]
-    limit = figures.get("flota", {}).get(f"{LIMIT}{row}")
-    if limit is not None:
-        result |= {"limit": limit, "of_limit": figures["flota"][row] / limit}
-    return result
-
-
-def table(figures: dict[str, dict[str, float]]) -> str:
-    lines = [("", *figures, "ratio", "goal", "limit", "times", "goal")]
-    for row, (what, unit, goal) in ROWS.items():
-        form = {"s": ".2f", "%": ".1f"}.get(unit, ".0f")
-        cells = [f"{figures[side][row]:{form}} {unit}" for side in figures]
-        more = compared(figures, row)
-        ratio, times = more.get("ratio"), more.get("of_limit")
-        cells.append("" if ratio is None else f"{ratio:.1f}")
-        cells.append("" if ratio is None or goal is None else f"{goal:g}{'' if ratio >= goal else ' ✗'}")
-        if times is not None:
-            cells += [f"{more['limit']:.2f} s", f"{times:.1f}", f"{OF_LIMIT:g}{'' if times <= OF_LIMIT else ' ✗'}"]
-        else:
-            cells += ["", "", ""]
-        lines.append((what, *cells))
-    filled = [column for column in zip(*lines, strict=True) if any(column[1:])]
-    lines = list(zip(*filled, strict=True))
-    widths = [max(len(line[column]) for line in lines) for column in range(len(lines[0]))]
-    shown = []
-    for what, *cells in lines:
-        padded = (f"{cell:>{width}}" for cell, width in zip(cells, widths[1:], strict=True))
-        shown.append(f"{what:<{widths[0]}}   {'   '.join(padded)}".rstrip())
-    return "\n".join(shown)
-
-
-def main() -> int:
+def argument_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.swarm", description=__doc__.splitlines()[0])
-    parser.add_argument("--json", action="store_true", help="one JSON object: {row: {flota, swarm, ratio, …}}")
+    parser.add_argument("--json", action="store_true", help="one JSON object: {row: {flota, swarm, nomad, ratio, …}}")
     parser.add_argument(
         "--runs", type=int, default=1, help="runs of the workload, of which the median counts (default 1)"
     )
-    parser.add_argument("--only", choices=list(SIDES), help="one side only")
-    options = parser.parse_args()
+    parser.add_argument("--only", choices=list(SIDES), action="append", help="only this side; may be repeated")
+    parser.add_argument("--part", choices=PARTS, action="append", help="only this part; may be repeated")
+    parser.add_argument("--save", type=Path, metavar="FILE", help="keep the figures of all runs, after every part")
+    parser.add_argument("--load", type=Path, metavar="FILE", nargs="+", help="report saved figures, and run nothing")
+    parser.add_argument("--chart", type=Path, metavar="FILE", help="draw the figures as SVG")
+    return parser
+
+
+def measure(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Results:
     if options.runs < 1:
         parser.error(f"--runs is {options.runs}; at least 1 is needed")
     if os.geteuid() != 0:
         parser.error("root is needed: namespaces and containers are made")
-    # Treat SIGTERM like Ctrl-C, so that the swarm is removed.
+    sides = [side for side in SIDES if side in (options.only or SIDES)]
+    if "nomad" in sides and not shutil.which("nomad"):
+        if options.only:
+            parser.error("nomad is not in PATH")
+        note("Nomad is left out: nomad is not in PATH")
+        sides.remove("nomad")
+    # Treat SIGTERM like Ctrl-C, so that the labs are removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        figures = measure([side for side in SIDES if options.only in (None, side)], options.runs)
-    except (LabError, RuntimeError, TimeoutError) as error:
-        print(f"bench: {error}", file=sys.stderr)
-        return 1
-    if not options.json:
-        print(table(figures))
-        return 0
-    result = {}
-    for row, (_, _, goal) in ROWS.items():
-        values = {side: figures[side][row] for side in figures} | compared(figures, row)
-        if goal is not None:
-            values["goal"] = goal
-        result[row] = {name: round(value, 3) for name, value in values.items()}
-    print(json.dumps(result))
-    return 0
+    comparison = Comparison(sides, options.save)
+    for run in range(1, options.runs + 1):
+        note(f"run {run} of {options.runs}")
+        comparison.run(options.part or list(PARTS))
+    return comparison.results
+
+
+def main() -> int:
+    parser = argument_parser()
+    options = parser.parse_args()
+    for file in (options.save, options.chart):
+        if file is not None and not file.parent.is_dir():
+            parser.error(f"cannot write {file}: there is no folder {file.parent}")
+    if options.load and (options.only or options.part or options.save):
+        parser.error("--load runs nothing, so it takes no --only, --part or --save")
+    if options.load:
+        try:
+            results = Results.load(options.load)
+        except (OSError, ValueError) as error:
+            parser.error(str(error))
+    else:
+        results = measure(parser, options)
+    print(as_json(results) if options.json else table.render(results))
+    if options.chart:
+        options.chart.write_text(chart.render(results))
+    for failure in results.failures:
+        print(f"bench: {failure}", file=sys.stderr)
+    return 1 if results.failures else 0
 
 
 if __name__ == "__main__":
