@@ -12,6 +12,7 @@ from typing import Any
 
 import structlog
 
+from flota.base.background import cancel
 from flota.base.timer_alignment import aligned
 from flota.manager.raft import membership
 from flota.manager.raft.core import Raft, Role
@@ -149,6 +150,17 @@ class GroupChanges:
         known = self._known(self._raft.id)
         if known is None or known.address == self._member.address:
             return
+        # If this member is elected meanwhile, the others forward the request to its old address, where it can hang.
+        report = asyncio.create_task(self._send_own_address())
+        try:
+            while not report.done() and not self._is_leader():
+                await asyncio.wait([report], timeout=_POLL_INTERVAL)
+            if report.done():
+                report.result()
+        finally:
+            await cancel(report)
+
+    async def _send_own_address(self) -> None:
         # The leader cannot reach this member's new address, so this member may not know who leads. Any other manager
         # forwards the request to the leader.
         leader, connected = self._transport.address_of(self._raft.leader), self._transport.addresses(connected=True)

@@ -155,6 +155,24 @@ async def test_a_follower_reports_its_new_address_to_the_leader_first(driver, ad
     assert driver.peers.joins == [(f"{name}:2377", address, 1) for name in told]
 
 
+@pytest.mark.parametrize(("is_elected", "address"), [(True, "new:2377"), (False, "m1:2377")])
+@driven
+async def test_only_an_election_ends_an_unanswered_report_of_an_address(driver, is_elected, address):
+    node, answers = await driver.start(address="new:2377"), []
+
+    async def join(*_):
+        answers.append(asyncio.get_running_loop().create_future())
+        await answers[-1]
+
+    driver.patch.setattr(driver.peers, "join", join)
+    await asyncio.sleep(1)
+    if is_elected:
+        await driver.receive(2, "HEARTBEAT", term=2)
+        await driver.receive(2, "TIMEOUT_NOW", term=2)
+    await asyncio.sleep(1.5)
+    assert (addresses(node)[0], [answer.cancelled() for answer in answers]) == (address, [is_elected])
+
+
 @driven
 async def test_a_node_that_is_no_manager_cannot_join(driver):
     node = await driver.lead()
