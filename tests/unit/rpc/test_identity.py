@@ -2,20 +2,21 @@
 
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
-from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.identity import USER_OU, Identity, Shown, shown_in
 from flota.v1.types_pb2 import NodeRole
 
 ROOT_PEM, ROOT_KEY = create_root()
 
 
-def issue(node_id: str) -> tuple[bytes, bytes, bytes]:
+def issue(node_id: str, role: "NodeRole.ValueType" = NodeRole.NODE_ROLE_WORKER) -> tuple[bytes, bytes, bytes]:
     csr, key = create_request()
-    chain = Signer(ROOT_PEM, ROOT_KEY).sign(csr, node_id, NodeRole.NODE_ROLE_WORKER, "c1")
+    chain = Signer(ROOT_PEM, ROOT_KEY).sign(csr, node_id, role, "c1")
     return chain, key, ROOT_PEM
 
 
@@ -108,3 +109,37 @@ def test_a_new_key_is_not_read_until_its_certificate_is_in_place(tmp_path: Path)
     (tmp_path / "key.pem").write_bytes(create_request()[1])
     identity.reload()
     assert fits(identity)
+
+
+def test_a_reload_replaces_the_parsed_certificate_and_the_role(tmp_path: Path) -> None:
+    Identity.store(tmp_path, *issue("n1"))
+    identity = Identity(tmp_path)
+    assert fits(identity)
+    Identity.store(tmp_path, *issue("n1", NodeRole.NODE_ROLE_MANAGER))
+    identity.reload()
+    assert fits(identity)
+    assert identity.is_manager
+
+
+def test_each_file_has_exactly_its_new_content_when_it_is_synced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "key.pem.new").write_bytes(b"the longer key of a failed attempt")
+    synced = []
+    monkeypatch.setattr("flota.rpc.auth.identity.sync_directory", lambda directory: None)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(Path(f"/proc/self/fd/{descriptor}").read_bytes()))
+    Identity.store(tmp_path, b"certificate", b"key", b"root")
+    assert synced == [b"root", b"key", b"certificate"]
+
+
+@pytest.mark.parametrize(
+    ("subject", "serial"), [({}, "ab"), ({"serialNumber": "first"}, "first")], ids=["first", "renewed"]
+)
+def test_a_tls_peer_is_known_by_its_subject_and_the_serial_of_its_first_certificate(subject: dict, serial: str) -> None:
+    subject = {"organizationalUnitName": USER_OU, "commonName": "ann"} | subject
+    certificate = {"subject": [[attribute] for attribute in subject.items()], "serialNumber": "00AB"}
+    assert shown_in(SimpleNamespace(getpeercert=lambda: certificate)) == Shown(USER_OU, "ann", serial)
+
+
+def test_a_tls_peer_without_a_certificate_is_nobody() -> None:
+    assert shown_in(SimpleNamespace(getpeercert=lambda: None)) == Shown()

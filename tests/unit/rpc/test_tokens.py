@@ -1,9 +1,10 @@
 """The text forms of join tokens and unlock keys."""
 
 import pytest
+from cryptography import x509
 
 from flota.manager.ca.certificates import create_root
-from flota.rpc.auth.tokens import JoinToken
+from flota.rpc.auth.tokens import JoinToken, join_authority
 from flota.rpc.auth.unlock_keys import new_unlock_key, parse_unlock_key, unlock_key_text
 from flota.rpc.errors import InvalidArgument
 
@@ -43,3 +44,9 @@ def test_a_malformed_unlock_key_is_refused_without_showing_it(text):
     with pytest.raises(InvalidArgument, match="invalid unlock key") as refusal:
         parse_unlock_key(text)
     assert "AAAA" not in str(refusal.value)
+
+
+def test_every_release_derives_the_same_key_from_a_token():
+    """The name of the token's CA contains the digest of its key."""
+    authority = x509.load_pem_x509_certificate(join_authority(JoinToken(DIGEST, SECRET)))
+    assert authority.subject.rfc4514_string() == "CN=flota-join-b7d287419eceb67fda66a644"

@@ -138,3 +138,23 @@ async def test_a_root_that_is_no_longer_trusted_is_refused_on_an_open_connection
 async def test_a_user_is_told_when_their_certificate_expires(team):
     certificate = await team.create("ann", life={"seconds": DAY})
     assert (await status_of(team, certificate)).expires_at.seconds == team.now() + DAY
+
+
+async def test_a_recorded_key_counts_only_in_a_certificate_that_the_former_root_has_signed(team):
+    csr = new_csr()
+    ann = team.authenticate(await team.create("ann"))
+    await renew(team, ann, csr)
+    former_root = team.store.cluster.root_ca.certificate
+    await team.rotate_root()
+    other = Signer(*create_root(), chain_pem=former_root)
+    certificate, *_ = other.sign_user(csr, "ann", "c1", datetime.timedelta(days=1), team.time, ann.serial)
+    with pytest.raises(Unauthenticated, match="not of this cluster"):
+        team.authenticate(certificate)
+
+
+async def test_the_certificate_of_a_locked_out_user_is_refused(team):
+    certificate = await team.create("ann")
+    async with team.changing_cluster() as cluster:
+        cluster.users["ann"].locked_out = True
+    with pytest.raises(PermissionDenied, match="no group of user ann has a role"):
+        team.authenticate(certificate)
