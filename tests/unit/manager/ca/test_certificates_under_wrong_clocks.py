@@ -21,6 +21,7 @@ from flota.v1.users_pb2 import User
 NOW = datetime.datetime.now(datetime.UTC)
 ROOT, KEY = create_root()
 AHEAD = [datetime.timedelta(hours=2), datetime.timedelta(days=60), datetime.timedelta(days=3650)]
+BEHIND = datetime.timedelta(minutes=59)
 
 
 def issued(now, former=b"", role=NodeRole.NODE_ROLE_MANAGER):
@@ -68,11 +69,23 @@ def test_a_join_tokens_ca_certificate_is_valid_in_any_year(year):
 
 def test_a_root_is_valid_under_a_clock_that_is_years_behind():
     root, _ = create_root()
-    assert is_good(x509.load_pem_x509_certificate(root), datetime.datetime(2021, 1, 1, tzinfo=datetime.UTC))
+    for certificate in (root, cross_sign(root, ROOT, KEY)):
+        assert is_good(x509.load_pem_x509_certificate(certificate), datetime.datetime(2021, 1, 1, tzinfo=datetime.UTC))
 
 
 def test_roots_are_valid_at_once_under_a_clock_that_is_before_their_usual_start(monkeypatch):
     monkeypatch.setattr("flota.manager.ca.certificates.EARLIEST", NOW + datetime.timedelta(days=365))
     root, _ = create_root()
     for certificate in (root, cross_sign(root, ROOT, KEY)):
-        assert is_good(x509.load_pem_x509_certificate(certificate), datetime.datetime.now(datetime.UTC))
+        assert is_good(x509.load_pem_x509_certificate(certificate), datetime.datetime.now(datetime.UTC) - BEHIND)
+
+
+def test_a_certificate_for_an_older_release_is_valid_under_a_slow_clock_whenever_its_former_one_starts():
+    former = issued(NOW + datetime.timedelta(days=60))
+    chain = Signer(ROOT, KEY).sign(create_request()[0], "n1", NodeRole.NODE_ROLE_WORKER, "c1", former=former, now=NOW)
+    assert is_good(x509.load_pem_x509_certificate(chain), NOW - BEHIND)
+
+
+def test_a_user_certificate_lasts_at_least_an_hour():
+    *_, end = Signer(ROOT, KEY).sign_user(create_request()[0], "ann", "c1", datetime.timedelta(seconds=1), NOW)
+    assert end == NOW + datetime.timedelta(hours=1)

@@ -98,3 +98,10 @@ def test_a_tls_step_times_out_if_its_deadline_has_passed() -> None:
 
     with socket.socket() as raw, pytest.raises(TimeoutError):
         with_deadline(None, raw, unanswered, time.monotonic() - 1)
+
+
+@pytest.mark.parametrize(("second", "is_a_time"), [(999, False), (1000, True), (1006, True), (1007, False)])
+def test_two_readings_that_differ_much_are_random_bytes(second: int, is_a_time: bool, monkeypatch) -> None:
+    readings = iter([1000, second])
+    monkeypatch.setattr("flota.manager.ca.clocks._ask", lambda address: next(readings))
+    assert (clock_at("m1:2377") is not None) == is_a_time

@@ -9,8 +9,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import NameOID
 
 from flota.manager.ca import rotation
-from flota.manager.ca.certificates import create_root
+from flota.manager.ca.certificates import create_root, cross_sign
 from flota.manager.ca.external_root import given_root
+from flota.rpc.auth.x509_facts import validity
 from flota.rpc.errors import InvalidArgument
 from flota.v1.specs_pb2 import CaConfig
 from tests.unit.manager.roots import meet, new_root, node_of
@@ -128,3 +129,21 @@ async def test_nodes_trust_each_other_under_a_root_of_any_supported_key_type(key
 def test_a_root_generated_by_flota_is_accepted() -> None:
     certificate, key = create_root()
     assert given_root(certificate, key, datetime.datetime.now(datetime.UTC)) == (certificate, key)
+
+
+def test_a_root_needs_basic_constraints_but_no_key_usage() -> None:
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "ours")])
+    bare = x509.CertificateBuilder(name, name, P256.public_key(), 7, NOW, NOW + datetime.timedelta(days=3650))
+    constrained = bare.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+    without, with_constraints = (
+        builder.sign(P256, hashes.SHA256()).public_bytes(serialization.Encoding.PEM) for builder in (bare, constrained)
+    )
+    refused(without, pem_of(P256), "CA:TRUE are needed")
+    assert given_root(with_constraints, pem_of(P256), NOW)[0] == with_constraints
+
+
+def test_a_cross_signed_certificate_outlasts_neither_root() -> None:
+    now = datetime.datetime.now(datetime.UTC)
+    short, long = root(days=(-1, 400), now=now), root(now=now)
+    for signed, by in ((short, long), (long, short)):
+        assert validity(cross_sign(signed, by, pem_of(P256)))[1] == validity(short)[1]

@@ -13,6 +13,7 @@ from flota.v1.types_pb2 import NODE_AVAILABILITY_ACTIVE
     ("given", "address"),
     [
         ("m1", "m1:2377"),
+        ("4000", "4000:2377"),
         ("m1:4000", "m1:4000"),
         ("2001:db8::1", "[2001:db8::1]:2377"),
         ("[2001:db8::1]", "[2001:db8::1]:2377"),

@@ -279,3 +279,11 @@ def test_a_rotation_waits_until_a_node_uses_the_certificate_that_it_was_issued()
     issuer, reported = x509_facts.read(root.rotation.certificate), node.description.tls_info
     reported.issuer_subject, reported.issuer_public_key = issuer.subject_der, issuer.public_key_der
     assert rotation.nodes_behind([node], root) == []
+
+
+def test_a_node_that_trusts_the_former_root_accepts_the_certificates_of_a_rotation_that_returns() -> None:
+    stages = Stages()
+    root = stages.root
+    rotation.begin(root, CaConfig(), NOW)
+    rotation.begin(root, CaConfig(signing_certificate=root.certificate, signing_key=root.private_key), NOW)
+    assert CertificateAuthenticator(lambda: Trust(stages.old_root))(node_of(root)[0]).node_id == "n1"
