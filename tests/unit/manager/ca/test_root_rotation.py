@@ -287,3 +287,13 @@ def test_a_node_that_trusts_the_former_root_accepts_the_certificates_of_a_rotati
     rotation.begin(root, CaConfig(), NOW)
     rotation.begin(root, CaConfig(signing_certificate=root.certificate, signing_key=root.private_key), NOW)
     assert CertificateAuthenticator(lambda: Trust(stages.old_root))(node_of(root)[0]).node_id == "n1"
+
+
+async def test_a_node_that_has_yet_to_report_its_new_certificate_is_not_asked_to_renew_again() -> None:
+    store, root = Store(), new_root()
+    LocalProposer(store)
+    rotation.begin(root, CaConfig(), NOW)
+    node = Node(id="n1", certificate={"certificate_chain": node_of(root)[0], "state": Certificate.STATE_ISSUED})
+    await store.update(lambda tx: (tx.create(Cluster(id="c1", root_ca=root)), tx.create(node)))
+    await store.update(rotation._advance)
+    assert store.nodes.get("n1").certificate.state == Certificate.STATE_ISSUED

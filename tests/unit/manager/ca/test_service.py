@@ -12,7 +12,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from flota.manager.access.trust import ClusterTrust
 from flota.manager.ca.certificates import create_request
-from flota.manager.ca.service import KEPT_REMOVALS, NodeCa, certificate_end, refusing, wants_new_certificate
+from flota.manager.ca.service import KEPT_REMOVALS, NodeCa, certificate_end, refusing, roots_of, wants_new_certificate
+from flota.manager.store import LocalProposer
 from flota.rpc.auth.authentication import CertificateAuthenticator
 from flota.rpc.auth.callers import Caller, Trust, set_caller
 from flota.rpc.auth.identity import MANAGER_OU, USER_OU, WORKER_OU
@@ -20,8 +21,8 @@ from flota.rpc.auth.tokens import JoinToken, joiner_certificate
 from flota.rpc.auth.x509_facts import lifetime
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unauthenticated
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.ca_pb2 import IssueNodeCertificateRequest, IssueServerCertificateRequest
-from flota.v1.objects_pb2 import Certificate, Cluster, Node
+from flota.v1.ca_pb2 import IssueNodeCertificateRequest, IssueServerCertificateRequest, WithdrawNodeRequest
+from flota.v1.objects_pb2 import Certificate, Cluster, Network, Node
 from flota.v1.types_pb2 import NODE_AVAILABILITY_DRAIN, NODE_ROLE_MANAGER, NODE_ROLE_WORKER
 from tests.unit.manager.control.cluster import ControlPlane
 
@@ -190,3 +191,38 @@ async def test_the_holder_of_a_token_cannot_grow_the_cache_of_certificates_witho
     cache.update(dict.fromkeys(range(10_000)))
     swarm.authenticate(swarm.joiner("worker"))
     assert len(cache) == 1
+
+
+async def test_a_certificate_has_the_life_of_a_change_that_is_committed_just_before_it(swarm):
+    cluster = copy.deepcopy(swarm.store.cluster)
+    cluster.spec.ca.node_cert_expiry.seconds = DAY
+
+    class Overtaken(LocalProposer):
+        async def propose(self, data):
+            in_order = LocalProposer(swarm.store)
+            await swarm.put(cluster)
+            return await in_order.propose(data)
+
+    Overtaken(swarm.store)
+    assert certificate_end(await swarm.join()) == pytest.approx(swarm.clock.now() + DAY, abs=HOUR)
+
+
+async def test_a_second_withdrawal_changes_nothing(swarm):
+    set_caller(swarm.authenticate((await swarm.join()).certificate.certificate_chain))
+    await swarm.ca.WithdrawNode(WithdrawNodeRequest(), None)
+    index = swarm.store.index
+    await swarm.ca.WithdrawNode(WithdrawNodeRequest(), None)
+    assert swarm.store.index == index
+
+
+async def test_a_joining_node_is_warned_of_a_network_that_overlaps_its_own(swarm):
+    network = Network(id="back", spec={"annotations": {"name": "back"}}, ipam=[{"subnet": "10.9.0.0/24"}])
+    await swarm.store.update(lambda tx: tx.create(network))
+    set_caller(swarm.authenticate(swarm.joiner("worker")))
+    request = IssueNodeCertificateRequest(csr=create_request()[0], address_ranges=["10.9.0.0/16"])
+    [warning] = (await swarm.ca.IssueNodeCertificate(request, None)).warnings
+    assert "10.9.0.0/24" in warning
+
+
+def test_users_are_given_both_roots_during_a_rotation():
+    assert roots_of(Cluster(root_ca={"certificate": b"old ", "rotation": {"certificate": b"new"}})) == b"old new"
