@@ -3,6 +3,7 @@
 import pytest
 
 from flota.manager.access import invitations
+from flota.manager.access.users import Users
 from flota.rpc.auth.tokens import JoinToken, joiner_certificate
 from flota.rpc.errors import (
     AlreadyExists,
@@ -121,3 +122,26 @@ async def test_responses_show_only_the_expiry_of_an_invitation(team):
     invited = (await team.invite("ann")).user
     assert [field.name for field, _ in invited.invitation.ListFields()] == ["expires_at"]
     assert (await team.users.ListUsers(ListUsersRequest(), None)).users == [invited]
+
+
+async def test_a_wrong_link_opens_no_session_while_an_invitation_is_open(team):
+    await team.invite("ann", ADMIN)
+    for link in ("", "guess"):
+        with pytest.raises(NotFound):
+            await team.open_link(link)
+
+
+@pytest.mark.parametrize("wants_certificate", [False, True])
+async def test_only_an_invitation_that_yields_a_certificate_lifts_a_fixed_end(team, wants_certificate):
+    await team.create("ci", life={"seconds": DAY})
+    secret = (await team.invite("ci")).secret
+    request = AcceptInvitationRequest(secret=secret, csr=new_csr() if wants_certificate else b"")
+    answer = await team.users.AcceptInvitation(request, None)
+    assert (bool(answer.certificate), answer.user.fixed_end) == (wants_certificate, not wants_certificate)
+
+
+async def test_an_accepted_invitation_is_audited(team):
+    records = []
+    team.users = Users(team.store, team, note=lambda method, caller, subject: lambda error: records.append(caller.user))
+    await accept(team, (await team.invite("ann")).secret)
+    assert records == ["ann"]

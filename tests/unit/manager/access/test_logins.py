@@ -6,8 +6,8 @@ from flota.manager.access.sessions import Sessions, follow_provider
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.specs.dashboard import challenge_of, invitation_url, parse_group
-from flota.v1.sessions_pb2 import CloseSessionRequest, CreateCodeRequest, CreateLinkRequest
-from tests.unit.manager.access.team import ADMIN, DAY, OPERATOR, VIEWER
+from flota.v1.sessions_pb2 import CloseSessionRequest, CreateCodeRequest, CreateLinkRequest, RedeemCodeRequest
+from tests.unit.manager.access.team import ADMIN, DAY, OPERATOR, VIEWER, new_csr
 
 
 async def link_for(team, certificate):
@@ -191,3 +191,34 @@ async def test_no_login_code_is_created_until_all_managers_support_it(team):
         cluster.feature_level = 4
     with pytest.raises(FailedPrecondition, match="a certificate for a user of single sign-on needs"):
         await team.sessions.CreateCode(request, None)
+
+
+async def test_the_audit_log_tells_how_a_user_has_logged_in(team):
+    records = []
+
+    def note(method, caller, subject):
+        return lambda error: records.append((method.path.rpartition("/")[2], subject.name))
+
+    team.sessions = Sessions(team.store, team, note=note)
+    await log_in(team, await team.create("ann"))
+    request = CreateCodeRequest(token=await team.sign_on(), code_challenge=challenge_of("v"))
+    code = (await team.sessions.CreateCode(request, None)).code
+    await team.sessions.RedeemCode(RedeemCodeRequest(code=code, code_verifier="v", csr=new_csr()), None)
+    assert records == [("OpenSession", "link"), ("OpenSession", "single sign-on"), ("RedeemCode", "single sign-on")]
+
+
+async def test_the_store_drops_expired_sessions_and_those_of_a_removed_user(team):
+    await team.sign_on()
+    team.advance(DAY)
+    await log_in(team, await team.create("ann"))
+    assert [session.user for session in team.store.cluster.sessions.values()] == ["ann"]
+    await team.remove("ann")
+    assert not team.store.cluster.sessions
+
+
+async def test_single_sign_on_adds_no_user_beyond_the_limit(team, monkeypatch):
+    monkeypatch.setattr("flota.manager.access.sessions._MAX_USERS", 1)
+    await team.sign_on()
+    with pytest.raises(PermissionDenied, match="which is the limit"):
+        await team.sign_on(subject="2", name="eve")
+    assert team.store.cluster.users["sue"].created_at.seconds == team.now()

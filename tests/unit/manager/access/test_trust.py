@@ -150,3 +150,25 @@ async def test_an_oversized_certificate_request_is_refused(swarm: TrustStore) ->
 async def test_only_a_demoted_node_counts_as_a_former_manager(swarm: TrustStore) -> None:
     _, shown = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=WORKER))
     assert not swarm.who(shown).was_manager
+
+
+def test_a_manager_whose_store_is_still_empty_trusts_its_own_root() -> None:
+    root = new_root().certificate
+    assert ClusterTrust(Store(), root)().root_pem == root
+
+
+async def test_the_stored_role_counts_for_a_node_without_a_stored_certificate(swarm: TrustStore) -> None:
+    await swarm.store.update(lambda tx: tx.create(Node(id="n1", role=WORKER)))
+    assert ClusterTrust(swarm.store, b"").role_now("n1", MANAGER, datetime.datetime.now(datetime.UTC)) == WORKER
+
+
+async def test_a_lagging_manager_knows_a_node_whose_newer_certificate_has_the_stored_role(swarm: TrustStore) -> None:
+    node_id, _ = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=WORKER))
+    assert ClusterTrust(swarm.store, b"").role_now(node_id, WORKER, datetime.datetime.now(datetime.UTC)) == WORKER
+
+
+async def test_a_swarm_without_users_does_not_trust_its_former_root(swarm: TrustStore) -> None:
+    cluster = copy.deepcopy(swarm.store.cluster)
+    cluster.root_ca.former_certificate = new_root().certificate
+    await swarm.store.update(lambda tx: tx.update(cluster))
+    assert not ClusterTrust(swarm.store, b"")().former_root_pem

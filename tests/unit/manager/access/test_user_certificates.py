@@ -158,3 +158,34 @@ async def test_the_certificate_of_a_locked_out_user_is_refused(team):
         cluster.users["ann"].locked_out = True
     with pytest.raises(PermissionDenied, match="no group of user ann has a role"):
         team.authenticate(certificate)
+
+
+async def test_a_user_records_the_latest_renewal_and_the_end_of_the_longest_certificate(team):
+    await team.create("ann", life={"seconds": 3650 * DAY})
+    end = team.now() + 3650 * DAY
+    team.advance(DAY)
+    await team.users.CertifyUser(CertifyUserRequest(name="ann", csr=new_csr()), None)
+    ann = team.store.cluster.users["ann"]
+    assert (ann.renewed_at.seconds, ann.expires_at.seconds) == (team.now(), end)
+
+
+async def test_a_caller_needs_no_certificate_to_learn_who_they_are(team):
+    certificate = await team.create("ann")
+    assert not (await team.users.GetCaller(GetCallerRequest(), None)).HasField("user")
+    set_caller(team.authenticate(certificate))
+    assert (await team.users.GetCaller(GetCallerRequest(), None)).user.name == "ann"
+
+
+async def test_nothing_is_granted_that_an_older_manager_would_not_enforce(team):
+    ann = team.authenticate(await team.create("ann"))
+    async with team.changing_cluster() as cluster:
+        cluster.feature_level = 3
+    for call in (
+        lambda: team.create("ci", life={"seconds": DAY}),
+        lambda: team.users.CertifyUser(CertifyUserRequest(name="ann", csr=new_csr()), None),
+        lambda: team.invite("ben"),
+        team.sign_on,
+        lambda: renew(team, ann),
+    ):
+        with pytest.raises(FailedPrecondition, match="on all managers"):
+            await call()
