@@ -102,3 +102,33 @@ def test_a_backup_of_writes_that_a_failover_left_behind_stops_no_restore(chosen_
     earlier, newest = backup("aa"), backup("ab")
     earlier.epoch, newest.epoch = 1, 2
     assert (rival(newest, [earlier, newest], chosen_epoch) is earlier) == is_rival
+
+
+def test_a_backup_of_the_chosen_ones_epoch_is_a_rival_also_after_a_failover():
+    earlier, newest = backup("aa"), backup("ab")
+    earlier.epoch = newest.epoch = 1
+    assert rival(newest, [earlier, newest], chosen_epoch=2) is earlier
+
+
+def test_backups_without_a_history_are_compared_by_their_generations():
+    later = BackupSnapshot(generation=5)
+    assert rival(BackupSnapshot(generation=3), [later]) is later
+
+
+def test_retention_keeps_a_backup_of_a_forgotten_branch_if_its_generation_is_later():
+    earlier, newest = backup("a"), backup(ascii_letters)
+    earlier.generation, newest.generation = 5, 3
+    assert outlasts_retention(earlier, newest)
+
+
+def test_retention_applies_to_a_former_origin_and_on_storage_without_a_history():
+    former = backup("a")
+    former.origin = "former"
+    assert not outlasts_retention(former, backup("b"))
+    assert not outlasts_retention(backup("a"), backup(""))
+
+
+def test_a_backup_names_its_last_branch_for_an_older_release():
+    made = BackupSnapshot()
+    set_history(made, state("aab").history)
+    assert (made.branch_id, made.branch_count) == (ord("b"), 3)

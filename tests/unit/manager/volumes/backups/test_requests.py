@@ -707,3 +707,45 @@ async def test_the_list_of_targets_includes_one_that_the_store_has_yet_to_apply(
     leader = Leader()
     leader.store.catch_up = partial(put, leader.store, USB)
     assert [target.name for target in (await leader.calls.ListBackupTargets(None, None)).targets] == ["nas", "usb"]
+
+
+@on_virtual_time
+async def test_a_repeated_restore_in_place_joins_an_active_one_but_not_a_finished_one():
+    leader = Leader()
+    interrupted = asyncio.create_task(leader.restore(in_place=True))
+    await asyncio.sleep(4)
+    interrupted.cancel()
+    repeated = asyncio.create_task(leader.restore(in_place=True))
+    await asyncio.sleep(4)
+    async with running(InPlaceRestores(leader.jobs, Random(0))):
+        await repeated
+        assert leader.store.volume_homes.get("data").epoch == 2
+        await leader.restore(in_place=True)
+    assert leader.store.volume_homes.get("data").epoch == 3
+
+
+@on_virtual_time
+async def test_a_move_that_begins_during_the_download_stops_a_restore_in_place():
+    leader = Leader()
+    restore = asyncio.create_task(refusal_of(leader.restore(in_place=True)))
+    await asyncio.sleep(0.5)
+    await put(leader.store, home(move=move()))
+    assert "being moved or restored" in await asyncio.wait_for(restore, 5)
+
+
+@pytest.mark.parametrize("stored", [NO_HOME, node("a", volume(is_empty=True))], ids=["first home", "emptied volume"])
+@on_virtual_time
+async def test_the_lineage_of_a_volume_that_has_had_data_outlasts_the_start_of_a_restore(stored):
+    leader = Leader(stored)
+    restore = asyncio.create_task(leader.restore(in_place=True))
+    await asyncio.sleep(4)
+    [begun] = leader.store.volume_homes
+    assert (begun.restore.active, begun.lineage.created_at.seconds) == (True, 100)
+    restore.cancel()
+
+
+@on_virtual_time
+async def test_a_finished_restore_stops_no_task_and_swaps_nothing():
+    leader = Leader(home(restore={"id": "1", "node_id": "a", "swaps": [{"name": "data"}]}), task())
+    await InPlaceRestores(leader.jobs, Random(0))._reconcile("data")
+    assert (leader.store.tasks.get("db@a").desired_state, leader.requests) == (RUNNING, [])
