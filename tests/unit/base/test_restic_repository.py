@@ -198,3 +198,65 @@ async def test_a_listed_backup_has_its_owner_its_set_and_its_place_in_history(re
     [listed] = await repository.snapshots()
     listed.ClearField("time")
     assert listed == made.snapshot
+
+
+async def kept_ids(repository):
+    return {backup.id for backup in await repository.snapshots()}
+
+
+@pytest.mark.parametrize(("plan", "scheduled_by"), [(BackupPlan(), "db"), (KEEP_ONE, "")], ids=["no counts", "manual"])
+async def test_no_retention_follows_a_manual_backup_or_a_plan_without_counts(
+    restic, repository, back_up, plan, scheduled_by
+):
+    await back_up(scheduled_by)
+    made = await back_up(scheduled_by)
+    restic.failing = "forget"
+    await repository.tend(plan, made, scheduled_by, check=False)
+    assert not made.error
+
+
+async def test_retention_keeps_a_diverged_backup_and_says_so(repository, back_up):
+    diverged, _, newest = [await back_up() for _ in range(3)]
+    await repository.tend(KEEP_ONE, newest, "db", check=False, has_diverged=lambda one: one.id == diverged.snapshot.id)
+    assert await kept_ids(repository) == {diverged.snapshot.id, newest.snapshot.id}
+    assert "writes that the volume may lack: 1" in newest.warning
+
+
+async def test_retention_keeps_the_new_backup_although_an_earlier_one_has_a_later_date(repository, back_up):
+    made = await back_up()
+    await back_up()
+    await repository.tend(KEEP_ONE, made, "db", check=False)
+    assert made.snapshot.id in await kept_ids(repository)
+
+
+@pytest.mark.parametrize("volume", ["data", ""], ids=["volume", "swarm"])
+async def test_retention_removes_expired_backups(restic, tmp_path, volume):
+    repository = repository_at(tmp_path, volume)
+    await repository.prepare({})
+    for _ in range(2):
+        made = BackUpResponse(snapshot={"cluster_id": "c1", "origin": "first"})
+        await repository.save(tmp_path, made.snapshot, "db", False)
+    await repository.tend(KEEP_ONE, made, "db", check=False)
+    assert await kept_ids(repository) == {made.snapshot.id}
+
+
+async def test_a_failed_removal_is_not_reported_as_a_failed_check(restic, repository, back_up):
+    made = await back_up()
+    restic.failing = "forget"
+    await repository.tend(KEEP_ONE, made, "db", check=True, full_check=True)
+    assert (made.check_failed, made.fully_checked) == (False, True)
+    assert "the removal of old ones failed" in made.error
+
+
+@pytest.mark.parametrize(("check", "failing"), [(False, "check"), (True, "--read-data")])
+async def test_no_more_is_checked_than_was_asked_for(restic, repository, back_up, check, failing):
+    made = await back_up()
+    restic.failing = failing
+    await repository.tend(KEEP_ONE, made, "db", check=check)
+    assert not made.error
+
+
+async def test_only_the_named_backups_are_removed(repository, back_up):
+    named, other = await back_up(), await back_up()
+    await repository.forget([named.snapshot.id])
+    assert await kept_ids(repository) == {other.snapshot.id}
