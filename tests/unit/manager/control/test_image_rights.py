@@ -10,6 +10,7 @@ from flota.rpc.errors import PermissionDenied
 from flota.specs.image_ownership import BUILT_FOR, namespace_of, why_refused
 from flota.specs.ownership import SHARED
 from flota.v1.following_pb2 import FollowedStack
+from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 
 ID, DIGEST = "sha256:" + "a" * 64, "sha256:" + "b" * 64
@@ -96,3 +97,13 @@ async def test_an_image_restriction_ends_when_an_admin_sets_that_image_again(swa
     await swarm.update("", "look", runs("busybox"))
     await swarm.update("", "look", runs("bank-web"))
     assert limits(swarm) == {}
+
+
+@pytest.mark.parametrize("has_task", [False, True])
+async def test_an_image_restriction_lasts_while_a_task_has_the_image(swarm, has_task):
+    service = await swarm.create("ben", "look", runs("bank-web"))
+    if has_task:
+        await swarm.cluster.put(Task(id="t1", service_id=service.id, spec=service.spec.task))
+    for version in range(3):
+        await swarm.update("", "look", runs(f"busybox:{version}"))
+    assert ("bank-web" in swarm.cluster.service("look").image_limits) == has_task

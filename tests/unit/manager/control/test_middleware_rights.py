@@ -1,11 +1,16 @@
 """Names that a stack's operator uses resolve only to that stack's or shared objects, even after later changes."""
 
+from dataclasses import replace
+
 import pytest
 
+from flota.manager.access.route_rights import limit_names
 from flota.manager.operations import services
 from flota.manager.operations.routes import catalog_of
+from flota.rpc.auth.callers import LOCAL
 from flota.specs.ownership import SHARED
 from flota.specs.routing.resolving import resolve
+from flota.v1.objects_pb2 import Service
 from tests.unit.manager.control.middlewares import ROUTER, labels
 from tests.unit.manager.control.users import spec
 
@@ -67,3 +72,25 @@ async def test_forward_auth_does_not_resolve_to_a_service_of_another_stack(swarm
     assert "no such service" in resolution(swarm).closed
     await swarm.update("", "site", "routes { auth_only: true }")
     assert resolution(swarm).steps[0].auth.service_id == swarm.cluster.service("site").id
+
+
+@pytest.mark.parametrize(("field", "is_kept"), [("spec", True), ("previous_spec", True), (None, False)])
+def test_a_name_limit_lasts_while_a_rollback_could_restore_the_name(field, is_kept):
+    stored = Service(**{field: spec("web", "routes { auth: 'http://sso' }")} if field else {})
+    service = Service(name_limits={"service sso": "shop"})
+    limit_names(LOCAL, service, stored)
+    assert bool(service.name_limits) == is_kept
+
+
+@pytest.mark.parametrize(
+    ("text", "names"),
+    [
+        ("routes { router { middlewares: ['zip@file', '@swarm'] } }", set()),
+        # Without traefik.enable, the labels define no middleware.
+        (DEFINES.replace("true", "false") + "routes { router { middlewares: 'zip' } }", {"middleware zip"}),
+    ],
+)
+def test_only_a_middleware_that_other_services_labels_could_define_is_limited(text, names):
+    service = Service(spec=spec("web", text))
+    limit_names(replace(LOCAL, stacks=frozenset({"shop"})), service, None)
+    assert set(service.name_limits) == names

@@ -6,9 +6,11 @@ from flota.manager.access import delegations
 from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.access.permissions import may_read_secret
 from flota.manager.access.users import Users
+from flota.manager.access.webhooks import admit_webhook
 from flota.manager.operations import networks, services
 from flota.manager.operations.secrets_and_configs import CONFIG, create_file, remove_file
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.auth.callers import LOCAL
+from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.ownership import BACKUP_SECRET, HOOK, HOOK_SERVICE, HOOK_USER, SHARED
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Config, Secret, Service
@@ -137,3 +139,15 @@ def test_a_service_that_follows_no_image_needs_no_owner_for_that():
     assert list(delegations.of_service(service)) == []
     service.spec.follow_image.SetInParent()
     assert [one.owner.user for one in delegations.of_service(service)] == ["eve"]
+
+
+async def test_a_webhook_needs_its_service_until_it_is_committed(swarm):
+    service = await swarm.create("ben", "web")
+    annotations = named("hook", "shop", **{RECORD: HOOK, HOOK_SERVICE: service.id})
+    tx = swarm.store.trial()
+    admit_webhook(tx, LOCAL, annotations)
+    assert list(tx.actions) == [("service", service.id)]
+    assert HOOK_USER not in annotations.labels
+    await swarm.do("", services.remove_service, "web")
+    with pytest.raises(NotFound):
+        admit_webhook(swarm.store.trial(), LOCAL, annotations)

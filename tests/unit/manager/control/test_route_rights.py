@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from flota.manager.access.owners import caller_of, current_rights
-from flota.manager.access.route_rights import check_routes
+from flota.manager.access.route_rights import check_guards, check_routes
 from flota.manager.operations import networks, secrets_and_configs, services
 from flota.rpc.errors import PermissionDenied
 from flota.specs.ownership import SHARED
@@ -239,3 +239,52 @@ async def test_only_an_alias_in_the_same_stack_hides_another_stacks_auth_service
     await swarm.create("cy", "id", aliased, stack)
     with denied(refusal):
         await swarm.create("cy", "web", "routes { host: 'shop.example.com' auth: 'http://login/check' }", "shop")
+
+
+def check_for_ben(swarm, check, text, before=None):
+    tx = swarm.store.trial()
+    ben = current_rights(tx, caller_of(Owner(user="ben", serial="1")))
+    check(tx, ben, spec("web", text, "shop"), None if before is None else spec("web", before, "shop"))
+
+
+@pytest.mark.parametrize(
+    ("check", "text"),
+    [
+        (check_routes, "routes { host: 'bank.example.com' path: '/shop' }"),
+        (check_guards, "routes { host: 'shop.example.com' auth: 'http://site' }"),
+    ],
+)
+async def test_an_operator_keeps_a_route_that_only_an_admin_could_add(swarm, check, text):
+    await swarm.create("", "site", "routes { host: 'bank.example.com' }", "bank")
+    check_for_ben(swarm, check, text, before=text)
+    with denied("is of the stack bank"):
+        check_for_ben(swarm, check, text)
+
+
+async def test_the_route_of_an_auth_service_neither_takes_nor_grants_a_host(swarm):
+    await swarm.create("", "site", "routes { host: 'bank.example.com' }", "bank")
+    await swarm.create("ben", "sso", "routes { auth_only: true }")
+    with denied("overlaps, is of the stack bank"):
+        check_for_ben(swarm, check_routes, "routes { path: '/login/now' }")
+
+
+async def test_another_stacks_route_for_all_hosts_reserves_no_named_host(swarm):
+    await swarm.create("", "site", "routes {}", "bank")
+    check_for_ben(swarm, check_routes, "routes { host: 'shop.example.com' }")
+
+
+async def test_a_router_with_the_same_priority_counts_as_displacing_another(swarm):
+    await swarm.create("", "web", "routes { host: 'bank.example.com' }", "shop")
+    await swarm.do("", services.create_service, routed("pay", "bank", f"{BANK} && PathPrefix(`/pay`)", 100))
+    with denied("overlaps, is of the stack bank"):
+        await swarm.do("ben", services.update_service, "web", routed("web", "shop", f"{BANK} && PathPrefix(`/p`)", 100))
+
+
+async def test_a_user_list_may_be_created_after_the_middleware_that_names_it(swarm):
+    check_for_ben(swarm, check_guards, middleware("basicAuth.usersFile", "/run/secrets/later"))
+
+
+async def test_a_tls_route_takes_nothing_from_a_web_route_of_exactly_its_host(swarm):
+    await swarm.create("", "web", "routes { host: 'bank.example.com' }", "shop")
+    await swarm.create("", "pay", "routes { host: 'bank.example.com' path: '/pay' }", "bank")
+    check_for_ben(swarm, check_routes, "routes { host: 'bank.example.com' protocol: PROTOCOL_PASSTHROUGH }")

@@ -98,3 +98,10 @@ async def test_no_service_takes_the_port_of_a_routed_dashboard(swarm):
     await swarm.cluster.put(cluster)
     with pytest.raises(InvalidArgument, match="it is needed for the dashboard"):
         publish(swarm, "", port(8443))
+
+
+async def test_an_operator_keeps_an_alias_that_only_an_admin_could_add(swarm):
+    await swarm.do("", networks.create_network, NetworkSpec(annotations=named("proxy")))
+    await swarm.create("", "ledger", "task { networks { target: 'proxy' } }", "bank")
+    await swarm.create("", "web", "task { networks { target: 'proxy' aliases: 'ledger' } }", "shop")
+    await swarm.update("ben", "web", "replicated { replicas: 2 }")

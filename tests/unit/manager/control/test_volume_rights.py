@@ -145,3 +145,37 @@ async def test_a_mount_claims_only_a_volume_that_is_unused_and_has_no_owner(swar
 async def test_an_image_mount_is_not_taken_for_a_volume_of_the_same_name(swarm):
     await report_volume(swarm, "ledger", labels={STACK: "bank"})
     await swarm.create("ben", "web", "task { container { mounts { type: TYPE_IMAGE source: 'ledger' target: '/a' } } }")
+
+
+async def test_an_unlabelled_volume_belongs_to_the_stacks_whose_services_mount_it(swarm):
+    for name, stack in (("cart", "shop"), ("ledger", "bank")):
+        await report_volume(swarm, name)
+        await swarm.create("", name, volume(name), stack)
+    await swarm.create("ben", "web", volume("cart"))
+    with denied("the volume ledger is of the stack bank"):
+        await swarm.create("ben", "api", volume("ledger"))
+
+
+async def test_a_volumes_label_counts_more_than_its_name_and_its_other_users(swarm):
+    await report_volume(swarm, "blog_data", labels={STACK: "shop"})
+    await swarm.create("", "reader", volume("blog_data"), "bank")
+    await swarm.create("ben", "web", volume("blog_data"))
+
+
+@pytest.mark.parametrize("source", ["shop_{{.Task.Slot}}", "blo"])
+async def test_a_name_that_cannot_expand_to_another_stacks_prefix_is_free(swarm, source):
+    await swarm.create("", "other", volume("{{.Task.Name}}"), "bank")
+    await swarm.create("ben", "web", volume(source))
+
+
+async def test_an_anonymous_volume_or_an_image_is_not_taken_for_a_path_of_the_node(swarm):
+    await report_volume(swarm, "disk", options={"type": "ext4", "device": "/dev/sdb"})
+    await swarm.create("ben", "web", "task { container { mounts { type: TYPE_IMAGE source: 'disk' target: '/a' } } }")
+    anonymous = await swarm.create("ben", "api", volume(""))
+    assert not anonymous.spec.task.container.mounts[0].volume_labels
+
+
+async def test_the_volume_of_an_operator_of_all_stacks_gets_no_stack(swarm):
+    request = CreateVolumeRequest(name="data")
+    admit_volume(swarm.store.trial(), Caller(Kind.CALLER_USER, user="ann", user_role=OPERATOR), request)
+    assert not request.labels
