@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import ANY, AsyncMock, call
 
 import pytest
 
@@ -260,3 +261,19 @@ async def test_only_the_named_backups_are_removed(repository, back_up):
     named, other = await back_up(), await back_up()
     await repository.forget([named.snapshot.id])
     assert await kept_ids(repository) == {other.snapshot.id}
+
+
+async def test_nothing_is_pruned_if_all_expired_backups_are_protected(restic, repository, back_up):
+    protected, newest = await back_up(), await back_up()
+    restic.failing = "--prune"
+    await repository.tend(KEEP_ONE, newest, "db", check=False, protected=[protected.snapshot.id])
+    assert not newest.error
+
+
+@pytest.mark.parametrize(("free_bytes", "limits"), [(100, ["--max-repack-size=50"]), (None, [])])
+async def test_a_removal_unlocks_first_and_repacks_into_half_of_the_free_space(repository, free_bytes, limits):
+    calls = AsyncMock()
+    repository._unlock, repository._run = calls.unlock, calls.run
+    repository._free_bytes = AsyncMock(return_value=free_bytes)
+    await repository.forget(["1"])
+    assert calls.mock_calls == [call.unlock(), call.run(["forget", "--quiet", "--prune", *limits, "--", "1"], ANY)]

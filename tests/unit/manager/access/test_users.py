@@ -91,3 +91,11 @@ async def test_there_are_no_users_before_the_swarm_exists() -> None:
         await users.GetCaller(GetCallerRequest(), None)
     with pytest.raises(FailedPrecondition, match="not set up yet"):
         await users.RemoveUser(RemoveUserRequest(name="ann"), None)
+
+
+async def test_no_user_is_created_beyond_the_limit(team, monkeypatch) -> None:
+    monkeypatch.setattr("flota.manager.access.users.MAX_USERS", 1)
+    await team.create("ann")
+    with pytest.raises(FailedPrecondition, match="which is the limit"):
+        await team.create("ben")
+    assert {name: user.created_at.seconds for name, user in team.store.cluster.users.items()} == {"ann": team.now()}

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from flota.manager.access.image_rights import shared_images
 from flota.manager.operations import services
 from flota.manager.orchestrator.tasks import new_task
 from flota.rpc.errors import PermissionDenied
@@ -107,3 +108,14 @@ async def test_an_image_restriction_lasts_while_a_task_has_the_image(swarm, has_
     for version in range(3):
         await swarm.update("", "look", runs(f"busybox:{version}"))
     assert ("bank-web" in swarm.cluster.service("look").image_limits) == has_task
+
+
+async def test_an_update_by_an_operator_of_more_stacks_does_not_widen_an_image_restriction(swarm):
+    await swarm.create("ben", "look", runs("bank-web"))
+    await swarm.update("cy", "look", "task { force_update: 1 }")
+    assert limits(swarm) == {"bank-web": "shop"}
+
+
+async def test_a_shared_service_without_a_stack_shares_no_image(swarm):
+    await swarm.create("", "web", runs("bank-web") + SHARE)
+    assert shared_images(swarm.store.trial(), ["shop"]) == {}

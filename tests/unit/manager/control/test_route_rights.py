@@ -6,6 +6,7 @@ import pytest
 
 from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.access.route_rights import check_guards, check_routes
+from flota.manager.access.service_rights import check_service_change
 from flota.manager.operations import networks, secrets_and_configs, services
 from flota.rpc.errors import PermissionDenied
 from flota.specs.ownership import SHARED
@@ -288,3 +289,17 @@ async def test_a_tls_route_takes_nothing_from_a_web_route_of_exactly_its_host(sw
     await swarm.create("", "web", "routes { host: 'bank.example.com' }", "shop")
     await swarm.create("", "pay", "routes { host: 'bank.example.com' path: '/pay' }", "bank")
     check_for_ben(swarm, check_routes, "routes { host: 'bank.example.com' protocol: PROTOCOL_PASSTHROUGH }")
+
+
+async def test_an_alias_that_the_update_removes_hides_no_auth_service_of_another_stack(swarm):
+    await swarm.do("", networks.create_network, NetworkSpec(annotations=named("net")))
+    await swarm.create("", "login", "routes { host: 'bank.example.com' }", "bank")
+    await swarm.create(
+        "ben", "web", "routes { host: 'id.example.com' } task { networks { target: 'net' aliases: 'login' } }"
+    )
+    with denied("the service login is of the stack bank"):
+        check_for_ben(swarm, check_guards, "routes { host: 'shop.example.com' auth: 'http://login/check' }")
+
+
+async def test_a_route_may_name_a_user_list_that_does_not_exist(swarm):
+    check_for_ben(swarm, check_service_change, "routes { host: 'shop.example.com' users_secret: 'removed' }")

@@ -23,7 +23,7 @@ def port(number, *options):
 def publish(swarm, user, text):
     tx = swarm.store.trial()
     caller = current_rights(tx, caller_of(Owner(user=user, serial="1")))
-    check_cluster_stays_reachable(tx, caller, spec("web", text), None, [f"10.0.0.1:{MANAGER_PORT}"])
+    check_cluster_stays_reachable(tx, caller, spec("web", text), None, [f"10.0.0.1:{MANAGER_PORT}", ""])
 
 
 @pytest.mark.parametrize(("stack", "refusal"), [("shop", None), ("bank", "of the stack bank"), ("", "of no stack")])
@@ -74,6 +74,7 @@ async def test_the_swarm_needs_the_port_of_tunnels_only_for_a_public_node(swarm,
     await swarm.cluster.put(node)
     with denied(refusal):
         publish(swarm, "ann", port(TUNNEL_PORT, UDP))
+    publish(swarm, "ann", port(8080, UDP))
 
 
 @pytest.mark.parametrize(
@@ -105,3 +106,7 @@ async def test_an_operator_keeps_an_alias_that_only_an_admin_could_add(swarm):
     await swarm.create("", "ledger", "task { networks { target: 'proxy' } }", "bank")
     await swarm.create("", "web", "task { networks { target: 'proxy' aliases: 'ledger' } }", "shop")
     await swarm.update("ben", "web", "replicated { replicas: 2 }")
+
+
+async def test_an_operator_may_let_the_swarm_choose_a_port(swarm):
+    await swarm.create("ben", "web", port(0))
