@@ -6,6 +6,7 @@ from flota.manager.access import fields
 from flota.manager.access.privileged_settings import LOG_ADDRESSES, LOG_FILES
 from flota.v1 import log_drivers
 from flota.v1.auth_pb2 import hold
+from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ServiceSpec
 
 
@@ -44,3 +45,28 @@ def test_a_field_of_a_newer_release_is_for_admins_and_counts_as_a_change():
     scaled = ServiceSpec.FromString(newer.SerializeToString())
     scaled.replicated.replicas = 3
     assert not fields.first_difference(scaled, newer)
+
+
+def test_a_field_without_a_class_is_for_admins():
+    assert fields.admin_reason(Task.DESCRIPTOR.fields_by_name["node_id"]) == "the field node_id"
+
+
+def test_following_an_image_counts_as_a_change_even_without_options():
+    assert fields.first_difference(ServiceSpec(follow_image={}), ServiceSpec()) == "follow_image"
+
+
+def test_a_change_within_a_list_element_counts():
+    ours, theirs = (ServiceSpec(task={"container": {"mounts": [{"source": path}]}}) for path in ("/", "/srv"))
+    assert fields.first_difference(ours, theirs) == "task.container.mounts[0].source"
+
+
+def test_a_field_of_a_newer_release_does_not_make_a_restart_count_as_a_change():
+    before = ServiceSpec(annotations={"name": "web"})
+    before.task.container.MergeFromString(b"\xf8\x3f\x01")
+    restarted = ServiceSpec.FromString(before.SerializeToString())
+    restarted.task.force_update = 1
+    assert not fields.first_difference(restarted, before)
+
+
+def test_an_empty_message_does_not_count_as_a_change():
+    assert not fields.first_difference(ServiceSpec(task={"container": {}}), ServiceSpec())

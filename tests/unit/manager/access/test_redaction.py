@@ -3,7 +3,11 @@
 import pytest
 
 from flota.manager.access.redaction import shown, shown_service
-from flota.v1.objects_pb2 import Cluster, Secret, Service, ServiceHistory, Task
+from flota.rpc.auth.callers import Caller, set_caller
+from flota.specs.ownership import STACK
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.objects_pb2 import Cluster, Node, Secret, Service, ServiceHistory, Task
+from tests.unit.manager.access.team import OPERATOR, VIEWER
 
 
 @pytest.mark.parametrize("field", ["followed_image", "schedule_status"])
@@ -41,3 +45,28 @@ def test_keys_and_credentials_stay_in_the_store(stored) -> None:
 def test_a_cluster_shows_a_root_rotation_only_while_it_has_one() -> None:
     assert not shown(Cluster(root_ca={"certificate": b"old"})).root_ca.HasField("rotation")
     assert shown(Cluster(root_ca={"rotation": {"certificate": b"new"}})).root_ca.rotation.certificate == b"new"
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [
+        Node(id="1"),
+        Task(id="1"),
+        Cluster(root_ca={}, users={"ann": {}}),
+        Secret(meta={}, spec={"annotations": {}, "template_driver": "golang"}),
+    ],
+)
+async def test_an_object_without_confidential_fields_is_shown_unchanged(stored) -> None:
+    set_caller(Caller(Kind.CALLER_USER, user="ann", user_role=VIEWER))
+    assert shown(stored) == stored
+
+
+@pytest.mark.parametrize(
+    ("fields", "stack", "is_shown"),
+    [({"one_off": {}}, "shop", True), ({"one_off": {}}, "blog", False), ({}, "blog", True)],
+)
+async def test_only_the_stacks_operators_see_the_command_that_a_user_runs(fields, stack, is_shown) -> None:
+    set_caller(Caller(Kind.CALLER_USER, user="ben", user_role=OPERATOR, stacks=frozenset({stack})))
+    spec = {"container": {"args": ["login", "confidential"]}}
+    task = Task(service_annotations={"labels": {STACK: "shop"}}, spec=spec, **fields)
+    assert ("confidential" in str(shown(task))) == is_shown

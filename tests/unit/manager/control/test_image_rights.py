@@ -4,15 +4,17 @@ from random import Random
 
 import pytest
 
-from flota.manager.access.image_rights import shared_images
+from flota.manager.access.image_rights import limit_images, shared_images
 from flota.manager.operations import services
 from flota.manager.orchestrator.tasks import new_task
+from flota.rpc.auth.callers import LOCAL
 from flota.rpc.errors import PermissionDenied
 from flota.specs.image_ownership import BUILT_FOR, namespace_of, why_refused
 from flota.specs.ownership import SHARED
 from flota.v1.following_pb2 import FollowedStack
-from flota.v1.objects_pb2 import Task
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
+from tests.unit.manager.control.users import spec
 
 ID, DIGEST = "sha256:" + "a" * 64, "sha256:" + "b" * 64
 NAME = f"{namespace_of('bank')}web:latest"
@@ -105,9 +107,9 @@ async def test_an_image_restriction_lasts_while_a_task_has_the_image(swarm, has_
     service = await swarm.create("ben", "look", runs("bank-web"))
     if has_task:
         await swarm.cluster.put(Task(id="t1", service_id=service.id, spec=service.spec.task))
-    for version in range(3):
-        await swarm.update("", "look", runs(f"busybox:{version}"))
-    assert ("bank-web" in swarm.cluster.service("look").image_limits) == has_task
+    updated = Service(id=service.id, image_limits=service.image_limits)
+    limit_images(swarm.store.trial(), LOCAL, updated, Service(id=service.id), goes_back=False)
+    assert ("bank-web" in updated.image_limits) == has_task
 
 
 async def test_an_update_by_an_operator_of_more_stacks_does_not_widen_an_image_restriction(swarm):
@@ -119,3 +121,9 @@ async def test_an_update_by_an_operator_of_more_stacks_does_not_widen_an_image_r
 async def test_a_shared_service_without_a_stack_shares_no_image(swarm):
     await swarm.create("", "web", runs("bank-web") + SHARE)
     assert shared_images(swarm.store.trial(), ["shop"]) == {}
+
+
+async def test_the_restriction_of_a_service_without_a_stack_gains_no_empty_name(swarm):
+    service = Service(spec=spec("look", runs("bank-web")), image_limits={"bank-web": "shop"})
+    limit_images(swarm.store.trial(), LOCAL, service, Service(spec=service.spec), goes_back=False)
+    assert service.image_limits == {"bank-web": "shop"}
