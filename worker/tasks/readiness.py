@@ -82,6 +82,9 @@ class ReadinessMonitor:
             try:
                 return await health.until_healthy(only_scheduled=self._is_standalone)
             except Unhealthy as error:
+                if self._status().state < RUNNING == self._task().status.state:
+                    # An earlier worker reported the task as running, and ended before its journal had that status.
+                    return None
                 if now() >= spared_until:
                     raise
                 # Report only once, because each new status counts as progress and postpones the rollout's deadline.

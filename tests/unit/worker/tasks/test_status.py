@@ -366,6 +366,23 @@ async def test_only_a_services_moved_writer_is_spared_for_ten_minutes_from_its_s
     assert (await life.until(result[1]))[:2] == result
 
 
+@pytest.mark.parametrize(
+    ("stored", "action", "result"),
+    [
+        (RUNNING, "ACTION_RESTART", (FAILED, False)),
+        (RUNNING, "ACTION_UNREADY", (RUNNING, True)),
+        (STARTING, "ACTION_RESTART", (STARTING, False)),
+    ],
+)
+@virtual
+async def test_an_adopted_writer_is_spared_only_if_the_managers_never_saw_it_running(stored, action, result):
+    node, prepared = Node(health=lambda: Completed(1, "")), PreparedTask(healthcheck=CHECKED | {"action": action})
+    life = adopted(node, task_with({"mounts": [VOLUME]}), prepared, state=STARTING)
+    life.controller.assign(task_with({"mounts": [VOLUME]}, status={"state": stored}))
+    await asyncio.sleep(300)
+    assert (life.controller.status.state, life.controller.status.unready) == result
+
+
 @virtual
 async def test_a_prepared_task_is_no_writer_yet():
     life = Life(Node(), task_with(desired_state=READY))
