@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 
 from flota.base.wall_time import wall_time_ns
+from flota.client.errors import status_of
 from flota.client.reconnect import fail_over
 from flota.client.session import Session
 from flota.rpc.resuming import resumed
@@ -84,8 +85,16 @@ async def follow(
     async def subscribe() -> AsyncIterator[SubscribeLogsMessage]:
         if reselect is None or await reselect():
             request = SubscribeLogsRequest(selector=selector, options=cursor.options())
-            async for answer in session.logs.SubscribeLogs(request):
-                yield answer
+            try:
+                async for answer in session.logs.SubscribeLogs(request):
+                    yield answer
+            except Exception as error:
+                if status_of(error) != "NOT_FOUND" or not (request.selector.task_ids and selector.task_name):
+                    raise
+                # The task was removed after it was looked up. Its name still selects its archived log.
+                request.selector.ClearField("task_ids")
+                async for answer in session.logs.SubscribeLogs(request):
+                    yield answer
 
     try:
         async with aclosing(resumed(subscribe, lambda error: fail_over(session, error))) as answers:

@@ -15,7 +15,7 @@ from flota.cli.arguments.times import parse_since
 from flota.manager.clock import timestamp
 from flota.manager.logbroker.broker import LogBroker
 from flota.rpc.auth.callers import Caller, set_caller
-from flota.rpc.errors import FailedPrecondition, Unavailable
+from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from flota.specs.errors import BadValue
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.logs_pb2 import (
@@ -86,6 +86,14 @@ def test_flags_and_the_target_are_passed_in_the_request(swarm: Daemon, tasks: li
     assert swarm.logs.requests[-1].options.tail_in_range
     done = flota("service", "logs", "nope")
     assert (done.status, done.err) == (1, "flota: no such task or service: nope. To list them: flota service ls\n")
+
+
+@pytest.mark.parametrize(("flags", "result"), [(["--since", "2d"], (0, "hello\n")), ([], (1, ""))])
+def test_only_a_search_reads_the_archive_of_a_task_that_was_just_removed(swarm, tasks, flota, flags, result):
+    swarm.logs.answers = [[NotFound(f"task {tasks[0].id} not found")], [message(tasks[0], "hello\n")]]
+    done = flota("logs", "--raw", *flags, "web.1")
+    assert (done.status, done.out) == result
+    assert [list(request.selector.task_ids) for request in swarm.logs.requests] == [[tasks[0].id]] + [[]] * bool(flags)
 
 
 def test_parts_of_a_line_stay_together(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
