@@ -154,7 +154,10 @@ class Controller:
             self._needs_recreation = True
             self._stage = None if self.status.state >= STARTING and _runs_at_most_once(task) else PREPARING
         self._pid = found.pid if found is not None else 0
-        self._readiness = ReadinessMonitor(lambda: self.task, parts, lambda: self.status, self._observe)
+        is_adopted = found is not None and found.phase == Phase.RUNNING
+        self._readiness = ReadinessMonitor(
+            lambda: self.task, parts, lambda: self.status, self._observe, is_adopted=is_adopted
+        )
         self._changed = asyncio.Event()
         self._configs = ConfigRenewal(lambda: self.task, parts)
         self._ends = self._has_end()

@@ -38,7 +38,11 @@ class ReadinessMonitor:
         parts: TaskDependencies,
         status: Callable[[], TaskStatus],
         observe: Callable[..., None],
+        *,
+        is_adopted: bool = False,
     ) -> None:
+        """`is_adopted`: whether the program was started by an earlier worker, and still runs."""
+        self._is_adopted = is_adopted
         self._task = task
         self._id = task().id
         self._containers = parts.containers
@@ -82,7 +86,7 @@ class ReadinessMonitor:
             try:
                 return await health.until_healthy(only_scheduled=self._is_standalone)
             except Unhealthy as error:
-                if self._status().state < RUNNING == self._task().status.state:
+                if self._is_adopted and self._status().state < RUNNING == self._task().status.state:
                     # An earlier worker reported the task as running, and ended before its journal had that status.
                     return None
                 if now() >= spared_until:

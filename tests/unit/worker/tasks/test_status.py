@@ -384,6 +384,14 @@ async def test_an_adopted_writer_is_spared_only_if_the_managers_never_saw_it_run
 
 
 @virtual
+async def test_a_writer_that_is_launched_again_after_a_power_loss_is_spared():
+    stored = task_with({"mounts": [VOLUME], "healthcheck": CHECKED}, status={"state": RUNNING})
+    life = Life(Node(health=lambda: Completed(1, "")), stored, status=TaskStatus(state=READY))
+    await asyncio.sleep(300)
+    assert (life.controller.status.state, life.controller.runs) == (STARTING, True)
+
+
+@virtual
 async def test_a_prepared_task_is_no_writer_yet():
     life = Life(Node(), task_with(desired_state=READY))
     await settle()
