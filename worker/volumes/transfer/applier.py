@@ -11,6 +11,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
+from flota.base.complete_io import read_at
 from flota.worker.volumes.transfer import attributes, frames, system, tree
 from flota.worker.volumes.transfer.attributes import Attributes
 from flota.worker.volumes.transfer.frames import Change
@@ -154,7 +155,7 @@ class Applier:
         else:
             _write_sparsely(file.descriptor, data, offset)
         # Zeros at the end of a file may not have been written.
-        stored = self.index.hashes_of(os.pread(file.descriptor, len(data), offset).ljust(len(data), b"\0"))
+        stored = self.index.hashes_of(read_at(file.descriptor, len(data), offset).ljust(len(data), b"\0"))
         hashes, first = file.hashes.setdefault(offset // CHUNK, []), offset % CHUNK // BLOCK
         hashes += [0] * (first - len(hashes))
         hashes[first : first + len(stored)] = stored

@@ -12,6 +12,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from flota.base.complete_io import read_at
 from flota.base.wall_time import wall_time_ns
 from flota.worker.volumes.transfer import attributes, frames, system, tree
 from flota.worker.volumes.transfer.frames import Change
@@ -147,7 +148,7 @@ class Differ:
                 offset -= offset % CHUNK
             length = min(CHUNK, size - offset)
             # Pad the data, because the file may have been truncated meanwhile.
-            data = os.pread(file, length, offset).ljust(length, b"\0")
+            data = read_at(file, length, offset).ljust(length, b"\0")
             now = hashes[offset // CHUNK] = self.index.hashes_of(data)
             before = known.pop(offset // CHUNK, [])
             # Zeros that are allocated in the source are also allocated in the copy, because databases rely on that.
