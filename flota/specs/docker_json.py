@@ -20,7 +20,15 @@ from flota.specs.networks.policy import inherit_allow
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.units import duration_message, nanoseconds_of
 from flota.v1.auth_pb2 import flota_only
-from flota.v1.types_pb2 import ConfigReference, FileTarget, GenericResource, Mount, PortConfig, SecretReference
+from flota.v1.types_pb2 import (
+    ConfigReference,
+    FileTarget,
+    GenericResource,
+    Mount,
+    PortConfig,
+    ResourceRequirements,
+    SecretReference,
+)
 
 Json = dict[str, Any]
 
@@ -50,7 +58,9 @@ KEYS = {
     "Mount.tmpfs_options": "", "NetworkAttachmentConfig.links": "",
     "ResourceRequirements.cpu_shares": "", "ResourceRequirements.cpuset_cpus": "",
     "ResourceRequirements.cpuset_mems": "",
-    "ResourceRequirements.pids_limit": "Limits.Pids", "ResourceRequirements.memory_swap_bytes": "SwapBytes",
+    "ResourceRequirements.pids_limit": "Limits.Pids",
+    # SwapBytes has another meaning: see `_shown_swap` and `_read_swap`.
+    "ResourceRequirements.memory_swap_bytes": "",
     "Resources.nano_cpus": "NanoCPUs", "Resources.generic": "GenericResources",
     "NetworkAttachmentConfig.driver_options": "DriverOpts", "SpreadOver.descriptor": "SpreadDescriptor",
     "Platform.os": "OS", "HttpRoute.resolution": "",
@@ -96,6 +106,7 @@ _IDENTITY = {
 ZERO_IS_DEFAULT = frozenset({"HealthConfig", "UpdateConfig.monitor", "RaftConfig", "DispatcherConfig", "CaConfig"})
 _OF_HOSTS = [each for each in SERVICE_SETTINGS if each.host_config]
 PORTS = range(1 << 16)
+_UNLIMITED = -1
 _INT64 = range(-(1 << 63), 1 << 63)
 _RANGES = {
     FieldDescriptor.TYPE_INT32: range(-(1 << 31), 1 << 31),
@@ -157,7 +168,25 @@ def to_json(message: Message) -> Json:
             inner.setdefault(field.key, {}).update(value)
         else:
             inner[field.key] = value
+    if isinstance(message, ResourceRequirements) and message.memory_swap_bytes:
+        shape["SwapBytes"] = _shown_swap(message)
     return shape
+
+
+def _shown_swap(resources: ResourceRequirements) -> int:
+    """Return Docker's SwapBytes: the swap on top of the memory limit. A spec stores their sum, as Compose does."""
+    total = resources.memory_swap_bytes
+    return total if total == _UNLIMITED else total - resources.limits.memory_bytes
+
+
+def _read_swap(given: Given, resources: ResourceRequirements) -> None:
+    """Convert Docker's swap settings. SwapBytes 0 means no swap, and MemorySwappiness -1 the kernel's default."""
+    if given.has("SwapBytes"):
+        limit = max(resources.limits.memory_bytes, 0)
+        swap = given.number("SwapBytes", range(_UNLIMITED, _INT64.stop - limit))
+        resources.memory_swap_bytes = swap if swap == _UNLIMITED else limit + swap
+    if resources.memory_swappiness == -1:
+        resources.ClearField("memory_swappiness")
 
 
 @cache
@@ -256,6 +285,8 @@ def from_json(given: Given, message: Message) -> None:
             _read(here, field.key, message, field.descriptor)
     if isinstance(message, Mount) and not given.text("Type"):
         message.type = Mount.TYPE_VOLUME
+    elif isinstance(message, ResourceRequirements):
+        _read_swap(given, message)
     elif isinstance(message, SecretReference) and not given.has("File"):
         message.file.CopyFrom(_target(message.secret_name))
     elif isinstance(message, ConfigReference) and not given.has("File"):
