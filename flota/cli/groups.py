@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from flota.cli.output.closed_streams import ignoring_closed_pipes
 from flota.cli.output.screen import echo
 
 if TYPE_CHECKING:
@@ -35,9 +36,18 @@ class Lazy(NamedTuple):
 class Command(click.Command):
     """A command whose help has examples to copy."""
 
-    def __init__(self, *args: Any, examples: Sequence[str] = (), **kwargs: Any) -> None:
+    def __init__(self, *args: Any, examples: Sequence[str] = (), streams: bool = False, **kwargs: Any) -> None:
+        """A command that `streams` may print without end, so it ends when its output is closed."""
         super().__init__(*args, **kwargs)
         self.examples = list(examples)
+        self.streams = streams
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the command. Unless it streams, a closed output changes neither its work nor its exit status."""
+        if self.streams:
+            return super().invoke(ctx)
+        with ignoring_closed_pipes():
+            return super().invoke(ctx)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Read the arguments; flags may be written --flag=true and --flag=false, as Docker's may."""

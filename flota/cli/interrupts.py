@@ -16,17 +16,13 @@ class WaitTimedOut(CommandFailed):
     """A wait has reached its --timeout."""
 
 
-def continue_in_background(command: str, *, succeed: bool = True) -> None:
-    """Tell the user which command shows further progress. Call this while handling CancelledError.
+def continue_in_background(command: str) -> None:
+    """Tell the user which command shows further progress, unless `wait_limit` has ended the wait.
 
-    With `succeed` the cancellation is withdrawn, so that the caller can return normally. A cancellation by
-    `wait_limit` is raised again.
+    Call this while handling CancelledError, and raise that again: the outcome is unknown, so the exit status is 130.
     """
-    if (limit := _limit.get()) is not None and limit.expired():
-        raise asyncio.CancelledError
-    echo("Operation continuing in background.", f"Use `{command}` to check progress.")
-    if succeed and (task := asyncio.current_task()) is not None:
-        task.uncancel()
+    if (limit := _limit.get()) is None or not limit.expired():
+        echo("Operation continuing in background.", f"Use `{command}` to check progress.")
 
 
 @asynccontextmanager

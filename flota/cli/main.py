@@ -16,6 +16,7 @@ from flota.cli.arguments.variables import COMPLETE_VARIABLE
 from flota.cli.failures import discard_output, report
 from flota.cli.groups import INVOKED, Group, Lazy
 from flota.cli.output import repeats
+from flota.cli.output.closed_streams import ignoring_closed_pipes, open_missing_streams
 from flota.cli.output.screen import guarded
 from flota.client.addresses import DEFAULT_HOST
 
@@ -127,6 +128,7 @@ def root(ctx: click.Context, host: str | None, context: str | None, consistency:
 
 def main(argv: list[str] | None = None) -> int:
     """Run a command line (default: the process's); return the exit status."""
+    open_missing_streams()
     repeats.forget()
     with guarded():
         return _run(sys.argv[1:] if argv is None else argv)
@@ -148,7 +150,8 @@ def _run(argv: list[str]) -> int:
         click.echo(error.ctx.get_help())
         return 0
     except (Exception, KeyboardInterrupt, click.exceptions.Exit) as error:  # noqa: BLE001 - reported to the user
-        return report(error, argv, ctx.meta.get(INVOKED, "") if ctx else "")
+        with ignoring_closed_pipes():
+            return report(error, argv, ctx.meta.get(INVOKED, "") if ctx else "")
     return 0
 
 

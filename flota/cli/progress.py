@@ -179,3 +179,4 @@ async def wait_for(
         await waiter.run()
     except asyncio.CancelledError:
         continue_in_background(hint or f"flota service ps {services[0].spec.annotations.name}")
+        raise

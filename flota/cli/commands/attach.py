@@ -13,6 +13,7 @@ from flota.cli.session import Session, with_session
 
 @click.command(
     cls=Command,
+    streams=True,
     examples=["flota attach web.1", "flota attach --no-stdin 3k1q8w2v0c9d", "flota attach --detach-keys ctrl-x game"],
 )
 @click.option("--no-stdin", is_flag=True, help="Do not send standard input.")

@@ -19,6 +19,7 @@ def _complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> li
 
 @click.command(
     cls=Command,
+    streams=True,
     examples=[
         "flota cp shop_db:/tmp/dump.sql .",
         "flota cp ./fixtures web.2:/srv",

@@ -13,6 +13,7 @@ from flota.cli.groups import Command
 
 @click.command(
     cls=Command,
+    streams=True,
     examples=[
         "flota daemon",
         "flota daemon --label region=eu --generic-resource gpu=2",

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 @click.command(
     "dashboard",
     cls=Command,
+    streams=True,
     examples=[
         "flota dashboard",
         "flota dashboard --port 8640 --no-browser",

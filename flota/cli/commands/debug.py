@@ -15,6 +15,7 @@ from flota.cli.session import Session, with_session
 
 @click.command(
     cls=Command,
+    streams=True,
     examples=[
         "flota debug web.1 --image busybox",
         "flota debug web.1 --image busybox -- ls -l /proc/1/root/etc",

@@ -29,7 +29,7 @@ _HANGING = 15.0
 _UNREACHABLE = "its daemon does not answer"
 
 
-@click.command("dial-stdio", cls=Command, hidden=True)
+@click.command("dial-stdio", cls=Command, streams=True, hidden=True)
 @click.option("--manager", is_flag=True, help="Only while this machine is a running manager.")
 @click.pass_context
 def dial_stdio(ctx: click.Context, manager: bool) -> None:

@@ -31,6 +31,7 @@ _FILTERS = (
 
 @click.command(
     cls=Command,
+    streams=True,
     examples=[
         "flota events",
         "flota events --since 1h --until 0s --filter type=task --filter event=failed",

@@ -17,6 +17,7 @@ from flota.cli.session import Session, with_session
 @click.command(
     "exec",
     cls=Command,
+    streams=True,
     context_settings={"allow_interspersed_args": False},
     examples=[
         "flota exec -it web sh",

@@ -15,6 +15,7 @@ from flota.cli.session import Session, with_session
 
 @click.command(
     cls=Command,
+    streams=True,
     examples=[
         "flota forward shop_db 15432:5432",
         "flota forward web.2 8080 9090 :443",

@@ -131,6 +131,7 @@ async def import_(
 
 @click.command(
     cls=Command,
+    streams=True,
     examples=[
         "flota image save -o shop.tar shop/web:1.1 shop/api:1.1",
         "flota image save shop/web:1.1 | gzip >web.tgz",

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 @click.command(
     cls=Command,
+    streams=True,
     examples=[
         "flota logs web",
         "flota logs --follow --tail 20 shop",

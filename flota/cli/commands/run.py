@@ -27,6 +27,7 @@ _OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes", "--
 
 @click.command(
     cls=Command,
+    streams=True,
     context_settings={"allow_interspersed_args": False},
     examples=[
         "flota run shop_web ./manage.py migrate",

@@ -16,6 +16,7 @@ from flota.client import lookup
 
 @click.command(
     cls=Command,
+    streams=True,
     examples=[
         "flota service logs web",
         "flota service logs --follow --tail 20 --timestamps web",
@@ -49,6 +50,7 @@ async def logs(session: Session, /, service: str, **given: Any) -> None:
 @click.command(
     "logs",
     cls=Command,
+    streams=True,
     examples=["flota task logs web.1", "flota task logs -f --tail 10 web.1 web.2", "flota task logs 3k1q8w2v0c9d"],
 )
 @log_options

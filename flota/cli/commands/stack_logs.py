@@ -14,7 +14,9 @@ from flota.cli.streams.log_actions import purge_logs, show_logs
 from flota.client.names import no_such_stack
 
 
-@click.command(cls=Command, examples=["flota stack logs shop", "flota stack logs --follow --tail 20 shop"])
+@click.command(
+    cls=Command, streams=True, examples=["flota stack logs shop", "flota stack logs --follow --tail 20 shop"]
+)
 @log_options
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
 @with_session

@@ -14,6 +14,7 @@ from flota.cli.session import Session, with_session
 
 @click.command(
     cls=Command,
+    streams=True,
     examples=[
         "flota stats",
         "flota stats --no-stream web db.1",

@@ -76,9 +76,7 @@ async def move(
         echo(f"Volume {name} is on {status.target_hostname} already.")
     elif detach:
         echo(name)
-    elif (ended := await moving.follow(session, status, quiet, limit)) is not None and (
-        why := moving.report(session, ended)
-    ):
+    elif why := moving.report(session, await moving.follow(session, status, quiet, limit)):
         raise CommandFailed(why)
 
 

@@ -35,7 +35,7 @@ class Printer(GroupingReporter):
 
 @contextmanager
 def printing(stack: str, quiet: bool = False) -> Iterator[Printer]:
-    """A printer for one run. Ctrl-C during the wait for convergence ends the block without an error."""
+    """A printer for one run. After Ctrl-C it prints what is not deployed yet."""
     printer = Printer(quiet)
     try:
         yield printer
@@ -47,6 +47,5 @@ def printing(stack: str, quiet: bool = False) -> Iterator[Printer]:
         if printer.pending:
             echo(f"Interrupted: {not_deployed(printer.pending)}.", err=True)
         if printer.accepted or printer.converging:
-            continue_in_background(f"flota stack ps {stack}", succeed=printer.converging)
-        if not printer.converging:
-            raise
+            continue_in_background(f"flota stack ps {stack}")
+        raise

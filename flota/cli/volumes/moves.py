@@ -23,10 +23,8 @@ if TYPE_CHECKING:
 POLL = 0.2
 
 
-async def follow(
-    session: Session, begun: VolumeMoveStatus, quiet: bool, limit: float | None
-) -> VolumeMoveStatus | None:
-    """Show a move's progress until it ends, across leader changes. Return None after Ctrl-C. Raises CommandFailed."""
+async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool, limit: float | None) -> VolumeMoveStatus:
+    """Show a move's progress until it ends, across leader changes. Raises CommandFailed."""
     progress, status, shown = ProgressBar(), begun, ""
 
     async def read(on_message: Callable[[], None]) -> bool:
@@ -52,7 +50,7 @@ async def follow(
     except asyncio.CancelledError:
         progress.clear()
         continue_in_background("flota volume moves")
-        return None
+        raise
     finally:
         progress.clear()
     return status

@@ -505,6 +505,11 @@ class Daemon:
         nodes = [node.id for node in self.cluster.store.nodes]
         self._work = asyncio.run_coroutine_threadsafe(Workers(self.cluster).run(nodes), self._loop)
 
+    def stop_work(self) -> None:
+        """Stop the loops and agents of `work`."""
+        assert self._work is not None
+        self._work.cancel()
+
     def _add_servicers(self) -> None:
         control_pb2_grpc.add_ControlServicer_to_server(self.control, self._server)
         audit_pb2_grpc.add_AuditServicer_to_server(self.audit, self._server)

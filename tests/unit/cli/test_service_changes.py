@@ -496,4 +496,4 @@ def test_ctrl_c_stops_waiting_while_the_operation_continues(working: Daemon) -> 
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=120)
     assert out.endswith("Operation continuing in background.\nUse `flota service ps web` to check progress.\n")
-    assert (process.returncode, err) == (0, "")
+    assert (process.returncode, err) == (130, "")

@@ -1,0 +1,58 @@
+"""Lets a command finish, and exit with its true status, although a standard stream is closed."""
+
+from __future__ import annotations
+
+import io
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, TextIO
+
+
+def open_missing_streams() -> None:
+    """Open the null device for each standard stream that the process was started without (`<&-`, `>&-`)."""
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:
+            # The lowest free descriptor is the missing one, so no socket can take it later.
+            stream = open(os.devnull, mode, errors="backslashreplace")  # noqa: SIM115 - open until the process ends
+            os.set_inheritable(stream.fileno(), True)
+            setattr(sys, name, stream)
+
+
+@contextmanager
+def ignoring_closed_pipes() -> Iterator[None]:
+    """Discard the block's standard output and standard error once their reader has gone, as after `| head`."""
+    before = sys.stdout, sys.stderr
+    replacements = [_tolerant(stream) for stream in before]
+    sys.stdout, sys.stderr = replacements
+    try:
+        yield
+    finally:
+        sys.stdout, sys.stderr = before
+        for stream in replacements:
+            stream.flush()
+
+
+class _Pipe(io.FileIO):
+    def write(self, data: Any, /) -> int:
+        try:
+            return super().write(data)
+        except (BrokenPipeError, ConnectionResetError):
+            # Also for the original stream, which Python flushes when it exits.
+            with open(os.devnull, "wb") as null:
+                os.dup2(null.fileno(), self.fileno())
+            return len(data)
+
+
+def _tolerant(stream: TextIO) -> TextIO:
+    try:
+        mode = os.fstat(stream.fileno()).st_mode
+    except (OSError, ValueError):
+        return stream
+    if not (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)):
+        return stream
+    pipe = io.BufferedWriter(_Pipe(stream.fileno(), "w", closefd=False))
+    is_prompt = bool(stream.line_buffering or getattr(stream, "write_through", False))
+    return io.TextIOWrapper(pipe, stream.encoding, stream.errors, line_buffering=is_prompt)
