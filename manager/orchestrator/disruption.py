@@ -27,7 +27,7 @@ from flota.specs.constraints import placement_selects
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.limits import MAX_TASKS
 from flota.specs.rollout.lifecycle import Phase, classify, is_down, serves_or_runs_job
-from flota.specs.rollout.monitoring import is_crash_looping, monitor, ran_since
+from flota.specs.rollout.monitoring import is_crash_looping, is_recovering, monitor, ran_since
 from flota.specs.rollout.serving import runs_without_serving
 from flota.specs.rollout.slots import host_of, is_global, way_back
 from flota.specs.rollout.updates import has_failed, is_rolling_back, is_under_way
@@ -98,7 +98,12 @@ class Budget:
 
     def may_remove(self, slot: Slot) -> bool:
         """Whether a scale-down may remove a surplus slot. Nothing replaces it, so it takes no turn."""
-        return self._is_complete or self.may_stop(slot) is None or self.acquire(slot)
+        if self._unreliable_members:
+            self._disrupted.update(self._unreliable_members)
+            self._decision.wake(self._world.now + _RECHECK_INTERVAL)
+        elif self._is_complete:
+            return True
+        return self.may_stop(slot) is None or self.acquire(slot)
 
     def wait_for_all(self, tasks: Collection[Task]) -> str:
         """Return what the service's replicas among `tasks` wait for, if all `tasks` are to stop at once."""
@@ -133,6 +138,26 @@ class Budget:
         # Scaling to zero is like stopping the service, which waits for nothing.
         budgets = (self, *self._peers) if self._slots else ()
         return all(budget._ready_task(slot) for budget in budgets for slot in budget._slots)
+
+    @cached_property
+    def _unreliable_members(self) -> dict[Key, Task]:
+        """The members that count as ready, but have just crashed or are on a node that does not answer.
+
+        A member in a crash loop is ready between its crashes, and a removal in that moment cannot be undone.
+        """
+        if not self._slots or not has_members(self._service.spec):
+            return {}
+        unreliable = {}
+        for budget in (self, *self._peers):
+            for slot in budget._slots:
+                task = budget._ready_task(slot)
+                if task is None:
+                    continue
+                if is_recovering(task, slot.tasks, self._world.now) or not is_node_ready(
+                    self._world.node(task.node_id)
+                ):
+                    unreliable[slot.key if budget is self else budget._key_for_peers(slot.key)] = task
+        return unreliable
 
     @cached_property
     def _peers(self) -> list["Budget"]:
@@ -276,6 +301,8 @@ class Budget:
         service = self._world.tables.services.get(missing.service_id) or self._service
         name, node = service.spec.annotations.name, self._world.node(missing.node_id)
         state = "is on an unreachable node" if is_down(node) else "is not ready"
+        if is_node_ready(node) and serves_or_runs_job(missing, node) and not self._is_in_doubt(missing):
+            state = "has crashed recently"
         if service.spec.stopped:
             return f"service {name}, which is stopped (to go on: flota service start {name})"
         if is_global(service) and not is_wanted(missing) and is_node_ready(node) and not is_active(node):

@@ -5,7 +5,7 @@ does not lengthen it.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -103,6 +103,12 @@ def is_crash_looping(task: Task, history: Iterable[Task], now: float = 0.0, long
     if is_running and now - ran_since(task) >= max(_MIN_RECOVERY, 2 * longest):
         return False
     return is_job or longest < long_run
+
+
+def is_recovering(task: Task, history: Collection[Task], now: float) -> bool:
+    """Whether a running task follows a crash, and has yet to run for long enough to rule out a crash loop."""
+    follows_crash = task.restarts.short_runs or any(old.id == task.replaces and ended_by_itself(old) for old in history)
+    return (bool(follows_crash) and now - ran_since(task) < _MIN_RECOVERY) or is_crash_looping(task, history, now)
 
 
 def ran_since(task: Task) -> float:

@@ -88,6 +88,22 @@ def test_surplus_tasks_are_stopped():
         # A scale-down waits until the remaining replica is ready, but not for the update delay after its move.
         task=starting,on-n2 task2=slot2 n2 web=volume home=of-web,on-n2 | nothing
         task=moved task2=slot2 web=parallelism-1,update-delay-200s      | task2 REMOVE
+
+        # A working member stays while a remaining one has just crashed, or its node does not answer.
+        task2=slot2 web=volume-per-slot task=crash-looping,just-started          | nothing
+        task2=slot2 web=volume-per-slot task=crash-looping,running-since-10s-ago | nothing
+        task2=slot2 web=volume-per-slot task=on-n2 n2=unknown                    | nothing
+
+        # It goes once that member has recovered, or if the parallelism lets both be away.
+        task2=slot2 web=volume-per-slot task=crash-looping                            | task2 REMOVE
+        task2=slot2 web=volume-per-slot,parallelism-2 task=crash-looping,just-started | task2 REMOVE
+
+        # A member's first start holds up no scale-down, and a surplus member that is not ready goes at once.
+        task2=slot2 web=volume-per-slot task=just-started                        | task2 REMOVE
+        task2=slot2,starting web=volume-per-slot task=crash-looping,just-started | task2 REMOVE
+
+        # Scaling to zero waits for nothing.
+        task2=slot2 web=volume-per-slot,0-replicas task=crash-looping,just-started | task REMOVE, task2 REMOVE
     """
     check(table, Situation.task_writes)
 
