@@ -377,6 +377,7 @@ def _unwritten(job: Step) -> Step:
 def _leftovers(stack: Stack, state: StackState) -> list[tuple[str, str]]:
     """Return the kind and name of each existing object that the files lack."""
     external = {name for _, name in stack.external}
+    external |= {state.resolved[each] for each in stack.external if each in state.resolved}
 
     def wanted(specs: Iterable[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]) -> set[str]:
         return external | {spec.annotations.name for spec in specs}

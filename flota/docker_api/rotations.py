@@ -39,7 +39,8 @@ async def resolve_external(call: Call, asked: ServiceSpec, stored: ServiceSpec) 
             if name_of(version) == name != full_name(version):
                 setattr(reference, f"{kind}_name", full_name(version))
                 setattr(reference, f"{kind}_id", version.id)
-                warnings.append(f"the service uses {kind} {full_name(version)}, which has replaced {name}")
+                way_back = f"flota's own commands take {name}.1 for the first version"
+                warnings.append(f"the service uses {kind} {full_name(version)}, which has replaced {name} ({way_back})")
     return warnings
 
 

@@ -55,6 +55,11 @@ def numbered(name: str, number: int) -> str:
     return name[: _LONGEST - len(ending)] + ending
 
 
+def first_version_in(name: str) -> str:
+    """Return `key` for `key.1`, which is the first version's own name. Return "" for a name without that number."""
+    return name.removesuffix(".1") if name.endswith(".1") else ""
+
+
 def owner_of(obj: File) -> str:
     return obj.spec.annotations.labels.get(STACK, "")
 

@@ -21,10 +21,18 @@ def current_version(tables: ReadTables, kind: str, name: str) -> File | None:
     """Return the version that a new reference to `name` gets. The name of a numbered version means that version."""
     family = family_of(tables, kind, name)
     if len(family) < 2:
-        return family[0] if family else table_of(tables, kind).by_name(name)
+        return family[0] if family else _numbered_version(tables, kind, name)
     stack = versions.owner_of(family[0])
     services = tables.services.by("stack", stack) if stack and not versions.is_activated(family) else []
     return versions.current(family, versions.mounted_by((service.spec for service in services), kind))
+
+
+def _numbered_version(tables: ReadTables, kind: str, name: str) -> File | None:
+    table = table_of(tables, kind)
+    if (exact := table.by_name(name)) is not None:
+        return exact
+    first = table.by_name(versions.first_version_in(name))
+    return first if first is not None and versions.number_of(first) == 1 else None
 
 
 def secret_in_effect(tables: ReadTables, name: str) -> Secret | None:

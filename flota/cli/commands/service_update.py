@@ -67,12 +67,13 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
         network_ids = {network.spec.annotations.name: network.id for network in networks}
     warnings: list[str] = []
     flags["env_add"] = read_environment((), flags["env_add"], os.environ, "--env-add")
-    for kind in ("secret", "config"):
-        flags[f"{kind}_rm"] = await held_names(session, found.spec, kind, flags[f"{kind}_rm"])
+    removed = {kind: flags[f"{kind}_rm"] for kind in ("secret", "config")}
+    for kind, names in removed.items():
+        flags[f"{kind}_rm"] = await held_names(session, found.spec, kind, names)
     spec = changed_spec(found.spec, flags, network_ids, warnings.append)
     if found.spec.autoscale.max_replicas and not spec.autoscale.max_replicas and flags["replicas"] is None:
         spec.replicated.replicas = replicas_of(found)
-    await fill_in(session, spec, found.spec)
+    await fill_in(session, spec, found.spec, removed)
     if any(flags.get(f"{where}label_{how}") for where in ("", "container_") for how in ("add", "rm")):
         from flota.client.routes import follow_labels
 

@@ -51,7 +51,7 @@ def resolve_external(store: Store, caller: Caller, stack: Stack, state: StackSta
             if (version := current_version(store, kind, name)) is None:
                 continue
             if name_of(version) != name:
-                resolution.pinned.append(entry(kind, name))
+                resolution.pinned.append(entry(kind, full_name(version)))
             # A numbered version that the files also name says nothing about the plain name.
             held = _newest(store, kind, name, live - (names - {name}))
             if held is not None and (reason := _why_kept(caller, held, version)):

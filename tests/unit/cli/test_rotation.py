@@ -25,6 +25,7 @@ from flota.stacks import model, records
 from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Node
+from flota.v1.problems_pb2 import Problem
 from flota.v1.reverse_proxy import CERTIFICATE, MIDDLEWARES, PAGE, PURPOSE, USERS
 from tests.certificates import certificate_for
 from tests.unit.cli.stacks import UNCHANGED, deploy, write
@@ -143,12 +144,12 @@ class Scene:
         labels = {PURPOSE: self.consumer.purpose} if self.consumer.purpose else {}
         return self._deploy("shop", {"content": self.consumer.content(value).replace("$", "$$"), "labels": labels})
 
-    def deploy_external(self, stack, name="shop_key"):
-        return self._deploy(stack, {"external": True, "name": name})
+    def deploy_external(self, stack, name="shop_key", flags=()):
+        return self._deploy(stack, {"external": True, "name": name}, flags)
 
-    def _deploy(self, stack, key):
+    def _deploy(self, stack, key, flags=()):
         tree = {"services": {"web": {"image": "web", **self.consumer.service}}, self.consumer.section: {"key": key}}
-        done = deploy(self.flota, write(self.folder, json.dumps(tree)), "-d", name=stack)
+        done = deploy(self.flota, write(self.folder, json.dumps(tree)), "-d", *flags, name=stack)
         assert done.status == 0, done
         return done
 
@@ -247,6 +248,66 @@ def test_a_numbered_name_stays_and_a_plain_name_outlives_its_first_version(scene
     assert [mounted(scene.daemon, name) for name in ("pinned_web", "blog_web", "solo")] == [b"new", *[b"newest"] * 2]
     [problem] = scene.problems()
     assert (problem.name, problem.severity) == ("pinned_web", problem.SEVERITY_ADVICE)
+
+
+@pytest.mark.parametrize("scene", ["mount", "config"], indirect=True)
+def test_a_command_returns_to_the_first_version(scene):
+    kind = scene.consumer.section.removesuffix("s")
+
+    def swap(removed, added):
+        flags = [f"--{kind}-rm", removed, f"--{kind}-add", f"source={added},target=shop_key"]
+        return scene.flota("service", "update", "-d", *flags, "shop_web")
+
+    scene.deploy("new")
+    for removed, added, value in (
+        ("shop_key", "shop_key", "new"),
+        ("shop_key.2", "shop_key", "old"),
+        ("shop_key.2", "shop_key", "old"),
+        ("shop_key.1", "shop_key", "new"),
+        (scene.table.by_name("shop_key.2").id, "shop_key", "old"),
+        ("shop_key", "shop_key.2", "new"),
+        ("shop_key", "shop_key.1", "old"),
+    ):
+        assert (swap(removed, added).status, scene.has(value)) == (0, True), (removed, added)
+    assert "does not have it" not in swap("shop_key.1", "shop_key.2").err
+    assert "no such" in swap("shop_key", "shop_key.2.1").err
+
+    assert scene.flota(kind, "rm", "shop_key").status == 0
+    refused = swap("shop_key.2", "shop_key")
+    assert (refused.status, "has no first version" in refused.err, scene.has("new")) == (1, True, True)
+    assert "no such" in swap("shop_key", "shop_key.1").err
+
+
+@pytest.mark.parametrize("scene", ["mount", "config"], indirect=True)
+@pytest.mark.parametrize("by_client", [False, True])
+def test_a_file_returns_to_the_first_version_and_stays_on_it(scene, monkeypatch, by_client):
+    if by_client:
+        monkeypatch.setattr(model, "MAX_OBJECTS", 0)
+    scene.deploy("new")
+    scene.deploy_external("blog")
+    scene.deploy_external("blog", "shop_key.1")
+    assert mounted(scene.daemon, "blog_web") == b"old"
+    scene.deploy("newest")
+    scene.deploy_external("blog", "shop_key.1")
+    assert mounted(scene.daemon, "blog_web") == b"old"
+    if not by_client:
+        assert [(one.name, one.severity) for one in scene.problems()] == [("blog_web", Problem.SEVERITY_ADVICE)]
+    scene.deploy_external("blog")
+    assert mounted(scene.daemon, "blog_web") == b"newest"
+
+
+def test_a_prune_keeps_the_stacks_own_first_version_that_its_file_names(scene):
+    scene.deploy("new")
+    scene.deploy_external("shop", "shop_key.1", flags=["--prune"])
+    assert scene.has("old")
+
+
+def test_an_object_whose_name_ends_in_1_is_not_a_first_version(scene):
+    (scene.folder / "value").write_text("other")
+    assert scene.flota("secret", "create", "shop_key.1", str(scene.folder / "value")).status == 0
+    scene.deploy_external("blog", "shop_key.1")
+    [reference] = scene.daemon.cluster.service("blog_web").spec.task.container.secrets
+    assert reference.secret_name == "shop_key.1"
 
 
 def test_the_dashboard_leaves_a_numbered_name_and_names_its_service(scene):
