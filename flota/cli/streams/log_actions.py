@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -62,7 +63,8 @@ async def show_logs(
         selector.MergeFrom(archived)
     # The previews of several tasks would interrupt each other, and a line's timestamp is that of its end.
     is_one_log = len(services) + len(tasks) == 1 and all(has_one_replica(service.spec) for service in services)
-    options.previews = flags.follow and is_one_log and not (flags.timestamps or flags.form or flags.access)
+    needs_whole_lines = flags.timestamps or flags.form or flags.access or not sys.stdout.isatty()
+    options.previews = flags.follow and is_one_log and not needs_whole_lines
     await follow(session, selector, options, Writer(session, style))
 
 

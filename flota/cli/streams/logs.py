@@ -10,7 +10,7 @@ import itertools
 import json
 import sys
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TextIO
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -60,6 +60,8 @@ class Writer(LineSink):
 
     async def write(self, message: LogMessage) -> None:
         """Print a message, or buffer it if its line is incomplete."""
+        if message.preview and not _output_of(message).isatty():
+            return
         if self.style.flags.raw:
             self._out(message, self._breaks.before(message) + message.data)
         elif message.preview:
@@ -98,12 +100,11 @@ class Writer(LineSink):
         self._out(message, stamp + author + details + data + end)
 
     def _out(self, message: LogMessage, data: bytes) -> None:
-        to = sys.stderr if message.stream == LogStream.LOG_STREAM_STDERR else sys.stdout
         if message.stream != self._last_stream:
             # Both streams may lead to one terminal or file, where the lines have to stay in order.
             self.flush()
             self._last_stream = message.stream
-        to.buffer.write(self._previews.remainder(message, data))
+        _output_of(message).buffer.write(self._previews.remainder(message, data))
 
     async def _origin(self, context: LogContext) -> dict[str, object]:
         """The fields of a JSON record that all lines of one log share."""
@@ -175,6 +176,10 @@ class Writer(LineSink):
                     raise
             self._hostnames[node_id] = name or node_id
         return self._hostnames[node_id]
+
+
+def _output_of(message: LogMessage) -> TextIO:
+    return sys.stderr if message.stream == LogStream.LOG_STREAM_STDERR else sys.stdout
 
 
 def details_of(task: Task) -> str:

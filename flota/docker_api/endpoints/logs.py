@@ -18,9 +18,8 @@ from flota.docker_api.streams import MULTIPLEXED, RAW, STDERR, STDOUT, SYSTEM_ER
 from flota.rpc.errors import InvalidArgument
 from flota.rpc.resuming import resumed
 from flota.specs.docker_api.values import iso_time, parse_time
-from flota.specs.line_breaks import LineBreaks, Previews
+from flota.specs.line_breaks import LineBreaks
 from flota.specs.log_cursor import LogCursor
-from flota.specs.services.replicas import has_one_replica
 from flota.v1.control_pb2 import GetServiceRequest, GetTaskRequest
 from flota.v1.logs_pb2 import (
     LogContext,
@@ -39,8 +38,6 @@ Subscription: TypeAlias = "grpc.aio.UnaryStreamCall[Any, SubscribeLogsMessage]"
 def options(call: Call) -> LogOptions:
     """The options in the query. Raises InvalidArgument."""
     wanted = LogOptions(follow=call.flag("follow"))
-    # With a prefix, Docker's client expects one line in each frame.
-    wanted.previews = wanted.follow and not (call.flag("timestamps") or call.flag("details"))
     tail = call.query("tail")
     if tail not in ("", "all"):
         if not (tail.isascii() and tail.removeprefix("-").isdigit()):
@@ -73,7 +70,7 @@ async def service(call: Call) -> web.StreamResponse:
     """Lines of all tasks of a service."""
     found = (await call.backend.control.GetService(GetServiceRequest(service_id=call.name()))).service
     selector = LogSelector(service_ids=[found.id])
-    return await _subscribed(call, selector, found.spec.task.container.tty, is_one_log=has_one_replica(found.spec))
+    return await _subscribed(call, selector, found.spec.task.container.tty)
 
 
 async def task(call: Call) -> web.StreamResponse:
@@ -82,10 +79,11 @@ async def task(call: Call) -> web.StreamResponse:
     return await _subscribed(call, LogSelector(task_ids=[found.id]), found.spec.container.tty)
 
 
-async def _subscribed(call: Call, selector: LogSelector, tty: bool, *, is_one_log: bool = True) -> web.StreamResponse:
+async def _subscribed(call: Call, selector: LogSelector, tty: bool) -> web.StreamResponse:
     """Stream the lines of tasks, also across a change of leader."""
     wanted = options(call)
-    wanted.previews &= is_one_log
+    # With a terminal, all text is standard output.
+    has_standard_error = call.flag("stderr") and not tty
     cursor = LogCursor(wanted, wall_time_ns())
     encoder = _Encoder(call, tty)
 
@@ -96,7 +94,8 @@ async def _subscribed(call: Call, selector: LogSelector, tty: bool, *, is_one_lo
     async with Streaming(call, encoder.content_type) as out, aclosing(batches):
         try:
             async for batch in batches:
-                if data := encoder.lines([*batch.missing_nodes, *cursor.new_lines(batch)]):
+                warnings = batch.missing_nodes if has_standard_error else ()
+                if data := encoder.lines([*warnings, *cursor.new_lines(batch)]):
                     await out.write(data)
         except grpc.aio.AioRpcError as error:
             await out.write(encoder.error(error))
@@ -130,14 +129,13 @@ class _Encoder:
         self._tty = tty
         self._attributes = attributes
         self._breaks = LineBreaks()
-        self._previews = Previews()
 
     def lines(self, messages: Iterable[LogMessage]) -> bytes:
         parts = bytearray()
         for message in messages:
             text = _line(message, self._timestamps, self._details, self._attributes)
             if not (self._timestamps or self._details):
-                text = self._breaks.before(message) + self._previews.remainder(message, text)
+                text = self._breaks.before(message) + text
             elif message.unfinished:
                 # Docker's client expects every frame to begin with the prefix, so end the line at once.
                 text += b"\n"

@@ -106,6 +106,22 @@ def test_parts_of_a_line_stay_together(swarm: Daemon, tasks: list[Task], flota: 
     assert flota("service", "logs", "--raw", "web").out == "a long other\nline\nno end"
 
 
+def test_only_a_terminal_gets_unfinished_lines(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
+    previews = [message(tasks[0], "Password: "), message(tasks[0], "loading..", at=1_700_000_001, stream=ERR)]
+    for preview in previews:
+        preview.messages[0].preview = True
+    swarm.logs.answers = [[FailedPrecondition("ended")], [*previews, FailedPrecondition("ended")]]
+    command = "service", "logs", "--follow", "--raw", tasks[0].id
+    piped = flota(*command)
+    # Standard error is a pipe.
+    assert on_terminal(swarm, "service", "logs", "--follow", "--raw", tasks[0].id) == (
+        1,
+        "Password: ",
+        "flota: ended\n",
+    )
+    assert [request.options.previews for request in swarm.logs.requests] == [False, True]
+
+
 def test_warnings_are_printed_once_and_refusals_fail(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
     warning = SubscribeLogsMessage(warnings=["node w1 is down: its lines are missing"])
     swarm.logs.answers = [[warning, message(tasks[0], "hello\n"), warning], [FailedPrecondition("no logs of that")]]

@@ -1,6 +1,7 @@
 """Docker's streams of logs and events continue through a change of leader."""
 
 import asyncio
+import copy
 import json
 
 import pytest
@@ -87,11 +88,29 @@ async def test_a_complete_log_gets_no_other_text(daemon, docker, tail):
     assert daemon.logs.requests[-1].options.resume.positions[0].timestamp.seconds == 1
 
 
-async def test_a_missing_node_is_named_on_standard_error(daemon, docker):
+@pytest.mark.parametrize(
+    ("query", "tty", "expected"),
+    [
+        ("stdout=1&stderr=1", False, frame(2, b"w1 is down\n") + frame(1, b"1\n")),
+        ("stdout=1", False, frame(1, b"1\n")),
+        ("stdout=1&stderr=1", True, b"1\n"),
+    ],
+)
+async def test_a_missing_node_is_named_only_on_standard_error(daemon, docker, query, tty, expected):
+    service = copy.deepcopy(daemon.cluster.service("web"))
+    service.spec.task.container.tty = tty
+    daemon.run(daemon.cluster.put(service))
     missing = SubscribeLogsMessage(missing_nodes=[{"data": b"w1 is down\n", "stream": LogStream.LOG_STREAM_STDERR}])
     daemon.logs.answers = [[missing, line(1)]]
-    response = await docker.get("/services/web/logs?stdout=1")
-    assert await response.read() == frame(2, b"w1 is down\n") + frame(1, b"1\n")
+    response = await docker.get(f"/services/web/logs?{query}")
+    assert await response.read() == expected
+
+
+async def test_a_followed_log_has_whole_lines(daemon, docker):
+    daemon.logs.answers = [[line(1)]]
+    response = await docker.get("/services/web/logs?stdout=1&follow=1")
+    assert await response.content.readuntil(b"1\n") == frame(1, b"1\n")
+    assert not daemon.logs.requests[-1].options.previews
 
 
 # No leader takes over in time.
