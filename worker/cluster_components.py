@@ -258,6 +258,7 @@ class ClusterComponents:
         description.proxy_ports.extend(self._reverse_proxy.served_ports)
         description.enforces_policy = self._network.enforces_policy
         description.reboot_required, description.installs_packages = disks.reboot_required, disks.installs_packages
+        description.ip_forward_off = disks.ip_forward_off
         description.system_reserve_bytes = system_reserve(
             description.resources.memory_bytes, is_manager=self.is_manager
         )

@@ -1,4 +1,4 @@
-"""The parts of a node's description and usage that are read from disks.
+"""The parts of a node's description and usage that are read from disks and other files.
 
 A thread reads them, so that heartbeats continue with the last values while a disk hangs.
 """
@@ -12,6 +12,7 @@ from pathlib import Path
 
 from flota.base.background import until_any_set
 from flota.base.timer_alignment import aligned
+from flota.overlay.kernel.namespaces import sysctl
 from flota.v1.types_pb2 import GenericResource, RemovedVolume, Volume
 from flota.worker.calls.reboots import installs_packages, is_reboot_required
 from flota.worker.runtime import cdi
@@ -33,6 +34,7 @@ class DiskFacts:
     devices: tuple[GenericResource, ...] = ()
     reboot_required: bool = False
     installs_packages: bool = False
+    ip_forward_off: bool = False
     space: os.statvfs_result | None = field(default=None, compare=False)
 
 
@@ -82,4 +84,5 @@ class DiskFactsReader:
         with suppress(OSError):
             space = os.statvfs(self._state_directory)
         devices = tuple(cdi.offered(self._devices.read()))
-        return DiskFacts(volumes, removed, devices, is_reboot_required(), installs_packages(), space)
+        ip_forward_off = sysctl("ipv4.ip_forward") == "0"
+        return DiskFacts(volumes, removed, devices, is_reboot_required(), installs_packages(), ip_forward_off, space)

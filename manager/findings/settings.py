@@ -8,6 +8,7 @@ from flota.manager.operations.routes import on_proxy_ports, resolution_warnings,
 from flota.manager.quorums import apparent_quorums
 from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
+from flota.manager.volumes.preflight.forecast import listed
 from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.findings import Finding, Severity
 from flota.specs.networks.bypassed_firewalls import bypasses, has_firewall
@@ -20,6 +21,7 @@ from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.task_images import platform_warnings
 from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
 from flota.v1.network_options import HOST, STABLE_ADDRESS_OPTION
+from flota.v1.network_policy import adds_net_admin
 from flota.v1.objects_pb2 import Service
 from flota.v1.port_ranges import port_ranges
 from flota.v1.specs_pb2 import ServiceSpec
@@ -42,6 +44,7 @@ def of_service(tx: Transaction, service: Service) -> Iterator[str]:
     for _, text in port_conflicts(ingress_ports(spec.endpoint.ports), tx.nodes):
         yield Finding(text, remedy="publish another port", key="ports")
     yield from _of_firewalls(tx, spec)
+    yield from _of_forwarding(tx, spec)
     if not spec.routes:
         return
     constraints = tx.cluster.spec.front_door_constraints if tx.cluster is not None else ()
@@ -88,6 +91,19 @@ def _of_firewalls(tx: Transaction, spec: ServiceSpec) -> Iterator[Finding]:
         for bypass in bypasses(ports, publishing):
             remedy = f"restrict it with --publish {bypass.restricted()}, or with x-allow: [SUBNET] in a Compose file"
             yield Finding(f"published {bypass.text}", remedy=remedy, key="ports")
+
+
+def _of_forwarding(tx: Transaction, spec: ServiceSpec) -> Iterator[Finding]:
+    """Warn a possible router of the nodes that do not forward. Docker sets the sysctl, so images rely on it."""
+    is_on_host = any(network.target == HOST for network in spec.task.networks)
+    if not is_on_host or not adds_net_admin(spec.task.container):
+        return
+    if nodes := [node for node in tx.nodes if node.description.ip_forward_off and placement_selects(spec, node)]:
+        text = f"net.ipv4.ip_forward is off on {listed(nodes)}, and NET_ADMIN does not let a task set it"
+        remedy = (
+            "if the service routes packets, set net.ipv4.ip_forward=1 in /etc/sysctl.d there, and run sysctl --system"
+        )
+        yield Finding(text, remedy=remedy, key="cap_add")
 
 
 def _of_placement(spec: ServiceSpec) -> list[str]:

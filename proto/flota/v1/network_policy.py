@@ -36,8 +36,13 @@ class Entry(NamedTuple):
 
 def has_net_admin(container: ContainerSpec) -> bool:
     """Whether a container may change the addresses, routes and firewall rules of its namespace."""
+    return container.privileged or adds_net_admin(container)
+
+
+def adds_net_admin(container: ContainerSpec) -> bool:
+    """Whether a container's added capabilities include NET_ADMIN."""
     added = {name.strip().upper().removeprefix("CAP_") for name in container.capability_add}
-    return container.privileged or bool(added & {"ALL", "NET_ADMIN"})
+    return bool(added & {"ALL", "NET_ADMIN"})
 
 
 @lru_cache(maxsize=4096)

@@ -205,6 +205,7 @@ class NodeDescription(_message.Message):
     LISTENERS_FIELD_NUMBER: _builtins.int
     BYPASSED_PORTS_FIELD_NUMBER: _builtins.int
     PROXY_PORTS_FIELD_NUMBER: _builtins.int
+    IP_FORWARD_OFF_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -238,6 +239,8 @@ class NodeDescription(_message.Message):
     """Its daemon has a reboot command, and its worker answers NodeReboots."""
     installs_packages: _builtins.bool
     """apt or dpkg is running on the machine. Workers before 0.3.0 do not report this."""
+    ip_forward_off: _builtins.bool
+    """The sysctl net.ipv4.ip_forward is 0. Workers before 0.8.0 do not report this."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -355,10 +358,11 @@ class NodeDescription(_message.Message):
         listeners: _abc.Iterable[Global___NodeListener] | None = ...,
         bypassed_ports: _abc.Iterable[Global___BypassedPorts] | None = ...,
         proxy_ports: _abc.Iterable[_builtins.int] | None = ...,
+        ip_forward_off: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "bypassed_ports", b"bypassed_ports", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "installs_packages", b"installs_packages", "listeners", b"listeners", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "proxy_ports", b"proxy_ports", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "bypassed_ports", b"bypassed_ports", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "installs_packages", b"installs_packages", "ip_forward_off", b"ip_forward_off", "listeners", b"listeners", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "proxy_ports", b"proxy_ports", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -408,6 +408,23 @@ async def test_unsatisfiable_constraints_and_ineffective_binpack_cause_warnings(
     ]
 
 
+@pytest.mark.parametrize(
+    ("network", "capability", "is_off", "warns"),
+    [
+        ("host", "NET_ADMIN", True, True),
+        ("host", "NET_ADMIN", False, False),
+        ("host", "NET_RAW", True, False),
+        ("none", "NET_ADMIN", True, False),
+    ],
+)
+async def test_a_router_in_the_hosts_network_is_told_of_ip_forward(cluster, network, capability, is_off, warns):
+    await cluster.put(Node(id="edge", description={"hostname": "edge", "ip_forward_off": is_off}))
+    spec = service_spec("vpn", lambda spec: spec.task.networks.add(target=network))
+    spec.task.container.capability_add.append(capability)
+    answer = await cluster.control.CreateService(CreateServiceRequest(spec=spec), None)
+    assert any("net.ipv4.ip_forward is off on edge" in text for text in answer.warnings) == warns
+
+
 async def test_a_service_is_found_by_id_name_or_id_prefix(cluster: ControlPlane) -> None:
     service = await create_service(cluster, "web")
 
