@@ -114,11 +114,7 @@ def test_only_a_terminal_gets_unfinished_lines(swarm: Daemon, tasks: list[Task],
     command = "service", "logs", "--follow", "--raw", tasks[0].id
     piped = flota(*command)
     # Standard error is a pipe.
-    assert on_terminal(swarm, "service", "logs", "--follow", "--raw", tasks[0].id) == (
-        1,
-        "Password: ",
-        "flota: ended\n",
-    )
+    assert on_terminal(swarm, *command) == (1, "Password: ", piped.err)
     assert [request.options.previews for request in swarm.logs.requests] == [False, True]
 
 
