@@ -94,7 +94,11 @@ def evaluate_in_steps(
     rollout.updated = sum(slot.is_updated for slot in survey.slots)
     rollout.ready = sum(slot.phase == Rollout.PHASE_SUCCEEDED for slot in survey.slots)
     rollout.phase, rollout.step = Rollout.PHASE_PROGRESSING, _step_of(service)
-    yield from _note_progress(rollout, service, own, nodes, awaits_volume)
+    advancing = own
+    if len(survey.slots) > survey.desired and (yield from first(own, lambda task: bool(task.blocked_by))):
+        # A scale-down waits for a member. If that keeps crashing, its restarts must not prolong the wait for ever.
+        advancing = yield from select(own, _is_first_run)
+    yield from _note_progress(rollout, service, advancing, nodes, awaits_volume)
     unjudged = copy.deepcopy(rollout)
     if _is_held_by_update(service, survey):
         _take_update_result(rollout, service)
@@ -153,6 +157,11 @@ def _step_of(service: Service) -> "Rollout.Step.ValueType":
         is_canary = service.gate.stage == Gate.STAGE_CANARY or service.gate.step > 0
         return Rollout.STEP_CANARY if is_canary else Rollout.STEP_RELEASE_COMMAND
     return Rollout.STEP_ROLLBACK if updates.is_rolling_back(service) else Rollout.STEP_REPLICAS
+
+
+def _is_first_run(task: Task) -> bool:
+    """Whether the task has neither ended nor been created by a restart."""
+    return task.status.state <= _RUNNING and not task.HasField("not_before")
 
 
 def _note_progress(

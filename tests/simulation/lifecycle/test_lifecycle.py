@@ -143,6 +143,15 @@ def test_a_version_that_crashes_spares_the_replicas_that_are_still_starting():
     assert [run.image for run in record.runs if run.answers(record.end)].count("very-slow:1") == 2, record.timeline()
 
 
+@pytest.mark.parametrize("fault", ["corrupt 1; sleep 5", "corrupt 1; sleep 20.3", "power-off n1 200 &; sleep 25"])
+def test_a_scale_down_keeps_the_working_members_until_the_printed_remedy(fault):
+    script = f"create quick --unusual --replicas=3 --volume-per-slot; {fault}; scale 2 &; sleep 70; remedy 0 &; sleep 3"
+    record = play(parse(script))
+    [remedy] = (command for command in record.commands if command.is_remedy)
+    assert {run.slot for run in record.runs if run.answers(remedy.start)} == {"2", "3"}, record.timeline()
+    assert {run.slot for run in record.runs if run.answers(record.end)} == {"2"}, record.timeline()
+
+
 def test_the_printed_remedy_ends_a_drain_that_waits_for_a_job():
     record = play(parse("create quick --unusual; job; drain n1 &; sleep 1; remedy kill; sleep 3"))
     assert not record.during(record.end, record.end, "drain"), record.timeline()
