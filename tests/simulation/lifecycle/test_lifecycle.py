@@ -148,7 +148,7 @@ def test_a_scale_down_keeps_the_working_members_until_the_printed_remedy(fault):
     script = f"create quick --unusual --replicas=3 --volume-per-slot; {fault}; scale 2 &; sleep 70; remedy 0 &; sleep 3"
     record = play(parse(script))
     [remedy] = (command for command in record.commands if command.is_remedy)
-    assert {run.slot for run in record.runs if run.answers(remedy.start)} == {"2", "3"}, record.timeline()
+    assert {run.slot for run in record.runs if run.answers(remedy.start - 1)} == {"2", "3"}, record.timeline()
     assert {run.slot for run in record.runs if run.answers(record.end)} == {"2"}, record.timeline()
 
 
