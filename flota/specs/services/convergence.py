@@ -196,6 +196,9 @@ class Convergence:
     def standing(self, progress: Progress) -> str:
         """Describe the progress: the number of ready tasks, and the state of the first task that is not running."""
         text = f"{progress.done} of {progress.wanted} {progress.word} are there"
+        if self.rollout.cause == RolloutCause.ROLLOUT_CAUSE_AVAILABILITY and len(self._survey.slots) > progress.wanted:
+            # The message of a blocked scale-down names the task that is not ready, and the way on.
+            return f"{text}, {self.rollout.message}"
         for line in map(self._line, sorted(self._survey.slots, key=_order)):
             if line.tenths < _STEPS[TaskState.TASK_STATE_RUNNING]:
                 note = f": {line.note}" if line.note else ""
