@@ -1,10 +1,18 @@
-"""Reads of users' data that end at the end of the file, or with an error. Blocks.
+"""Reads, writes and listings of users' data that are complete, or end with an error. Blocks.
 
 A short read is not the end of a file: Linux returns the bytes before a bad block, and reports EIO only on the next
 call (read(2)). Only a read of no bytes is the end.
 """
 
+import errno
 import os
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+# The errno module has this name only on Linux.
+_EUCLEAN = 117
+# How a read fails on a bad block or on damaged metadata. ext4 and XFS report corruption as EUCLEAN or EBADMSG.
+DISK_ERRORS = (errno.EIO, errno.EBADMSG, _EUCLEAN)
 
 
 def read_at(descriptor: int, length: int, offset: int) -> bytes:
@@ -13,3 +21,37 @@ def read_at(descriptor: int, length: int, offset: int) -> bytes:
     while 0 < len(data) < length and (more := os.pread(descriptor, length - len(data), offset + len(data))):
         data += more
     return data
+
+
+def write_at(descriptor: int, data: bytes | memoryview, offset: int) -> None:
+    """Write all of `data` at `offset`. Raises OSError."""
+    written = os.pwrite(descriptor, data, offset)
+    while written < len(data):
+        written += os.pwrite(descriptor, data[written:], offset + written)
+
+
+def raise_if_disk_error(error: BaseException | None) -> None:
+    """Raise the error of a failing or full disk, in code that tolerates files that vanish or refuse access."""
+    if isinstance(error, OSError) and error.errno in (*DISK_ERRORS, errno.ENOSPC, errno.EDQUOT):
+        raise error
+
+
+def read_attribute(path: str, name: str) -> bytes:
+    """Return an extended attribute without following a symlink; empty if there is none. Raises OSError."""
+    try:
+        return os.getxattr(path, name, follow_symlinks=False)
+    except OSError as error:
+        raise_if_disk_error(error)
+        return b""
+
+
+def matching(directory: Path, pattern: str) -> list[Path]:
+    """Return the entries whose names match, sorted; empty if the directory does not exist. Raises OSError.
+
+    Since Python 3.12, `Path.glob` takes an unreadable directory for an empty one.
+    """
+    try:
+        names = os.listdir(directory)
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    return [directory / name for name in sorted(names) if fnmatchcase(name, pattern)]

@@ -6,7 +6,8 @@ Both sides compute them from the file itself, including its content, so neither 
 import hashlib
 import os
 import stat
-from contextlib import suppress
+
+from flota.base.complete_io import read_attribute
 
 FINGERPRINT_BYTES = 16
 # The only extended attribute that gets into an image.
@@ -39,8 +40,6 @@ def content_digest(path: str) -> bytes:
 
 
 def capability_of(path: str) -> bytes:
-    """Return a file's capabilities; empty if it has none."""
+    """Return a file's capabilities; empty if it has none. Raises OSError."""
     # os.getxattr exists only on Linux.
-    with suppress(OSError, AttributeError):
-        return os.getxattr(path, CAPABILITY, follow_symlinks=False)
-    return b""
+    return read_attribute(path, CAPABILITY) if hasattr(os, "getxattr") else b""

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from cryptography.exceptions import InvalidTag
 
+from flota.base.complete_io import matching
 from flota.base.durable_files import sync_directory
 from flota.base.format_versions import release
 from flota.base.small_files import write_all
@@ -131,7 +132,7 @@ class SnapshotFiles:
 
     def paths(self) -> list[Path]:
         """Complete snapshots, oldest first."""
-        return sorted(self.directory.glob(f"*{_SUFFIX}"))
+        return matching(self.directory, f"*{_SUFFIX}")
 
     def draft(self, meta: SnapshotMeta) -> SnapshotDraft:
         """Begin a new snapshot file. Several may be written at once. Raises OSError."""

@@ -21,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from flota.base.complete_io import matching
 from flota.base.durable_files import sync_directory, write_durably
 from flota.base.format_versions import Unreadable, existing, json_text, read_json
 from flota.manager.raft import disk_reserve, set_aside
@@ -135,7 +136,7 @@ class Storage:
 
     def _load(self) -> Loaded:
         loaded = Loaded()
-        paths = sorted(self._log_directory.glob("*.log"))
+        paths = matching(self._log_directory, "*.log")
         self._settle(paths)
         found = self.snapshots.paths()
         if found:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from flota.base.background import in_thread, to_the_end
+from flota.base.complete_io import write_at
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.parser import LARGEST
@@ -174,9 +175,7 @@ def _too_large(largest: int) -> InvalidArgument:
 
 
 def _write(file: BinaryIO, offset: int, data: bytes) -> None:
-    done = 0
-    while done < len(data):
-        done += os.pwrite(file.fileno(), data[done:], offset + done)
+    write_at(file.fileno(), data, offset)
 
 
 def _unpack(file: BinaryIO, directory: Path, largest: int) -> None:

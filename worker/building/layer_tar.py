@@ -5,10 +5,10 @@ import os
 import stat
 import tarfile
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from flota.base.complete_io import read_attribute
 from flota.base.fingerprints import CAPABILITY, capability_of
 from flota.worker.overlayfs import OPAQUE, is_whiteout
 
@@ -55,7 +55,7 @@ def _parts(upper: Path) -> Iterator[bytes]:
             entry.type, entry.linkname, entry.size = tarfile.LNKTYPE, first, 0
         yield _header(entry)
         if entry.isdir():
-            if _attribute(path, OPAQUE) == b"y":
+            if read_attribute(path, OPAQUE) == b"y":
                 yield _header(tarfile.TarInfo(f"{name}/.wh..wh..opq"))
             waiting += sorted((f"{name}/{one}" for one in os.listdir(path)), reverse=True)
         elif entry.size:
@@ -80,12 +80,6 @@ def _entry(name: str, path: str, status: os.stat_result) -> tarfile.TarInfo:
     elif entry.isdev():
         entry.devmajor, entry.devminor = os.major(status.st_rdev), os.minor(status.st_rdev)
     return entry
-
-
-def _attribute(path: str, name: str) -> bytes:
-    with suppress(OSError):
-        return os.getxattr(path, name, follow_symlinks=False)
-    return b""
 
 
 def _header(entry: tarfile.TarInfo) -> bytes:

@@ -30,6 +30,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
+from flota.base.complete_io import raise_if_disk_error, read_attribute
 from flota.worker.chroot import enter, keep_only_file_capabilities
 from flota.worker.runtime.users import Account, UnknownAccount, resolve
 from flota.worker.tars import BoundedTar
@@ -66,20 +67,24 @@ def _read(path: Path, name: str) -> None:
     with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.GNU_FORMAT) as archive:
         _add(archive, path, name)
         if path.is_dir() and not path.is_symlink():
-            for folder, directories, files in os.walk(path):
+            for folder, directories, files in os.walk(path, onerror=raise_if_disk_error):
                 for one in sorted([*directories, *files]):
                     destination = Path(folder, one)
                     _add(archive, destination, f"{name}/{destination.relative_to(path)}")
 
 
 def _write(directory: Path, *, keep_kinds: bool, owner: Account | None) -> None:
-    with _Received.open(fileobj=sys.stdin.buffer, mode="r|*") as archive:
+    with _Received.open(fileobj=sys.stdin.buffer, mode="r|*", errorlevel=2) as archive:
         for member in archive:
             if keep_kinds:
                 _check_kind(directory / member.name, member)
             if owner is not None:
                 member.uid, member.gid = owner.uid, owner.gid
-            archive.extract(member, directory, numeric_owner=True)
+            try:
+                archive.extract(member, directory, numeric_owner=True)
+            except tarfile.ExtractError as error:
+                # Storage may refuse an owner, a mode or a time.
+                raise_if_disk_error(error.__context__)
 
 
 def _account(wanted: str) -> Account:
@@ -152,7 +157,7 @@ def _check_regular(descriptor: int, path: object) -> None:
 
 def _export() -> None:
     with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
-        for folder, directories, files in os.walk("/"):
+        for folder, directories, files in os.walk("/", onerror=raise_if_disk_error):
             for name in sorted([*directories, *files]):
                 path = Path(folder, name)
                 _add(archive, path, str(path).lstrip("/"))
@@ -161,10 +166,10 @@ def _export() -> None:
 def _layer() -> None:
     """Write the root as a layer tar: whiteouts become .wh.NAME files, and opaque directories get .wh..wh..opq."""
     with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
-        for folder, directories, files in os.walk("/"):
-            if _attribute(folder, _REDIRECT):
+        for folder, directories, files in os.walk("/", onerror=raise_if_disk_error):
+            if read_attribute(folder, _REDIRECT):
                 raise OSError(f"{folder} was renamed in a way that a layer cannot represent")
-            if folder != "/" and _attribute(folder, _OPAQUE) == b"y":
+            if folder != "/" and read_attribute(folder, _OPAQUE) == b"y":
                 archive.addfile(tarfile.TarInfo(f"{folder}/.wh..wh..opq".lstrip("/")))
             for name in sorted([*directories, *files]):
                 path = Path(folder, name)
@@ -186,7 +191,7 @@ def _add(archive: tarfile.TarFile, path: Path, name: str) -> None:
         # Sockets cannot be archived.
         return
     if entry.isreg():
-        if capability := _attribute(str(path), _CAPABILITY):
+        if capability := read_attribute(str(path), _CAPABILITY):
             value = capability.decode("utf-8", "surrogateescape")
             entry.pax_headers = {f"SCHILY.xattr.{_CAPABILITY}": value}
         with _content(path) as content:
@@ -195,13 +200,6 @@ def _add(archive: tarfile.TarFile, path: Path, name: str) -> None:
         archive.addfile(entry)
     # tarfile would keep every entry in memory.
     archive.members.clear()  # type: ignore[attr-defined]
-
-
-def _attribute(path: str, name: str) -> bytes:
-    try:
-        return os.getxattr(path, name, follow_symlinks=False)
-    except OSError:
-        return b""
 
 
 def _check_kind(destination: Path, member: tarfile.TarInfo) -> None:

@@ -4,6 +4,7 @@ import os
 import tarfile
 from typing import BinaryIO, Protocol
 
+from flota.base.complete_io import read_at
 from flota.worker.images.compression import Readable
 from flota.worker.images.errors import BadImage
 from flota.worker.tars import BoundedTar
@@ -28,7 +29,7 @@ class Extent:
 
     def read(self, size: int, /) -> bytes:
         """Return at most `size` bytes; empty at the end of the range."""
-        data = os.pread(self._file.fileno(), min(size, self._end - self._at), self._at)
+        data = read_at(self._file.fileno(), min(size, self._end - self._at), self._at)
         self._at += len(data)
         return data
 

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from flota.base.complete_io import read_at
 from flota.base.notifier import Notifier
 from flota.worker.images.compression import Readable, plain
 from flota.worker.images.errors import Withdrawn
@@ -146,7 +147,7 @@ class Follower:
                 if proved:
                     raise Withdrawn("the layer's file was removed") from None
                 return b""
-        return os.pread(self._file, size, self._offset)
+        return read_at(self._file, size, self._offset)
 
 
 class _Waiting:

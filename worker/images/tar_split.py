@@ -22,6 +22,7 @@ from typing import BinaryIO, NamedTuple
 
 from zlib_ng import zlib_ng
 
+from flota.base.complete_io import read_at
 from flota.rpc.errors import FailedPrecondition
 from flota.worker.images.chroot_thread import confined
 
@@ -157,7 +158,7 @@ def _content(path: str, offset: int, size: int) -> Iterator[bytes]:
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NOATIME)
     try:
         while size:
-            part = os.pread(descriptor, min(size, _CHUNK), offset)
+            part = read_at(descriptor, min(size, _CHUNK), offset)
             if not part:
                 # The file is shorter than recorded, so the digest will not match.
                 return

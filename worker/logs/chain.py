@@ -22,6 +22,8 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import BinaryIO
 
+from flota.base.small_files import write_all
+
 _PACKED = "gz"
 _UNFINISHED = "new"
 # Retry limit for the case that conmon rotates the log during a check.
@@ -61,7 +63,8 @@ def opened(path: Path) -> BinaryIO:
     file = TemporaryFile(buffering=0, dir=path.parent)  # noqa: SIM115 - the caller closes it
     try:
         with gzip.open(packed) as content:
-            shutil.copyfileobj(content, file, _CHUNK)
+            while part := content.read(_CHUNK):
+                write_all(file.fileno(), part)
     except (EOFError, zlib.error) as error:
         file.close()
         raise OSError(f"{path} is damaged: {error}") from None
@@ -76,7 +79,7 @@ def beginning(path: Path, size: int) -> bytes:
     """The first bytes of a file of a log. Raises OSError."""
     packed = _packed(path)
     try:
-        with gzip.open(packed) if packed is not None else path.open("rb", buffering=0) as file:
+        with gzip.open(packed) if packed is not None else path.open("rb") as file:
             return file.read(size)
     except (EOFError, zlib.error) as error:
         raise OSError(f"{path} is damaged: {error}") from None

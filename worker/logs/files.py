@@ -11,6 +11,7 @@ from itertools import groupby, islice
 from pathlib import Path
 from typing import BinaryIO
 
+from flota.base.complete_io import read_at
 from flota.v1.logs_pb2 import LogStream
 from flota.worker.logs import chain
 from flota.worker.logs.entries import LogEntry, Parser
@@ -193,7 +194,7 @@ class LogFile:
             return False
         ours, other = self._file.fileno(), file.fileno()
         has_same_size = os.fstat(ours).st_size == os.fstat(other).st_size > 0
-        return has_same_size and os.pread(ours, CHUNK, 0) == os.pread(other, CHUNK, 0)
+        return has_same_size and read_at(ours, CHUNK, 0) == read_at(other, CHUNK, 0)
 
     def _was_replaced(self, file: BinaryIO) -> bool:
         try:
@@ -326,7 +327,7 @@ class LogFile:
 
     def _line_after(self, file: BinaryIO, position: int) -> tuple[int, int] | None:
         """Beginning and time of the first whole line that begins after `position`, within a chunk."""
-        data = os.pread(file.fileno(), CHUNK, position)
+        data = read_at(file.fileno(), CHUNK, position)
         at = data.find(b"\n") + 1
         while at > 0:
             time = self._parser.time(data[at:].partition(b" ")[0])
@@ -360,7 +361,7 @@ class LogFile:
         rest = b""
         while end > 0:
             begin = max(0, end - CHUNK)
-            block = os.pread(file.fileno(), end - begin, begin) + rest
+            block = read_at(file.fileno(), end - begin, begin) + rest
             lines = block.split(b"\n")
             # The first line may have begun in the previous block.
             rest = lines[0] if begin else b""

@@ -10,7 +10,6 @@ One thread does all writing, in order, because the worker's event loop also send
 
 import asyncio
 import copy
-import errno
 import os
 import struct
 import zlib
@@ -24,6 +23,7 @@ import structlog
 from flota.base import conditions
 from flota.base.conditions import Code
 from flota.base.format_versions import message_bytes, parse_message
+from flota.base.small_files import write_all
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask, TaskRecord
 from flota.v1.types_pb2 import TaskStatus
@@ -140,10 +140,8 @@ class Journal:
             if self._broken or self._size > max(_SMALL, 4 * self._live):
                 self._rewrite()
             else:
-                written = os.write(self._file, entries)
-                if written != len(entries):
-                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-                self._size += written
+                write_all(self._file, entries)
+                self._size += len(entries)
         except OSError as error:
             self._mark_broken(error)
 

@@ -16,6 +16,7 @@ from pathlib import Path
 import structlog
 
 from flota.base.background import in_thread, to_the_end
+from flota.base.complete_io import matching
 from flota.base.durable_files import sync_directory, write_durably
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
@@ -466,7 +467,7 @@ class Copies:
 
 def _may_have_data(directory: Path) -> bool:
     """Whether a volume has files, also in the leftovers of a move or on a disk that is not mounted."""
-    if storage_markers.fault(directory) or any(directory.glob("*/_data/*")):
+    if storage_markers.fault(directory) or any(matching(entry / "_data", "*") for entry in matching(directory, "*")):
         return True
     with os.scandir(directory / "_data") as entries:
         return next(entries, None) is not None

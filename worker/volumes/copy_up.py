@@ -17,6 +17,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 
+from flota.base.complete_io import raise_if_disk_error, read_at, write_at
 from flota.worker.chroot import enter
 from flota.worker.images.attributes import chown, copy_attributes, set_time
 
@@ -38,9 +39,9 @@ def has_data(directory: str | os.PathLike[str]) -> bool:
 def fill(content: int, token: str) -> None:
     """Fill the root directory if it is empty, or finish the attempt with the same token. Raises OSError."""
     partial, whole = f"/{_PREFIX}{token}.partial", f"/{_PREFIX}{token}"
-    if os.path.lexists(partial):
+    if _exists(partial):
         shutil.rmtree(partial)
-    if not os.path.lexists(whole):
+    if not _exists(whole):
         if has_data("/"):
             return
         os.mkdir(partial, 0o700)
@@ -60,6 +61,15 @@ def fill(content: int, token: str) -> None:
     set_time("/", os.fstat(content).st_mtime_ns)
 
 
+def _exists(path: str) -> bool:
+    """Like `os.path.lexists`, but raises the errors that do not mean that the file is missing."""
+    try:
+        os.lstat(path)
+    except FileNotFoundError:
+        return False
+    return True
+
+
 def _move(source: str, target: str) -> None:
     """Move a file without replacing `target`. Tries link(2) first, because NFS has no RENAME_NOREPLACE.
 
@@ -68,7 +78,7 @@ def _move(source: str, target: str) -> None:
     try:
         os.link(source, target, follow_symlinks=False)
     except OSError:
-        if not os.path.lexists(target):
+        if not _exists(target):
             os.rename(source, target)
 
 
@@ -76,7 +86,7 @@ def _copy_tree(content: int) -> None:
     """Copy the directory with the descriptor `content` into the working directory. Raises OSError."""
     directories = []
     known: dict[tuple[int, int], str] = {}
-    for folder, inner, files, here in os.fwalk(".", dir_fd=content):
+    for folder, inner, files, here in os.fwalk(".", onerror=raise_if_disk_error, dir_fd=content):
         for name in [*inner, *files]:
             path, status = f"{folder}/{name}", os.lstat(name, dir_fd=here)
             with suppress(FileExistsError):
@@ -140,11 +150,11 @@ def _parts(source: int, size: int) -> Iterator[tuple[int, int]]:
 
 def _copy_part(source: int, target: int, offset: int, size: int) -> None:
     while size:
-        data = os.pread(source, min(size, _CHUNK), offset)
+        data = read_at(source, min(size, _CHUNK), offset)
         if not data:
             raise OSError(errno.EIO, "the image's file became shorter")
-        written = os.pwrite(target, data, offset)
-        offset, size = offset + written, size - written
+        write_at(target, data, offset)
+        offset, size = offset + len(data), size - len(data)
 
 
 if __name__ == "__main__":

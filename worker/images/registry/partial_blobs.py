@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import ParamSpec, TypeVar
 
 from flota.base.background import to_the_end
+from flota.base.complete_io import read_at
 from flota.base.wall_time import date_before
 
 # Seconds for which a blob without a reference is kept.
@@ -99,7 +100,7 @@ class Part:
             self._file = os.open(self._blob.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         end = self.size + _STEP
         while self.size < end:
-            data = os.pread(self._file, _PIECE, self.size)
+            data = read_at(self._file, _PIECE, self.size)
             if not data:
                 return False
             self._hash.update(data)

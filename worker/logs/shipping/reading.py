@@ -7,12 +7,12 @@ All methods block.
 """
 
 import json
-import os
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from flota.base.complete_io import read_at
 from flota.v1.logs_pb2 import LogStream
 from flota.worker.logs import chain
 from flota.worker.logs.entries import LogEntry
@@ -139,7 +139,7 @@ class Spool(LogFile):
         assert self._file is not None
         end = self._file.tell()
         if end - len(chunk) == 0 or not self._head:
-            self._head = os.pread(self._file.fileno(), _HEAD, 0)
+            self._head = read_at(self._file.fileno(), _HEAD, 0)
         entries = super()._entries(chunk)
         self._offset = end - len(self._rest)
         return entries

@@ -266,7 +266,13 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             if has_own_name:
                 former = [snapshot.origin, *snapshot.former_origins]
                 await asyncio.to_thread(origins.record, place.parent, volume, former)
-            await asyncio.to_thread(volumes.write, volume)
+            try:
+                await asyncio.to_thread(volumes.write, volume)
+            except OSError:
+                # Data without a record would take up space unseen, and block the next restore under this name.
+                await in_thread((place.parent / "volume.json").unlink, missing_ok=True)
+                await asyncio.to_thread(place.rename, data)
+                raise
         volumes.changed()
 
     @asynccontextmanager

@@ -11,7 +11,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from flota.base.complete_io import read_at
+from flota.base.complete_io import read_at, write_at
 from flota.worker.volumes.transfer import attributes, frames, system, tree
 from flota.worker.volumes.transfer.attributes import Attributes
 from flota.worker.volumes.transfer.frames import Change
@@ -151,7 +151,7 @@ class Applier:
         if offset < 0 or offset % BLOCK or offset % CHUNK + len(data) > CHUNK:
             raise TransferError(f"{len(data)} bytes at {offset} are no blocks of one chunk")
         if change.kind == frames.DATA:
-            _write_all(file.descriptor, data, offset)
+            write_at(file.descriptor, data, offset)
         else:
             _write_sparsely(file.descriptor, data, offset)
         # Zeros at the end of a file may not have been written.
@@ -292,12 +292,6 @@ def _delete(parent: int, name: str) -> None:
             raise
 
 
-def _write_all(descriptor: int, data: bytes, offset: int) -> None:
-    written = os.pwrite(descriptor, data, offset)
-    while written < len(data):
-        written += os.pwrite(descriptor, data[written:], offset + written)
-
-
 def _write_sparsely(descriptor: int, data: bytes, offset: int) -> None:
     begin, is_hole = 0, False
     for at in (*range(0, len(data), _PAGE), len(data)):
@@ -306,5 +300,5 @@ def _write_sparsely(descriptor: int, data: bytes, offset: int) -> None:
             if is_hole:
                 system.punch_hole(descriptor, offset + begin, at - begin)
             elif at > begin:
-                _write_all(descriptor, data[begin:at], offset + begin)
+                write_at(descriptor, data[begin:at], offset + begin)
             begin, is_hole = at, is_empty

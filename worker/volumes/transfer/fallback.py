@@ -6,6 +6,7 @@ Such a move overwrote the copy, and kept its earlier state in `fallback/`. All f
 import shutil
 from pathlib import Path
 
+from flota.base.complete_io import matching
 from flota.base.durable_files import sync_directory
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.worker.volumes.transfer import incoming, journal
@@ -13,7 +14,7 @@ from flota.worker.volumes.transfer import incoming, journal
 
 def exists(directory: Path) -> bool:
     """Whether the copy in `directory` needs `convert`."""
-    return any(directory.glob("fallback*"))
+    return any(matching(directory, "fallback*"))
 
 
 def convert(directory: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from flota.base.durable_files import sync_directory, write_durably
 from flota.base.format_versions import json_text, read_json
 from flota.worker.volumes import space
-from flota.worker.volumes.transfer import journal, system, tree
+from flota.worker.volumes.transfer import journal, tree
 from flota.worker.volumes.transfer.mirror import Mirror
 
 NAME = "incoming"
@@ -22,15 +22,14 @@ def prepare(directory: Path) -> Path:
     """Return the duplicate of the copy in `directory`. An interrupted move's is reused. Also raises TransferError."""
     duplicate = directory / NAME
     if (duplicate / "volume.json").exists():
+        journal.settle(duplicate)
         return duplicate
     discard(directory)
     try:
         with closing(Mirror(directory / "_data", duplicate / "_data", _WHAT)) as mirror:
             space.require(directory, _WHAT, *mirror.needed())
             mirror.run(settle=False)
-            mirror.finish()
-        with tree.opened(duplicate) as descriptor:
-            system.sync_file_system(descriptor)
+            mirror.sync()
         write_record(directory, serial=0)
     except (OSError, tree.TransferError):
         discard(directory)

@@ -12,10 +12,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 
+from flota.base.complete_io import matching
 from flota.base.durable_files import sync_directory, write_durably
 from flota.base.format_versions import json_text, read_json
 from flota.worker.volumes import histories, space, storage_markers
-from flota.worker.volumes.transfer import attributes, frames
+from flota.worker.volumes.transfer import attributes, frames, tree
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.index import Index
@@ -38,6 +39,16 @@ def record(directory: Path, epoch: int, serial: int) -> None:
         path = directory / "volume.json"
         fields = {"epoch": epoch, "serial": serial, histories.KEY: histories.duplicate(directory / "_data")}
         write_durably(path, json_text(fields, before=read_json(path)))
+
+
+def settle(directory: Path) -> None:
+    """If the copy has no consistent state, make later reads of it return what is on the disk.
+
+    After a failed write to the disk, the data stays in the page cache, and the next sync succeeds. The next pass would
+    find nothing to send.
+    """
+    if not state(directory)[1]:
+        tree.drop_cached_pages(directory / "_data")
 
 
 def recorded_at(directory: Path) -> int:
@@ -75,7 +86,7 @@ def stage(directory: Path, epoch: int, changes: Iterable[Change], held: bool = F
 
 def held_serial(directory: Path) -> int:
     """The serial of the held pass; 0 if there is none."""
-    return max((int(held.name.removeprefix("held-")) for held in directory.glob("held-*")), default=0)
+    return max((int(held.name.removeprefix("held-")) for held in matching(directory, "held-*")), default=0)
 
 
 def pending_attribute(directory: Path, name: str) -> bytes:
@@ -91,7 +102,7 @@ def pending_attribute(directory: Path, name: str) -> bytes:
 
 def release(directory: Path, serial: int) -> bool:
     """Turn the held pass into the journal if it has this serial, or else drop it. Returns whether a journal exists."""
-    for held in directory.glob("held-*"):
+    for held in matching(directory, "held-*"):
         if held.name == f"held-{serial}":
             held.rename(directory / JOURNAL)
         else:

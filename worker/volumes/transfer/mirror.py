@@ -131,6 +131,10 @@ class Mirror:
         """Complete a pass. This part does not read the source."""
         self._applier.finish()
 
+    def sync(self) -> None:
+        """Complete a pass, and sync it to disk."""
+        self._applier.sync()
+
     def close(self) -> None:
         """Release the descriptors."""
         self.stop_tracking()

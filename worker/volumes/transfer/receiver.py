@@ -97,8 +97,10 @@ class Passes:
         journal.replay(directory)
         if not whole and recorded and journal.state(directory)[1]:
             directory = incoming.prepare(directory)
-        elif not (whole and incoming.is_complete(directory)):
-            incoming.discard(directory)
+        else:
+            journal.settle(directory)
+            if not (whole and incoming.is_complete(directory)):
+                incoming.discard(directory)
         self.applier = Applier(directory / "_data", scan(directory / "_data"))
         # The copy, or its duplicate.
         self.directory = directory

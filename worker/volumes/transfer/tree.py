@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from flota.worker.volumes.transfer import system
+
 # The maximum directory depth. Each level takes a descriptor.
 DEEPEST = 400
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -90,6 +92,21 @@ def pin(parent: int, name: str) -> int:
 def path_of(pinned: int) -> str:
     """Return a path to a pinned inode. For a symlink, it refers to the link itself and not to its target."""
     return f"/proc/self/fd/{pinned}"
+
+
+def drop_cached_pages(root: Path) -> None:
+    """Sync a tree that nothing changes, and drop its files from the page cache. Raises TransferError, OSError."""
+    with opened(root) as descriptor:
+        if not os.listdir(descriptor):
+            return
+        system.sync_file_system(descriptor)
+        for _, parent, name, status in walk(descriptor):
+            if stat.S_ISREG(status.st_mode):
+                file = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+                try:
+                    os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+                finally:
+                    os.close(file)
 
 
 def measure(root: Path) -> tuple[int, int]:
