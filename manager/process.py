@@ -427,6 +427,7 @@ class Manager:
                 self._log_broker,
                 self._moves,
                 self._audit,
+                self._control.deploy_queues,
             ],
             external_servicers=[self._floating_addresses, self._followed],
         )

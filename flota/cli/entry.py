@@ -2,11 +2,13 @@
 
 import gc
 import os
+import time
 
 from flota.cli.arguments.variables import COMPLETE_VARIABLE
 
 
 def main() -> int:
+    began_at = time.monotonic()
     if instruction := os.environ.get(COMPLETE_VARIABLE):
         from flota.cli.quick_completion import complete
 
@@ -14,7 +16,7 @@ def main() -> int:
             return 0
     from flota.cli.main import main as run
 
-    status = run()
+    status = run(began_at=began_at)
     # Skip Python's final garbage collection, which would take a seventh of a short command's run time.
     gc.freeze()
     return status

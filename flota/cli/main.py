@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from typing import NamedTuple
 
 import click
@@ -29,6 +30,8 @@ class Settings(NamedTuple):
     context: str = ""
     # "stale", or empty for linearizable reads.
     consistency: str = ""
+    # When the command began, by time.monotonic.
+    began_at: float | None = None
 
 
 def _command(name: str, help: str, module: str | None = None) -> tuple[str, Lazy]:
@@ -117,7 +120,8 @@ def root(ctx: click.Context, host: str | None, context: str | None, consistency:
     """Run containers on a cluster of machines, with Docker Swarm's commands."""
     if context == "":
         raise click.BadParameter("a name is needed", param_hint="--context")
-    ctx.obj = Settings(host or "", context or "", "stale" if consistency == "stale" else "")
+    began_at = ctx.ensure_object(Settings).began_at
+    ctx.obj = Settings(host or "", context or "", "stale" if consistency == "stale" else "", began_at)
     if version:
         from importlib.metadata import version as version_of
 
@@ -126,21 +130,21 @@ def root(ctx: click.Context, host: str | None, context: str | None, consistency:
         click.echo(ctx.get_help())
 
 
-def main(argv: list[str] | None = None) -> int:
+def main(argv: list[str] | None = None, began_at: float | None = None) -> int:
     """Run a command line (default: the process's); return the exit status."""
     open_missing_streams()
     repeats.forget()
     with guarded():
-        return _run(sys.argv[1:] if argv is None else argv)
+        return _run(sys.argv[1:] if argv is None else argv, Settings(began_at=began_at or time.monotonic()))
 
 
-def _run(argv: list[str]) -> int:
+def _run(argv: list[str], settings: Settings) -> int:
     ctx = None
     try:
         if os.environ.get(COMPLETE_VARIABLE):
             root.main(prog_name="flota")
         # Avoid root.main: it prints click's messages for interrupts and closed pipes.
-        with root.make_context("flota", list(argv)) as ctx:
+        with root.make_context("flota", list(argv), obj=settings) as ctx:
             root.invoke(ctx)
         sys.stdout.flush()
     except BrokenPipeError:

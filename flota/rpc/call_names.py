@@ -6,6 +6,7 @@ import re
 _ACTIONS = {
     "ApplyStack": "deploying a stack",
     "RollbackStack": "rolling back a stack",
+    "QueueForStack": "waiting to change a stack",
     "DecideRelease": "promoting or aborting a release",
     "CreateRunTask": "running a command in a new task",
     "CreateDebugTask": "debugging a task",

@@ -9,18 +9,29 @@ from typing import Any
 
 from flota.manager.access.permissions import check_stack
 from flota.manager.control.base import ControlBase
-from flota.manager.controllers.stacks import history, lock, members, release
-from flota.manager.controllers.stacks.admission import Submission
+from flota.manager.controllers.stacks import history, lock, members, queues, release
+from flota.manager.controllers.stacks.admission import Submission, started_by
 from flota.manager.controllers.stacks.findings import of_deploy
 from flota.manager.controllers.stacks.planning import Refusal, first_refusal, make_plan
 from flota.manager.store import WatchClosed, Watcher
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from flota.rpc.errors import (
+    AlreadyExists,
+    FlotaError,
+    InvalidArgument,
+    NotFound,
+    OutOfSequence,
+    PermissionDenied,
+    Unavailable,
+)
 from flota.specs.findings import by_severity, to_message
 from flota.stacks.changes import deploy_changes
+from flota.v1 import features
 from flota.v1 import stack_pb2 as api
+from flota.v1.ids import new_id
 
 _Request = api.ApplyStackRequest | api.RollbackStackRequest | api.RemoveStackRequest
+_MAX_TICKET = 64
 _UNCHECKED = "could not check the effects on data and placement, because the deploy would be refused"
 
 
@@ -42,6 +53,38 @@ class Stacks(ControlBase):
         """Tracks the stack runs that clients are waiting for."""
         return lock.Followers(self._store, self._clock)
 
+    @cached_property
+    def deploy_queues(self) -> queues.DeployQueues:
+        """Tracks the clients that wait for their turn. It is one of the leader's loops."""
+        return queues.DeployQueues(self._store, self._clock)
+
+    def _waits_for(self, name: str, ticket: str = "") -> str:
+        holder = lock.locked_by(self._store, name, self.followers, self._clock.now())
+        return holder or queues.ahead_of(self._store, name, ticket)
+
+    async def QueueForStack(self, request: api.QueueForStackRequest, context: Any) -> api.QueueForStackResponse:
+        """Take, renew or give up a place in a stack's deploy queue. Raises PermissionDenied, ResourceExhausted."""
+        name, ticket, caller = request.name, request.ticket, current_caller()
+        if not 0 < len(ticket) <= _MAX_TICKET:
+            raise InvalidArgument.of("ticket", ticket[:_MAX_TICKET], f"1 to {_MAX_TICKET} characters are needed")
+        check_stack(caller, name)
+        waiting = self.deploy_queues
+        # Before any wait for the store, which would make the command seem younger.
+        waiting.renew(name, ticket, request.waited.ToNanoseconds() / 1e9)
+        await self._store.catch_up()
+        waiter = api.DeployQueue.Waiter(ticket=ticket, started_by=started_by(caller, request.client))
+        joins = request.action == request.ACTION_JOIN and features.supports(self._store.cluster, features.DEPLOY_QUEUES)
+        if request.action == request.ACTION_LEAVE:
+            await self._commit(lambda tx: queues.remove(tx, name, [ticket]))
+        elif joins and not waiting.has_placed(name, waiter):
+            try:
+                await self._commit(lambda tx: waiting.place(tx, name, waiter, new_id(self._rng)))
+            except (AlreadyExists, OutOfSequence):
+                # Other clients are joining. The next poll tries again, and has the same claim to its place.
+                return api.QueueForStackResponse()
+        waits_for = self._waits_for(name, ticket)
+        return api.QueueForStackResponse(has_turn=not waits_for and waiting.has_settled(), waits_for=waits_for)
+
     async def GetStack(self, request: api.GetStackRequest, context: Any) -> api.GetStackResponse:
         """The lock, release and history of a stack; all are empty for an unknown name. Raises PermissionDenied."""
         store, name = await self._fresh(), request.name
@@ -54,7 +97,7 @@ class Stacks(ControlBase):
             revision.ClearField("compose")
         return api.GetStackResponse(
             release=members.as_of_now(store, release.newest(store, name)),
-            locked_by=lock.locked_by(store, name, self.followers, self._clock.now()),
+            locked_by=self._waits_for(name),
             running=any(not run.finished for run in store.stack_runs.by("stack", name)),
             revisions=revisions,
         )

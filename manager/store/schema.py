@@ -41,7 +41,7 @@ from flota.v1.problems_pb2 import PastProblem, Problem
 from flota.v1.reverse_proxy import PURPOSE, place_of
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.specs_pb2 import TaskSpec
-from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
+from flota.v1.stack_pb2 import DeployQueue, Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object
 from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import TaskState
@@ -64,6 +64,7 @@ StoreObject = (
     | StoredRevision
     | StackRun
     | StackBatch
+    | DeployQueue
     | FollowedStack
     | VolumeHome
     | Problem
@@ -367,6 +368,7 @@ KINDS: dict[str, Kind] = {
         ),
         Kind("stack_run", StackRun, None, {"stack": lambda run: (run.stack,)}, feature=features.STACK_RUNS),
         Kind("stack_batch", StackBatch, feature=features.STACK_RUNS),
+        Kind("deploy_queue", DeployQueue, lambda queue: queue.stack, feature=features.DEPLOY_QUEUES),
         Kind(
             "followed_stack",
             FollowedStack,

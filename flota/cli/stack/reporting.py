@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import click
+
 from flota.cli.interrupts import continue_in_background
 from flota.cli.output.screen import echo
 from flota.cli.progress import new_display
@@ -37,6 +39,7 @@ class Printer(GroupingReporter):
 def printing(stack: str, quiet: bool = False) -> Iterator[Printer]:
     """A printer for one run. After Ctrl-C it prints what is not deployed yet."""
     printer = Printer(quiet)
+    printer.began_at = click.get_current_context().find_root().obj.began_at or printer.began_at
     try:
         yield printer
     except LockLost:

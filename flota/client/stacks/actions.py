@@ -21,7 +21,8 @@ from flota.client.image_pins import keep_mounts_pinned, pin_all
 from flota.client.registry_auth import credentials_for
 from flota.client.stacks.git_sync import deploy_warning, followed
 from flota.client.stacks.inventory import inventory, leader_deploys, services_of
-from flota.client.stacks.progress import RunWatcher, submit
+from flota.client.stacks.progress import RunWatcher
+from flota.client.stacks.queueing import Call, submit
 from flota.client.stacks.releases import check_supported
 from flota.client.stacks.reporting import Options, Reporter, SessionReporter
 from flota.specs.findings import Finding, Severity, at_least
@@ -80,18 +81,23 @@ async def deploy(
         reporter.warn(deploy_warning(from_git))
     prepare = _preparer(session, stack, options, reporter)
 
-    async def call() -> str:
+    async def call(run_options: api.RunOptions) -> str:
         request = api.ApplyStackRequest(
             name=stack.name,
             input=_input(await prepare(), options),
-            options=_run_options(options),
+            options=run_options,
             source=options.source,
             plan_digest=options.plan_digest,
         )
         return (await session.control.ApplyStack(request)).run_id
 
     await _run(
-        session, stack, reporter, call, lambda: client_side.deploy(session, stack.name, prepare, options, reporter)
+        session,
+        stack,
+        options,
+        reporter,
+        call,
+        lambda: client_side.deploy(session, stack.name, prepare, options, reporter),
     )
 
 
@@ -109,8 +115,8 @@ async def roll_back(
     await _check_external(session, stack, "is needed")
     prepare = _preparer(session, stack, options, reporter)
 
-    async def call() -> str:
-        request = api.RollbackStackRequest(name=name, revision=revision.revision, options=_run_options(options))
+    async def call(run_options: api.RunOptions) -> str:
+        request = api.RollbackStackRequest(name=name, revision=revision.revision, options=run_options)
         for spec in stack.services if options.with_registry_auth else ():
             request.registry_auth[spec.annotations.name] = credentials_for(spec.task.container.image, session.warn)
         return (await session.control.RollbackStack(request)).run_id
@@ -118,6 +124,7 @@ async def roll_back(
     await _run(
         session,
         stack,
+        options,
         reporter,
         call,
         lambda: client_side.deploy(session, name, prepare, options, reporter, keep_objects=True),
@@ -142,19 +149,21 @@ async def remove(
     if not (existing or known.revisions or known.running or name in await followed(session)):
         return None
 
-    async def call() -> str:
-        request = api.RemoveStackRequest(name=name, options=_run_options(Options(detach=detach)))
+    async def call(run_options: api.RunOptions) -> str:
+        request = api.RemoveStackRequest(name=name, options=run_options)
         return (await session.control.RemoveStack(request)).run_id
 
-    await RunWatcher(session, await submit(session, name, reporter, call), reporter).run()
+    run_id = await submit(session, name, _run_options(Options(detach=detach)), reporter, call)
+    await RunWatcher(session, run_id, reporter).run()
     return reporter.not_removed
 
 
 async def _run(
     session: Session,
     stack: Stack,
+    options: Options,
     reporter: Reporter,
-    call: Callable[[], Awaitable[str]],
+    call: Call,
     without_leader: Callable[[], Awaitable[None]],
 ) -> None:
     routes = [route for spec in stack.services for route in spec.routes]
@@ -177,7 +186,8 @@ async def _run(
         )
         work = without_leader()
     else:
-        work = RunWatcher(session, await submit(session, stack.name, reporter, call), reporter).run()
+        run_id = await submit(session, stack.name, _run_options(options), reporter, call)
+        work = RunWatcher(session, run_id, reporter).run()
     # Check the hosts concurrently, because a name server may be slow.
     checking = asyncio.create_task(check_hosts(), name="hosts of new routes")
     try:

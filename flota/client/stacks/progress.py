@@ -1,69 +1,29 @@
-"""Submits a stack run to the leader and follows it until it finishes, even across a leader change."""
+"""Follows a stack run until it finishes, even across a leader change."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
 import grpc
 
-from flota.client.errors import ClientError, Conflict, Forbidden, NotConverged, Refused, Unavailable
+from flota.client.errors import ClientError, NotConverged, Unavailable
 from flota.client.reconnect import until_true
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.reporting import Reporter, wait_for
 from flota.client.waiting import Display, failure_report
 from flota.specs.findings import Finding
 from flota.specs.stack_releases import mix_of
-from flota.v1.stack_pb2 import GetStackRequest, Release, StackEvent, StackRun, WatchStackRunRequest
+from flota.v1.stack_pb2 import Release, StackEvent, StackRun, WatchStackRunRequest
 
 if TYPE_CHECKING:
     from flota.client.session import Session
 
-_POLL_SECONDS = 0.25
-# Maximum attempts for a request that conflicts with concurrent changes to its stack.
-_ATTEMPTS = 50
 # Seconds that the progress display gets to catch up with the leader.
 _DISPLAY_LAG = 10.0
-_REFUSALS = {
-    grpc.StatusCode.PERMISSION_DENIED: Forbidden,
-    grpc.StatusCode.ALREADY_EXISTS: Conflict,
-    grpc.StatusCode.INVALID_ARGUMENT: Refused,
-    grpc.StatusCode.FAILED_PRECONDITION: Refused,
-    grpc.StatusCode.NOT_FOUND: Refused,
-    grpc.StatusCode.UNIMPLEMENTED: Refused,
-}
-
-
-async def submit(session: Session, name: str, reporter: Reporter, call: Callable[[], Awaitable[str]]) -> str:
-    """Wait until the stack is unlocked, then make `call`, which returns the ID of the run."""
-    reported = False
-
-    async def wait_for_turn(on_message: Callable[[], None]) -> bool:
-        nonlocal reported
-        while holder := (await session.control.GetStack(GetStackRequest(name=name))).locked_by:
-            on_message()
-            if not reported:
-                reported = True
-                reporter.say(f"Waiting: {holder} is deploying stack {name}")
-            await asyncio.sleep(_POLL_SECONDS)
-        return True
-
-    for _ in range(_ATTEMPTS):
-        await until_true(session, wait_for_turn)
-        try:
-            run_id = await call()
-        except grpc.aio.AioRpcError as error:
-            if error.code() == grpc.StatusCode.ABORTED:
-                continue
-            if error.code() in _REFUSALS:
-                raise _REFUSALS[error.code()](error.details() or "") from None
-            raise
-        reporter.accepted = True
-        return run_id
-    raise Conflict(f"other clients keep changing stack {name}: try again; nothing of it was changed")
 
 
 class RunWatcher:

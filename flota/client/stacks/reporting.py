@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -40,6 +41,8 @@ class Reporter:
     """Receives the progress of one run. Subclasses override `say`, `warn` and `display`; this class shows nothing."""
 
     def __init__(self) -> None:
+        # When the command began, by time.monotonic. It decides the order of deploys that wait for the stack.
+        self.began_at = time.monotonic()
         # The leader has accepted the run, and continues it even without this client.
         self.accepted = False
         # The services that are not deployed yet.

@@ -13,7 +13,7 @@ from functools import partial
 
 from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
-from flota.manager.controllers.stacks import lock, members, release
+from flota.manager.controllers.stacks import lock, members, queues, release
 from flota.manager.controllers.stacks.findings import limited, of_deploy, remember_notes
 from flota.manager.controllers.stacks.order import in_release_order
 from flota.manager.controllers.stacks.planning import Planned, first_refusal, make_plan, state_of, versions_of
@@ -24,6 +24,7 @@ from flota.manager.findings.services import of_changes
 from flota.manager.operations import Operation, git_sync
 from flota.manager.operations.operation import commit
 from flota.manager.store import Store, Transaction
+from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, OutOfSequence, Unavailable
 from flota.specs.findings import Finding
 from flota.specs.stack_releases import Event, yields_to_commit
@@ -172,14 +173,15 @@ class Submission:
         self._check_turn(tx)
         caller = self.op.caller_in(tx)
         run = StackRun(id=self.run_id, stack=self.name, owner=owner_of(caller), address=caller.address, exclusive=True)
-        run.started_by = caller.user or _text(self.options.client) or "root"
+        run.started_by = started_by(caller, self.options.client)
         if self.options.HasField("stall_timeout"):
             run.stall_timeout.CopyFrom(self.options.stall_timeout)
         return run
 
     def _check_turn(self, tx: Transaction) -> None:
         check_stack(self.op.caller_in(tx), self.name)
-        if holder := lock.locked_by(tx, self.name, self.followers, self.op.now()):
+        holder = lock.locked_by(tx, self.name, self.followers, self.op.now())
+        if holder := holder or queues.ahead_of(tx, self.name, self.options.ticket):
             raise OutOfSequence(f"{holder} is deploying stack {self.name}")
         newest = release.newest_run(tx, self.name)
         if self.followed_id and newest is not None and not yields_to_commit(release.newest(tx, self.name)):
@@ -260,6 +262,7 @@ class Submission:
             lease = records.LEASE_SECONDS
             run.events.add(text=f"That deploy has not renewed its lock for {lease:g} seconds: taking the lock over")
         lock.hold(tx, run, self.op.now())
+        queues.remove(tx, self.name, [self.options.ticket])
         if run.release.awaits_promotion:
             release.observe(tx, run, Observation(Event.HOLD, run.release.reason), self.op.now())
         if features.supports(tx.cluster, features.SHOWN_NOTES):
@@ -279,6 +282,11 @@ class Submission:
 
         with suppress(FlotaError):
             await commit(self.store, change)
+
+
+def started_by(caller: Caller, client: str) -> str:
+    """Return the name under which a caller's deploy is shown. `client` is RunOptions.client."""
+    return caller.user or _text(client) or "root"
 
 
 def _in_batches(changes: Sequence[StackChange]) -> Iterator[list[StackChange]]:

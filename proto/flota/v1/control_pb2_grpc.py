@@ -286,6 +286,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_stack__pb2.PlanStackRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackResponse.FromString,
                 _registered_method=True)
+        self.QueueForStack = channel.unary_unary(
+                '/flota.v1.Control/QueueForStack',
+                request_serializer=flota_dot_v1_dot_stack__pb2.QueueForStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.QueueForStackResponse.FromString,
+                _registered_method=True)
         self.ApplyStack = channel.unary_unary(
                 '/flota.v1.Control/ApplyStack',
                 request_serializer=flota_dot_v1_dot_stack__pb2.ApplyStackRequest.SerializeToString,
@@ -708,6 +713,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def QueueForStack(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ApplyStack(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1090,6 +1101,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.PlanStack,
                     request_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackRequest.FromString,
                     response_serializer=flota_dot_v1_dot_stack__pb2.PlanStackResponse.SerializeToString,
+            ),
+            'QueueForStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.QueueForStack,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.QueueForStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.QueueForStackResponse.SerializeToString,
             ),
             'ApplyStack': grpc.unary_unary_rpc_method_handler(
                     servicer.ApplyStack,
@@ -2525,6 +2541,33 @@ class Control:
             '/flota.v1.Control/PlanStack',
             flota_dot_v1_dot_stack__pb2.PlanStackRequest.SerializeToString,
             flota_dot_v1_dot_stack__pb2.PlanStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def QueueForStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/QueueForStack',
+            flota_dot_v1_dot_stack__pb2.QueueForStackRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.QueueForStackResponse.FromString,
             options,
             channel_credentials,
             insecure,

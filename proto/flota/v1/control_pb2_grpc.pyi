@@ -100,6 +100,7 @@ class ControlStub:
     GetStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.GetStackRequest, _stack_pb2.GetStackResponse]
     """Stacks (stack.proto), from feature level 4. A run is accepted whole or not at all, and the leader executes it."""
     PlanStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]
+    QueueForStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.QueueForStackRequest, _stack_pb2.QueueForStackResponse]
     ApplyStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]
     RollbackStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]
@@ -192,6 +193,7 @@ class ControlAsyncStub(ControlStub):
     GetStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.GetStackRequest, _stack_pb2.GetStackResponse]  # type: ignore[assignment]
     """Stacks (stack.proto), from feature level 4. A run is accepted whole or not at all, and the leader executes it."""
     PlanStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]  # type: ignore[assignment]
+    QueueForStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.QueueForStackRequest, _stack_pb2.QueueForStackResponse]  # type: ignore[assignment]
     ApplyStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]  # type: ignore[assignment]
     RollbackStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]  # type: ignore[assignment]
     RemoveStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]  # type: ignore[assignment]
@@ -575,6 +577,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _stack_pb2.PlanStackRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_stack_pb2.PlanStackResponse, _abc.Awaitable[_stack_pb2.PlanStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def QueueForStack(
+        self,
+        request: _stack_pb2.QueueForStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_stack_pb2.QueueForStackResponse, _abc.Awaitable[_stack_pb2.QueueForStackResponse]]: ...
 
     @_abc_1.abstractmethod
     def ApplyStack(

@@ -130,6 +130,7 @@ RENAMED_COPIES = Feature(9, "renaming a copy whose state was given up")
 PLACEMENT_CAUSES = Feature(8, "the codes of a pending task's error")
 BACKUP_KEYS = Feature(9, "changing the password of its backups")
 CURRENT_VERSIONS = Feature(9, "rotating a secret that a Traefik label or a followed stack names")
+DEPLOY_QUEUES = Feature(10, "a queue of waiting deploys")
 
 
 def supports(subject: Cluster | Node | None, feature: Feature) -> bool:

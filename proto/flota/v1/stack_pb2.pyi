@@ -1199,11 +1199,14 @@ class RunOptions(_message.Message):
     STALL_TIMEOUT_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
     ON_FAILURE_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
     detach: _builtins.bool
     """Do not wait for dependencies and convergence; in a removal, wait only until tasks have stopped."""
     client: _builtins.str
     """account@host of the client. The history shows it for root only; users appear under their names."""
     on_failure: Global___OnFailure.ValueType
+    ticket: _builtins.str
+    """The client's ticket in the stack's DeployQueue. A request without one is accepted only while the queue is empty."""
     @_builtins.property
     def stall_timeout(self) -> _duration_pb2.Duration:
         """As in StackRun."""
@@ -1215,14 +1218,153 @@ class RunOptions(_message.Message):
         stall_timeout: _duration_pb2.Duration | None = ...,
         client: _builtins.str = ...,
         on_failure: Global___OnFailure.ValueType = ...,
+        ticket: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stall_timeout", b"stall_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "detach", b"detach", "on_failure", b"on_failure", "stall_timeout", b"stall_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "detach", b"detach", "on_failure", b"on_failure", "stall_timeout", b"stall_timeout", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RunOptions: _TypeAlias = RunOptions  # noqa: Y015
+
+@_typing.final
+class DeployQueue(_message.Message):
+    """DeployQueue lists the clients that wait to deploy, roll back or remove a stack. It exists only while one does.
+    Feature level 10.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Waiter(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        TICKET_FIELD_NUMBER: _builtins.int
+        STARTED_BY_FIELD_NUMBER: _builtins.int
+        ticket: _builtins.str
+        started_by: _builtins.str
+        """As in StackRevision.deployed_by."""
+        def __init__(
+            self,
+            *,
+            ticket: _builtins.str = ...,
+            started_by: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["started_by", b"started_by", "ticket", b"ticket"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ID_FIELD_NUMBER: _builtins.int
+    META_FIELD_NUMBER: _builtins.int
+    STACK_FIELD_NUMBER: _builtins.int
+    WAITERS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    stack: _builtins.str
+    @_builtins.property
+    def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def waiters(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeployQueue.Waiter]:
+        """In the order of their turns."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        meta: _types_pb2.Meta | None = ...,
+        stack: _builtins.str = ...,
+        waiters: _abc.Iterable[Global___DeployQueue.Waiter] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "stack", b"stack", "waiters", b"waiters"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeployQueue: _TypeAlias = DeployQueue  # noqa: Y015
+
+@_typing.final
+class QueueForStackRequest(_message.Message):
+    """A client loses its place in the queue five seconds after its last request."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Action:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[QueueForStackRequest._Action.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        ACTION_JOIN: QueueForStackRequest._Action.ValueType  # 0
+        """Take a place, or renew it."""
+        ACTION_RENEW: QueueForStackRequest._Action.ValueType  # 1
+        """Renew the place, unless the client's run has been accepted meanwhile."""
+        ACTION_LEAVE: QueueForStackRequest._Action.ValueType  # 2
+
+    class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
+    ACTION_JOIN: QueueForStackRequest.Action.ValueType  # 0
+    """Take a place, or renew it."""
+    ACTION_RENEW: QueueForStackRequest.Action.ValueType  # 1
+    """Renew the place, unless the client's run has been accepted meanwhile."""
+    ACTION_LEAVE: QueueForStackRequest.Action.ValueType  # 2
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    WAITED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    action: Global___QueueForStackRequest.Action.ValueType
+    ticket: _builtins.str
+    """An id of at most 64 characters that the client has chosen."""
+    client: _builtins.str
+    """As in RunOptions."""
+    @_builtins.property
+    def waited(self) -> _duration_pb2.Duration:
+        """The time since the client's command began, which decides the order."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        action: Global___QueueForStackRequest.Action.ValueType = ...,
+        ticket: _builtins.str = ...,
+        client: _builtins.str = ...,
+        waited: _duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["waited", b"waited"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "client", b"client", "name", b"name", "ticket", b"ticket", "waited", b"waited"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueForStackRequest: _TypeAlias = QueueForStackRequest  # noqa: Y015
+
+@_typing.final
+class QueueForStackResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HAS_TURN_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
+    has_turn: _builtins.bool
+    """The client should now send its request, with RunOptions.ticket."""
+    waits_for: _builtins.str
+    """The holder of the deploy lock, or else the first in the queue. Empty while a new leader gives out no turns yet."""
+    def __init__(
+        self,
+        *,
+        has_turn: _builtins.bool = ...,
+        waits_for: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_turn", b"has_turn", "waits_for", b"waits_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueForStackResponse: _TypeAlias = QueueForStackResponse  # noqa: Y015
 
 @_typing.final
 class DeployInput(_message.Message):
@@ -1305,7 +1447,9 @@ Global___PlanStackResponse: _TypeAlias = PlanStackResponse  # noqa: Y015
 
 @_typing.final
 class ApplyStackRequest(_message.Message):
-    """Fails with ABORTED while another run of the stack holds the deploy lock (StackRun.exclusive)."""
+    """Fails with ABORTED while another run of the stack holds the deploy lock (StackRun.exclusive), or another client is
+    first in its DeployQueue.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1513,7 +1657,7 @@ class GetStackResponse(_message.Message):
     REVISIONS_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
     locked_by: _builtins.str
-    """The holder of the stack's deploy lock, which makes new runs fail; empty = unlocked."""
+    """The holder of the stack's deploy lock, or else the first in its queue. New runs fail unless this is empty."""
     running: _builtins.bool
     """Whether a run is unfinished."""
     @_builtins.property

@@ -50,6 +50,7 @@ class Object(_message.Message):
     STACK_RUN_FIELD_NUMBER: _builtins.int
     STACK_BATCH_FIELD_NUMBER: _builtins.int
     FOLLOWED_STACK_FIELD_NUMBER: _builtins.int
+    DEPLOY_QUEUE_FIELD_NUMBER: _builtins.int
     BACKUP_TARGET_FIELD_NUMBER: _builtins.int
     BACKUP_STATUS_FIELD_NUMBER: _builtins.int
     VOLUME_HOME_FIELD_NUMBER: _builtins.int
@@ -88,6 +89,8 @@ class Object(_message.Message):
     @_builtins.property
     def followed_stack(self) -> _following_pb2.FollowedStack: ...
     @_builtins.property
+    def deploy_queue(self) -> _stack_pb2.DeployQueue: ...
+    @_builtins.property
     def backup_target(self) -> _backups_pb2.BackupTarget: ...
     @_builtins.property
     def backup_status(self) -> _backups_pb2.BackupStatus: ...
@@ -119,6 +122,7 @@ class Object(_message.Message):
         stack_run: _stack_pb2.StackRun | None = ...,
         stack_batch: _stack_pb2.StackBatch | None = ...,
         followed_stack: _following_pb2.FollowedStack | None = ...,
+        deploy_queue: _stack_pb2.DeployQueue | None = ...,
         backup_target: _backups_pb2.BackupTarget | None = ...,
         backup_status: _backups_pb2.BackupStatus | None = ...,
         volume_home: _objects_pb2.VolumeHome | None = ...,
@@ -127,11 +131,11 @@ class Object(_message.Message):
         rollout: _rollouts_pb2.Rollout | None = ...,
         bind_home: _objects_pb2.BindHome | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "backup_status", b"backup_status", "backup_target", b"backup_target", "bind_home", b"bind_home", "cluster", b"cluster", "config", b"config", "followed_stack", b"followed_stack", "kind", b"kind", "network", b"network", "node", b"node", "notifier", b"notifier", "past_problem", b"past_problem", "problem", b"problem", "rollout", b"rollout", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "backup_status", b"backup_status", "backup_target", b"backup_target", "bind_home", b"bind_home", "cluster", b"cluster", "config", b"config", "deploy_queue", b"deploy_queue", "followed_stack", b"followed_stack", "kind", b"kind", "network", b"network", "node", b"node", "notifier", b"notifier", "past_problem", b"past_problem", "problem", b"problem", "rollout", b"rollout", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "backup_status", b"backup_status", "backup_target", b"backup_target", "bind_home", b"bind_home", "cluster", b"cluster", "config", b"config", "followed_stack", b"followed_stack", "kind", b"kind", "network", b"network", "node", b"node", "notifier", b"notifier", "past_problem", b"past_problem", "problem", b"problem", "rollout", b"rollout", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "backup_status", b"backup_status", "backup_target", b"backup_target", "bind_home", b"bind_home", "cluster", b"cluster", "config", b"config", "deploy_queue", b"deploy_queue", "followed_stack", b"followed_stack", "kind", b"kind", "network", b"network", "node", b"node", "notifier", b"notifier", "past_problem", b"past_problem", "problem", b"problem", "rollout", b"rollout", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["node", "service", "task", "network", "cluster", "secret", "config", "service_history", "audit_page", "notifier", "stack", "stack_revision", "stack_run", "stack_batch", "followed_stack", "backup_target", "backup_status", "volume_home", "problem", "past_problem", "rollout", "bind_home"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["node", "service", "task", "network", "cluster", "secret", "config", "service_history", "audit_page", "notifier", "stack", "stack_revision", "stack_run", "stack_batch", "followed_stack", "deploy_queue", "backup_target", "backup_status", "volume_home", "problem", "past_problem", "rollout", "bind_home"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 

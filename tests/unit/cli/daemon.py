@@ -528,6 +528,7 @@ class Daemon:
         self._add_servicers()
         await self._server.start()
         self.stacks = asyncio.create_task(StackController(self.operations).run())
+        self.queues = asyncio.create_task(self.control.deploy_queues.run())
 
     def __enter__(self) -> "Daemon":
         # Keep the server's request logs out of the captured CLI output.

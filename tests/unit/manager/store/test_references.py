@@ -26,7 +26,7 @@ NOT_INDEXED = {
     "repeats an id that is indexed": "SecretReference.secret_name ConfigReference.config_name",
     "a record of the past": """
         Decision.by TaskStatus.applied_by StackRun.started_by Acknowledgement.by Renumbering.network_ids
-        ServiceHistory.granted_images BackupTarget.retired_secret_ids
+        ServiceHistory.granted_images BackupTarget.retired_secret_ids DeployQueue.Waiter.started_by
     """,
     "ends by itself when its user is removed": "StackRun.owner Cluster.sessions",
     "a path, node, task or backup target": """
