@@ -105,7 +105,7 @@ class Network:
         self._model = Model()
         self.encryption = Encryption(self._model, key_life, key_settle)
         self._tasks: dict[str, Task] = {}
-        self._udp_ports = defaultdict[str, MessageCache[Task, set[int]]](lambda: MessageCache(_published_udp_ports))
+        self._udp_ports = defaultdict[str, MessageCache[Task, set[int]]](lambda: MessageCache(_server_udp_ports))
         self._preparing: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -292,9 +292,10 @@ class Network:
         return await dialing.connect(namespace, self._underlay.home, address, port)
 
     async def listening_ports(self, task: Task, pids: Collection[int]) -> set[int]:
-        """The TCP and published UDP ports on which a task listens, except on loopback. Raises OverlayError, OSError.
+        """The ports on which a task listens, except on loopback. Raises OverlayError, OSError.
 
-        On the network `host` only the sockets of `pids` count, which are the task's processes.
+        A UDP port counts only if it is published or declared. On the network `host` only the sockets of `pids` count,
+        which are the task's processes.
         """
         return await self._ports_of(task, pids, on_loopback=False)
 
@@ -304,7 +305,7 @@ class Network:
 
     async def _ports_of(self, task: Task, pids: Collection[int], *, on_loopback: bool) -> set[int]:
         # An unpublished UDP socket may be a client's.
-        published = self._udp_ports[task.id].value(task) if task.id in self._tasks else _published_udp_ports(task)
+        published = self._udp_ports[task.id].value(task) if task.id in self._tasks else _server_udp_ports(task)
 
         def sockets() -> dict[int, int]:
             bound = sock_diag.udp_sockets(on_loopback) if published else {}
@@ -477,5 +478,6 @@ class Network:
         return Underlay(home, self._local_address, self._vxlan_port, mtu, namespaces.has_ipv6(), is_translated, checks)
 
 
-def _published_udp_ports(task: Task) -> set[int]:
-    return {port - UDP for port in exposed_ports(task) if port >= UDP}
+def _server_udp_ports(task: Task) -> set[int]:
+    declared = task.awaited_ports if task.declares_ports else ()
+    return {port - UDP for port in exposed_ports(task).union(declared) if port >= UDP}

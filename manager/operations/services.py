@@ -46,6 +46,7 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument,
 from flota.specs.defaults import MONITOR_SECONDS, UPDATE_CONFIGS, mode_of, omits_defaults, with_defaults
 from flota.specs.ownership import HOOK_SERVICE
 from flota.specs.rollout.canaries import comparison
+from flota.specs.rollout.port_setting import keep_choice
 from flota.specs.rollout.slots import is_failed_job
 from flota.specs.rollout.updates import is_unsuccessful
 from flota.specs.rules.routes import route_key
@@ -232,6 +233,8 @@ def _with_update_status(changed: Service, stored: Service, now: float) -> Servic
         changed.ClearField("update_status")
     elif new == old or (update_status.has_failed(stored) and not _only_scales(old, new)):
         return update_status.resumed(changed, now)
+    elif new.wait_for_ports != old.wait_for_ports and update_status.is_under_way(stored):
+        return update_status.with_new_ports(changed, now)
     return changed
 
 
@@ -242,6 +245,13 @@ def _only_scales(old: ServiceSpec, new: ServiceSpec) -> bool:
         copy.CopyFrom(spec)
         copy.ClearField("autoscale")
     return is_scaling(first, second)
+
+
+def _only_changes_awaited_ports(old: ServiceSpec, new: ServiceSpec) -> bool:
+    adjusted = ServiceSpec()
+    adjusted.CopyFrom(old)
+    adjusted.wait_for_ports = new.wait_for_ports
+    return adjusted == new
 
 
 def pause_update(tx: Transaction, op: Operation, reference: str) -> Service:
@@ -314,6 +324,9 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
     keep_scale(changed, stored)
     if _keeps_rollback_target(tx, op, changed.spec, stored):
         scale_rollback_target(changed, stored)
+        if _only_changes_awaited_ports(stored.spec, changed.spec):
+            # The user has settled a wait of the update, and a rollback would meet the same wait.
+            keep_choice(changed.previous_spec, changed.spec)
     else:
         _set_rollback_target(changed, None if has_failed_in_replicas(tx, stored, op.now()) else stored)
     if has_unsigned_target(tx, op, changed):

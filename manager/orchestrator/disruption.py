@@ -26,10 +26,11 @@ from flota.manager.store import ReadTables
 from flota.specs.constraints import placement_selects
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.limits import MAX_TASKS
-from flota.specs.rollout.lifecycle import Phase, classify, is_down, serves_or_runs_job
+from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_down, serves_or_runs_job
 from flota.specs.rollout.monitoring import is_crash_looping, is_recovering, monitor, ran_since
+from flota.specs.rollout.port_setting import override_hint
 from flota.specs.rollout.serving import runs_without_serving
-from flota.specs.rollout.slots import host_of, is_global, way_back
+from flota.specs.rollout.slots import has_closed_ports, host_of, is_global, way_back
 from flota.specs.rollout.updates import has_failed, is_rolling_back, is_under_way
 from flota.specs.services.quorums import has_members
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, place_of
@@ -310,7 +311,10 @@ class Budget:
         if service.id != self._service.id and has_failed(service) and way_back(service) and not is_down(node):
             # A higher parallelism would give the failed version more members.
             return f"service {name}, whose update has failed (to go on: flota service rollback {name})"
-        return f"task {name}.{missing.slot or host_of(missing, node)}, which {state} ({self.advice([slot.key])})"
+        advice = f"({self.advice([slot.key])})"
+        if not is_down(node) and (awaits_ports(missing) or has_closed_ports(missing)):
+            advice += override_hint(missing)
+        return f"task {name}.{missing.slot or host_of(missing, node)}, which {state} {advice}"
 
 
 def waits_for(tasks: Collection[Task], tables: ReadTables, now: float) -> str:

@@ -14,7 +14,16 @@ from random import Random
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, timestamp
-from flota.manager.orchestrator import dependencies, global_services, jobs, one_offs, passive_replicas, replicated, runs
+from flota.manager.orchestrator import (
+    dependencies,
+    global_services,
+    jobs,
+    one_offs,
+    passive_replicas,
+    readiness,
+    replicated,
+    runs,
+)
 from flota.manager.orchestrator.decisions import Decision, World
 from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.lost_nodes import returned
@@ -112,7 +121,7 @@ def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decis
         decision.groups.append(Group(service.id, update=[service]))
     if not is_job(service):
         decision.amendments += filter(None, (updated_in_place(service, task, world.tables) for task in tasks))
-        decision.amendments += passive_replicas.amendments(service, tasks, world, decision)
+        decision.amendments += readiness.amendments(service, tasks, world, decision)
     _record_blocked_stops(tasks, world, decision)
     _add_amendments(service, world, decision)
     decision.waits = bool(waiting)

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from flota.manager.availability import is_restarting
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
+from flota.manager.orchestrator import readiness
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
 from flota.manager.orchestrator.decisions import Decision, Key, MayStop, Slot, World
 from flota.manager.orchestrator.first_move import has_failed_move
@@ -269,9 +270,7 @@ def new_slot_task(service: Service, key: Key, world: World, desired: Desired, wh
     number, node_id = (key, "") if isinstance(key, int) else (0, key)
     task = new_task(world.cluster, service, number, node_id, desired, world.now, world.rng, why, by)
     if not is_job(service):
-        ports = world.ports.of(service, task, world.tables)
-        task.target_ports.clear()
-        task.MergeFrom(ports)
+        readiness.set_ports(task, service, world)
     return task
 
 

@@ -212,7 +212,8 @@ class Controller:
 
     def assign(self, task: Task) -> None:
         """Apply the managers' current version of the task."""
-        self.task = task
+        old, self.task = self.task, task
+        self._readiness.listening.note_change(old)
         if self._has_end():
             self.end()
         self._changed.set()

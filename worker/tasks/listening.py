@@ -1,14 +1,14 @@
-"""Readiness by listening ports: a new task counts as started once it listens on the ports of its service.
+"""Reads and reports a task's listening ports, and waits until they are as awaited_ports.py requires.
 
-Every replica reports its listening ports in its status, and the leader chooses from them the ports that a new task
-waits for (manager/orchestrator/ports.py). The ports are read from the kernel, so the program sees no connection.
+Every replica reports its listening ports in its status, because the leader may guess from them the ports that a new
+task waits for. The ports are read from the kernel, so the program sees no connection.
 The wait never fails a task. If no other task is ready, a waiting one gets traffic (dispatcher/networks/backends.py).
 """
 
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import structlog
 
@@ -19,9 +19,7 @@ from flota.overlay.desired.proxy_protocol import leads_to, proxied
 from flota.overlay.tasks.container_config import is_on_host
 from flota.specs.services.task_templates import expand
 from flota.specs.status_phrases import AWAITS_PORTS
-from flota.specs.volumes.writers import is_slot_storage
 from flota.v1.listening_ports import (
-    EPHEMERAL_PORTS,
     LONG_TIMEOUT,
     SHORT_TIMEOUT,
     exposed_ports,
@@ -34,6 +32,14 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_canary, is_replica
 from flota.v1.types_pb2 import ContainerStatus
 from flota.worker.runtime.container import ContainerError
+from flota.worker.tasks.awaited_ports import (
+    awaited_ports,
+    has_closed_ports,
+    is_awaited,
+    is_member,
+    ports_on_any_address,
+    timeout,
+)
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.front_ports import FrontPort
 
@@ -57,40 +63,6 @@ _MAX_PORTS, _MAX_NAMED_PORTS = 100, 4
 _ERRORS = (OverlayError, ContainerError, OSError)
 
 
-def is_awaited(task: Task, listening: Collection[int], *, is_checked: bool) -> bool:
-    """Whether a task that listens on these ports has yet to open another. Pure."""
-    if is_checked:
-        return _serves_nothing(task, listening)
-    ports, targets = _awaited_ports(task), set(tcp_ports(exposed_ports(task)))
-    if targets and ports.isdisjoint(targets) and targets.issubset(listening):
-        # The earlier tasks listened on the wrong port, and this version corrects that.
-        return False
-    return not ports.issubset(listening) or (bool(task.predecessor_ports) and not listening)
-
-
-def timeout(task: Task, listening: set[int], on_loopback: set[int], *, is_checked: bool) -> float:
-    """Seconds after which the task starts without its missing ports. Pure."""
-    ports = _awaited_ports(task)
-    listens_elsewhere = ports & on_loopback or any(port not in EPHEMERAL_PORTS for port in listening - ports)
-    # A task that is healthy beside its predecessor may listen only once that task has released a lock.
-    if not _serves_nothing(task, listening) or (is_checked and task.on_trial and not listens_elsewhere):
-        return LONG_TIMEOUT if _is_member(task) else SHORT_TIMEOUT
-    return math.inf if task.must_listen else max(LONG_TIMEOUT, task.listen_deadline)
-
-
-def _awaited_ports(task: Task) -> set[int]:
-    # Leaders before 0.5.0 set no `awaited_ports`.
-    if task.predecessor_ports and not task.awaited_ports:
-        return exposed_ports(task).intersection(task.predecessor_ports)
-    return set(task.awaited_ports)
-
-
-def _serves_nothing(task: Task, listening: Collection[int]) -> bool:
-    """Whether the task has opened none of the served ports: those awaited ports that are published or routed."""
-    served = _awaited_ports(task) & exposed_ports(task)
-    return bool(served) and served.isdisjoint(listening)
-
-
 def _open_ports(listening: set[int], on_loopback: set[int]) -> str:
     text = f"it listens on {_in_words(listening) if listening else 'no port'}"
     return f"{text}, and has bound {_in_words(on_loopback)} to loopback instead of 0.0.0.0" if on_loopback else text
@@ -104,10 +76,6 @@ def _in_words(ports: Collection[int]) -> str:
 def _proxy_ports(task: Task) -> set[int]:
     """The worker itself listens in the task's namespace for ports with the PROXY protocol."""
     return set(map(leads_to, proxied(task.endpoint.spec)))
-
-
-def _is_member(task: Task) -> bool:
-    return task.in_quorum or (bool(task.slot) and any(map(is_slot_storage, task.spec.container.mounts)))
 
 
 def is_server(task: Task) -> bool:
@@ -138,6 +106,8 @@ class PortMonitor:
         self.timed_out = known.listen_timed_out and known.HasField("running_at")
         self._is_waiting = known.awaits_ports
         self._front = FrontPort(known, task().front_port_lead)
+        self._defers_traffic = known.defers_traffic
+        self._has_new_ports = asyncio.Event()
         self._held_until = -math.inf
         # None if an earlier worker may have held ports.
         self._held = None if known.pid else False
@@ -151,13 +121,19 @@ class PortMonitor:
         container.served_ports_closed = self.are_served_closed
         container.listen_timed_out = self.timed_out
         container.awaits_ports = self._is_waiting
-        container.defers_traffic = self._is_waiting and self._front.defers_traffic
+        container.defers_traffic = self._is_waiting and self._defers_traffic
         container.front_port_lead = self._front.lead
 
     def has_changed(self, reported: ContainerStatus) -> bool:
         """Whether a waiting task's status lacks something that the managers decide by."""
         known = reported.awaits_ports, reported.defers_traffic, reported.served_ports_closed, reported_ports(reported)
-        return self._is_waiting and known != (True, self._front.defers_traffic, self.are_served_closed, set(self.ports))
+        return self._is_waiting and known != (True, self._defers_traffic, self.are_served_closed, set(self.ports))
+
+    def note_change(self, old: Task) -> None:
+        """Poll at once if the leader has changed the ports that a running task needs."""
+        task = self._task()
+        if (old.declares_ports, old.awaited_ports) != (task.declares_ports, task.awaited_ports):
+            self._has_new_ports.set()
 
     @asynccontextmanager
     async def starting(self) -> AsyncIterator[None]:
@@ -183,17 +159,20 @@ class PortMonitor:
     async def _wait(self, report: Callable[[str, str], None], is_checked: bool) -> None:
         now = asyncio.get_running_loop().time
         started = now()
-        while (listening := await self._poll()) is not None:
+        while True:
+            polled = await self._poll()
             # The task's ports may be corrected while it waits.
             task, waited = self._task(), now() - started
+            if polled is None and not task.declares_ports:
+                return
+            listening = polled or set()
             if not is_awaited(task, listening, is_checked=is_checked):
                 return
-            missing = _awaited_ports(task) - listening
-            lacks_inner_port = not missing <= self._exposed.value(task)
-            self._front.decide(now(), may_defer=lacks_inner_port and self._holds_connections())
+            missing = awaited_ports(task) - listening
+            self._defers_traffic = self._has_to_defer(task, listening, missing)
             named = _in_words(missing) if missing else "a TCP port"
             on_loopback = missing & await self._loopback_ports() if waited >= _SLOW_START else set()
-            state = _open_ports(listening, on_loopback)
+            state = _open_ports(listening, on_loopback) if polled is not None else "its node cannot read its ports"
             if waited >= (limit := timeout(task, listening, on_loopback, is_checked=is_checked)):
                 self.timed_out = True
                 self.warning = (
@@ -205,6 +184,17 @@ class PortMonitor:
                 self._is_waiting = True
             report(AWAITS_PORTS + named, f"{AWAITS_PORTS}{named}; {state}" if waited >= _SLOW_START else "")
             await asyncio.sleep(min(max(waited / 10, _MIN_PAUSE), _MAX_PAUSE))
+
+    def _has_to_defer(self, task: Task, listening: set[int], missing: set[int]) -> bool:
+        """Whether a waiting task must get no traffic, even if its service has no other task."""
+        exposed = self._exposed.value(task)
+        if task.declares_ports:
+            # Peers still reach a task that has opened only other ports, such as that of its cluster.
+            may_accept_clients = not listening.isdisjoint(exposed.union(task.awaited_ports))
+            return may_accept_clients and (task.must_listen or self._holds_connections())
+        may_defer = not missing <= exposed and self._holds_connections()
+        self._front.decide(asyncio.get_running_loop().time(), may_defer=may_defer)
+        return self._front.defers_traffic
 
     def _holds_connections(self) -> bool:
         assert self._parts.listeners is not None
@@ -230,7 +220,10 @@ class PortMonitor:
         has_targets = bool(self._exposed.value(self._task()))
         age = pause = _SERVER_PAUSE if has_targets and not self.ports else _FIRST_POLL
         while True:
-            await asyncio.sleep(pause)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(pause):
+                    await self._has_new_ports.wait()
+            self._has_new_ports.clear()
             before = self.ports, self.are_served_closed
             await self._poll()
             if (self.ports, self.are_served_closed) != before:
@@ -240,7 +233,7 @@ class PortMonitor:
             # An update may follow as soon as a slow program has opened its last port, and has to wait for that port.
             if is_closed and age < SHORT_TIMEOUT:
                 pause = min(pause, _MAX_PAUSE)
-            elif self.are_served_closed or (age < LONG_TIMEOUT and _is_member(self._task())):
+            elif self.are_served_closed or (age < LONG_TIMEOUT and is_member(self._task())):
                 pause = min(pause, _MIN_RUNNING_PAUSE)
             elif self._task().passive and self._exposed.value(self._task()).isdisjoint(self.ports):
                 pause = min(pause, _PASSIVE_PAUSE)
@@ -249,7 +242,7 @@ class PortMonitor:
             age += pause
 
     async def _poll(self) -> set[int] | None:
-        """Return the task's listening ports, or None if they cannot be read."""
+        """Return the listening ports that count for the task's readiness, or None if they cannot be read."""
         task, listeners = self._task(), self._parts.listeners
         assert listeners is not None
         try:
@@ -259,13 +252,16 @@ class PortMonitor:
             return None
         listening = listening - self._proxy_ports.value(task)
         self._front.observe(asyncio.get_running_loop().time(), listening, self._exposed.value(task))
-        self.are_served_closed = task.must_listen and _serves_nothing(task, listening)
+        counted = listening
+        if unseen := ports_on_any_address(task) - listening:
+            counted = listening | (unseen & await self._loopback_ports())
+        self.are_served_closed = has_closed_ports(task, counted)
         # A task that has stopped serving must not remove ports from those that its service's next tasks wait for.
         ports = listening.union(self.ports) if self.are_served_closed else listening
         # UDP ports count only for a program without TCP, because others may bind them early, or only on demand.
         uses_tcp = bool(tcp_ports(ports | self._exposed.value(task)))
         self.ports = (tcp_ports(ports) if uses_tcp else sorted(ports))[:_MAX_PORTS] or self.ports
-        return listening
+        return counted
 
     async def _loopback_ports(self) -> set[int]:
         assert self._parts.listeners is not None

@@ -16,9 +16,10 @@ from flota.v1.task_states import is_canary, is_replica
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, TaskStatus
 from flota.worker.runtime.container import Exit
 from flota.worker.runtime.processes import Completed
+from flota.worker.tasks.awaited_ports import is_awaited
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Check, Health, Unhealthy
-from flota.worker.tasks.listening import PortMonitor, is_awaited, is_server
+from flota.worker.tasks.listening import PortMonitor, is_server
 from flota.worker.tasks.network_checks import check_over_network
 from flota.worker.tasks.state_machine import (
     RUNNING,

@@ -68,7 +68,7 @@ _SERVICE = {
     "rollback dry-run detach",
     "Container": "entrypoint workdir user group hostname init tty stdin stop-* *label on-config-change sysctl",
     "Image": "with-registry-auth no-resolve-image follow-image*",
-    "Health and restarts": "health-* no-healthcheck restart-* depends-on",
+    "Health and restarts": "health-* no-healthcheck wait-for-ports restart-* depends-on",
     "Resources": "limit-* reserve-* memory-* gpus generic-resource device shm-size oom-score-adj ulimit",
     "Placement": "mode placement-pref replicas-max-per-node strategy lost-after rebalance",
     "Networking": "port allow-from endpoint-mode balance maintenance host dns*",

@@ -97,7 +97,7 @@ def is_last_resort(task: Task) -> bool:
 
 def is_paced_by_ports(task: Task) -> bool:
     """Whether the task waits for ports that are only a guess. Its worker ends that wait, so no deadline applies."""
-    return awaits_ports(task) and not task.status.container.served_ports_closed
+    return awaits_ports(task) and not task.status.container.served_ports_closed and not task.declares_ports
 
 
 def is_slow_to_listen(task: Task) -> bool:

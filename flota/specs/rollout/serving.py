@@ -81,7 +81,7 @@ def of_completed_version(service: Service, tasks: Collection[Task]) -> list[Task
 
 
 def _expected_ports(task: Task) -> set[int]:
-    if task.must_listen and not task.served_ports:
+    if task.must_listen and not task.served_ports and not task.declares_ports:
         # Leaders before 0.7.0 set no `served_ports`.
         return exposed_ports(task).intersection(task.awaited_ports)
     return set(task.served_ports)

@@ -15,6 +15,7 @@ from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
 from flota.specs.rollout.lifecycle import (
     Phase,
+    awaits_ports,
     classify,
     ended_by_itself,
     is_desired_to_run,
@@ -25,6 +26,7 @@ from flota.specs.rollout.lifecycle import (
     runs_or_will_run,
 )
 from flota.specs.rollout.monitoring import is_crash_looping, ran_for, seconds_of, stopped_at
+from flota.specs.rollout.port_setting import override_hint
 from flota.specs.rollout.serving import runs_without_serving
 from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
@@ -47,7 +49,6 @@ from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, shor
 from flota.v1.types_pb2 import Dependency, NodeAvailability, RestartPolicy, RolloutCause, TaskState
 
 RUN_ONCE = 'if it is meant to run once, set restart: "no" in its Compose file, or --restart-condition none'
-CLOSED_PORTS = "listens on none of the published or routed ports that were served"
 
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 _REMOVE = TaskState.TASK_STATE_REMOVE
@@ -272,6 +273,13 @@ def has_closed_ports(task: Task) -> bool:
     return classify(task) is Phase.PORTS_CLOSED or runs_without_serving(task)
 
 
+def closed_ports_text(task: Task) -> str:
+    """Describe a task that `has_closed_ports`, in words that follow its name."""
+    if task.declares_ports:
+        return "does not listen on all the ports of --wait-for-ports"
+    return f"listens on none of the published or routed ports that were served{override_hint(task)}"
+
+
 def way_back(service: Service) -> str:
     """Return a remark with the command that gives up an unfinished update; empty if there is none."""
     is_possible = updates.is_unfinished(service) and service.HasField("previous_spec")
@@ -320,11 +328,12 @@ def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
             why = f"it exited with status 0; {RUN_ONCE}" if last.status.state == _COMPLETE else reason(last)
             return f"{name} failed {times}{where}: {why}"
     if has_closed_ports(task) and not task.status.error:
-        return f"{name}{where} {CLOSED_PORTS}{way_back(service)}"
+        return f"{name}{where} {closed_ports_text(task)}{way_back(service)}"
     note = task.status.error or task.status.message
     if is_slow_to_listen(task):
         note += way_back(service)
-    return f"{name}{where} is {state_word(task)}" + (f": {note}" if note else "")
+    hint = override_hint(task) if awaits_ports(task) or has_closed_ports(task) else ""
+    return f"{name}{where} is {state_word(task)}" + (f": {note}" if note else "") + hint
 
 
 def is_failed_job(service: Service, tasks: Collection[Task], nodes: Nodes) -> bool:

@@ -8,6 +8,7 @@ the tasks itself when no update is in progress.
 """
 
 import copy
+import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -17,8 +18,9 @@ from flota.specs.incremental import Steps, at_once, first, select
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
 from flota.specs.rollout.lifecycle import awaits_ports, is_desired_to_run, is_down, is_started_and_wanted, occupies_node
-from flota.specs.rollout.monitoring import Result, monitor
+from flota.specs.rollout.monitoring import Result, launched_at, monitor
 from flota.specs.rollout.monitoring import seconds_of as seconds_of
+from flota.specs.rollout.port_setting import override_hint
 from flota.specs.rollout.serving import runs_without_serving
 from flota.specs.rollout.slots import (
     Nodes,
@@ -33,6 +35,7 @@ from flota.specs.rollout.slots import (
 )
 from flota.specs.services.service_tasks import is_idle, is_job, is_outdated, is_scheduled
 from flota.specs.status_phrases import awaits_volume_move
+from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.rollouts_pb2 import Rollout
@@ -58,12 +61,14 @@ class Evaluation:
 
     rollout: Rollout
     survey: Survey
+    # When a task that waits for declared ports will be late.
+    deadline: float | None = None
 
     @property
     def next_check(self) -> float | None:
-        """When to evaluate again even if no object changes: the end of the monitor time, or None if not monitoring."""
+        """When to evaluate again even if no object changes: the end of the monitor time, or a deadline."""
         rollout = apart_from_update(self.rollout)
-        return seconds_of(rollout.stable_at) if is_monitoring(rollout) else None
+        return seconds_of(rollout.stable_at) if is_monitoring(rollout) else self.deadline
 
 
 def evaluate(service: Service, tasks: Iterable[Task], nodes: Nodes, previous: Rollout | None, now: float) -> Evaluation:
@@ -100,8 +105,11 @@ def evaluate_in_steps(
         advancing = yield from select(own, _is_first_run)
     yield from _note_progress(rollout, service, advancing, nodes, awaits_volume)
     unjudged = copy.deepcopy(rollout)
+    deadline, slowest = yield from _first_port_deadline(service, survey)
     if _is_held_by_update(service, survey):
         _take_update_result(rollout, service)
+    elif slowest is not None and deadline <= now:
+        _note_late_slot(rollout, service, slowest, nodes)
     elif not (yield from _note_wait(rollout, service, own, survey, nodes)):
         rollout.skipped.extend((yield from _skipped(service, own, survey, nodes)))
         yield from _monitor(rollout, service, survey, apart_from_update(previous), now)
@@ -113,7 +121,7 @@ def evaluate_in_steps(
         rollout.succeeded_at.CopyFrom(previous.succeeded_at)
     elif rollout.phase == Rollout.PHASE_SUCCEEDED:
         rollout.succeeded_at.FromNanoseconds(round(now * 1e9))
-    return Evaluation(rollout, survey)
+    return Evaluation(rollout, survey, deadline if now < deadline < math.inf else None)
 
 
 def attempt_of(service: Service) -> str:
@@ -225,6 +233,26 @@ def _take_update_result(rollout: Rollout, service: Service) -> None:
     else:
         why = status.failure or "its update was aborted"
         rollout.cause, rollout.message = RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK, f"service rolled back: {why}"
+
+
+def _first_port_deadline(service: Service, survey: Survey) -> Steps[tuple[float, Slot | None]]:
+    """Return the earliest deadline of a wait for declared ports, and its slot. An update has deadlines of its own."""
+    if not service.spec.wait_for_ports or is_updating(service) or is_idle(service):
+        return math.inf, None
+    waiting = yield from select(survey.slots, lambda slot: awaits_ports(slot.task) and not slot.cause)
+    slowest = min(waiting, key=lambda slot: launched_at(slot.task), default=None)
+    if slowest is None:
+        return math.inf, None
+    # A change of the service may have corrected the ports, and the worker needs a moment to report that.
+    since = max(launched_at(slowest.task), seconds_of(service.meta.updated_at))
+    return since + updates.deadline_of(service.spec.update, service.spec), slowest
+
+
+def _note_late_slot(rollout: Rollout, service: Service, slot: Slot, nodes: Nodes) -> None:
+    limit = format_duration(round(updates.deadline_of(service.spec.update, service.spec) * NANO))
+    rollout.phase, rollout.cause = Rollout.PHASE_FAILED, RolloutCause.ROLLOUT_CAUSE_DEADLINE
+    rollout.message = f"after the deadline of {limit}, {describe(service, slot, nodes)}"
+    rollout.failed_task_id = slot.task.id
 
 
 def _note_wait(
@@ -408,8 +436,10 @@ def _skipped(service: Service, tasks: Collection[Task], survey: Survey, nodes: N
         notes.append(f"skipped unreachable {_listed(down)}")
     if survey.paused:
         notes.append(f"skipped paused {_listed(map(node_name, survey.paused))}")
-    if closed := (yield from first(survey.slots, lambda slot: _started_without_listening(slot.task))):
-        notes.append(describe(service, closed, nodes))
+    closed = yield from first(survey.slots, lambda slot: _started_without_listening(slot.task))
+    if closed is not None and not service.spec.wait_for_ports:
+        text, hint = describe(service, closed, nodes), override_hint(closed.task)
+        notes.append(text.removesuffix(hint) + hint)
     return notes
 
 

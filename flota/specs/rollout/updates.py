@@ -1,8 +1,11 @@
 """Reads the `UpdateStatus` that the updater stores in a service. Pure."""
 
-from flota.specs.defaults import MONITOR_SECONDS
+import math
+
+from flota.specs.defaults import MONITOR_SECONDS, UPDATE_DEADLINE_SECONDS
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
+from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import RolloutCause, UpdateConfig, UpdateStatus
 
 # Leaders before 0.4.0 store no cause. These prefixes identify failure messages that do not blame the new version.
@@ -88,6 +91,13 @@ def update_mark(service: Service) -> str:
 def monitor_of(config: UpdateConfig) -> float:
     """Seconds for which new tasks are monitored; 0 only if the spec says so."""
     return config.monitor.seconds + config.monitor.nanos / 1e9 if config.HasField("monitor") else MONITOR_SECONDS
+
+
+def deadline_of(config: UpdateConfig, spec: ServiceSpec) -> float:
+    """Seconds in which a new task has to start; infinite if the spec says 0."""
+    if config.HasField("deadline"):
+        return config.deadline.ToNanoseconds() / 1e9 or math.inf
+    return UPDATE_DEADLINE_SECONDS + spec.task.container.healthcheck.start_period.ToNanoseconds() / 1e9
 
 
 def advice(service: Service) -> list[str]:

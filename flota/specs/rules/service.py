@@ -11,7 +11,7 @@ from typing import Any
 
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.enum_names import check_word, word
-from flota.specs.errors import NotSupported, SpecError, within
+from flota.specs.errors import BadValue, NotSupported, SpecError, within
 from flota.specs.limits import MAX_TASKS
 from flota.specs.networks.policy import MAX_ENTRIES, check_allow_from
 from flota.specs.rules.hooks import check_hooks
@@ -31,6 +31,7 @@ from flota.specs.services.replicas import max_replicas
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.ports import ALLOW_FORM, is_client_network
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
+from flota.specs.syntax.wait_for_ports import declared_ports
 from flota.specs.volumes.backup_rules import check_backups
 from flota.specs.volumes.copy_rules import check_copied_volumes
 from flota.v1.network_options import STABLE_ADDRESS_OPTION, keeps_address
@@ -68,6 +69,7 @@ def check_service(spec: ServiceSpec) -> None:
     check_routes(spec)
     check_allow_from(spec)
     _check_sleep(spec)
+    _check_wait_for_ports(spec)
     check_schedule(spec)
     check_release(spec)
     check_hooks(spec)
@@ -105,6 +107,15 @@ def _check_dependencies(spec: ServiceSpec) -> None:
                 raise SpecError.of("", "dependency", dependency.service, "a service cannot depend on itself")
             check_word("condition", "dependency condition", dependency.condition, Dependency.Condition)
     check_unique("depends_on", "dependency", (dependency.service for dependency in spec.depends_on))
+
+
+def _check_wait_for_ports(spec: ServiceSpec) -> None:
+    try:
+        ports = declared_ports(spec.wait_for_ports)
+    except BadValue as error:
+        raise SpecError.of("wait_for_ports", "wait for ports", spec.wait_for_ports, error.allowed) from None
+    if ports and mode_of(spec) in _JOBS:
+        raise SpecError.of("wait_for_ports", "wait for ports", spec.wait_for_ports, "a job waits for no port")
 
 
 def _check_sleep(spec: ServiceSpec) -> None:

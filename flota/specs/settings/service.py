@@ -151,6 +151,9 @@ _HEALTH = (
     Setting("task.container.healthcheck.action", "--health-action", "restart|unready",
         "restart: replace an unhealthy task; unready: keep it running without traffic (restart).",
         key="x-flota.health_action", label="Healthcheck/Action"),
+    Setting("wait_for_ports", "--wait-for-ports", "auto|none|PORTS",
+        "Ports on which a task must listen to be ready, such as 80,53/udp; auto: those of earlier tasks (auto).",
+        key="x-flota.wait_for_ports", label="Waits For Ports"),
 )  # fmt: skip
 
 

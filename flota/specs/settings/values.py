@@ -21,6 +21,7 @@ from flota.specs.settings.row import Setting
 from flota.specs.syntax import rollout, units
 from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.ports import port_number
+from flota.specs.syntax.wait_for_ports import AUTO, parse_wait_for_ports
 from flota.specs.volumes.copy_rules import MAX_COPIES
 
 
@@ -116,6 +117,7 @@ _SYNTAXES: Mapping[str, Syntax] = {
     "PORT": Syntax(lambda text: port_number(text, text, zero=True)),
     "SIZE": Syntax(units.parse_size),
     "STEPS": Syntax(rollout.parse_steps, rollout.steps_text),
+    "auto|none|PORTS": Syntax(parse_wait_for_ports, lambda text: text or AUTO),
     "command line": Syntax(split_words, shlex.join),
     "domain without dots": Syntax(lambda text: text.strip(".")),
     "duration or never": Syntax(lambda text: None if text in ("", "0") else _duration(text), _duration_text),

@@ -8,6 +8,7 @@ from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.store import Transaction
 from flota.rpc.errors import FlotaError
 from flota.specs.rollout import updates
+from flota.specs.rollout.port_setting import keep_choice
 from flota.specs.volumes.writers import written_storage
 from flota.stacks.difference import differing_fields, merged
 from flota.stacks.one_shots import run_once
@@ -74,6 +75,7 @@ def _restore(tx: Transaction, op: Operation, member: Release.Member, service: Se
         if written is not None:
             fields -= differing_fields(written, service.spec)
     target = merged(service.spec, before, fields)
+    keep_choice(target, service.spec)
     is_unfinished = service.gate.stage or (updates.is_paused(service) and updates.is_unfinished(service))
     if not differing_fields(target, service.spec) and not is_unfinished:
         return ""

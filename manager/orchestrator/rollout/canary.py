@@ -24,9 +24,17 @@ from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.verdicts import is_overdue, usual_run
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
-from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports, is_started_and_healthy, may_get_traffic
+from flota.specs.rollout.lifecycle import (
+    Phase,
+    awaits_ports,
+    classify,
+    is_paced_by_ports,
+    is_started_and_healthy,
+    may_get_traffic,
+)
 from flota.specs.rollout.monitoring import Result, monitor, ran_for, ran_since
-from flota.specs.rollout.slots import name_of
+from flota.specs.rollout.port_setting import override_hint
+from flota.specs.rollout.slots import has_closed_ports, name_of
 from flota.specs.services.replicas import replicas_of
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task
@@ -128,6 +136,8 @@ def _wait_for_tasks(service: Service, starting: list[Task], world: World, decisi
     if is_paced_by_ports(last) or not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
         return service
     note = "its node has not confirmed that it runs" if is_asked(last) else last.status.error or last.status.message
+    if awaits_ports(last) or has_closed_ports(last):
+        note += override_hint(last)
     return failed(service, f"{name_of(last)} was not ready within {duration(plan.deadline)}: {note}", last.id, world)
 
 

@@ -16,8 +16,9 @@ from flota.specs.rollout.lifecycle import (
     is_started_and_wanted,
     was_assigned,
 )
+from flota.specs.rollout.port_setting import override_hint
 from flota.specs.rollout.serving import runs_without_serving
-from flota.specs.rollout.slots import CLOSED_PORTS, RUN_ONCE, name_of
+from flota.specs.rollout.slots import RUN_ONCE, closed_ports_text, name_of
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import may_end, place_of, reason
 from flota.specs.syntax.units import NANO, format_duration
@@ -38,7 +39,7 @@ def in_words(service: Service, verdict: Verdict, plan: UpdatePlan, world: World)
     ):
         return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
     if classify(task) is Phase.PORTS_CLOSED or (verdict.outcome is Outcome.LATE and runs_without_serving(task)):
-        return f"{name} {CLOSED_PORTS}"
+        return f"{name} {closed_ports_text(task)}"
     if verdict.outcome is Outcome.FAILED:
         if task.status.state == TaskState.TASK_STATE_COMPLETE:
             text = f"{name} exited with status 0 within the monitor time"
@@ -57,7 +58,7 @@ def in_words(service: Service, verdict: Verdict, plan: UpdatePlan, world: World)
     if not was_assigned(task):
         return f"{name} found no node within {duration(plan.deadline)}: {note}"
     if awaits_ports(task):
-        note += _way_forward(service, task, plan, world)
+        note += _way_forward(service, task, plan, world) + override_hint(task)
     limit = duration(deadline_of(service, task, plan))
     return f"{name} did not start within {limit}: {short_name(task.status.state).lower()}, {note}"
 

@@ -4,8 +4,8 @@ import math
 from dataclasses import dataclass
 from typing import Literal
 
-from flota.specs.defaults import MONITOR_SECONDS, UPDATE_DEADLINE_SECONDS
-from flota.specs.rollout.updates import is_rolling_back, monitor_of
+from flota.specs.defaults import MONITOR_SECONDS
+from flota.specs.rollout.updates import deadline_of, is_rolling_back, monitor_of
 from flota.specs.volumes.writers import starts_first
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import UpdateConfig
@@ -46,9 +46,6 @@ class UpdatePlan:
         config = getattr(spec, name) if spec.HasField(name) else UpdateConfig(parallelism=1)
         delay = config.delay.ToNanoseconds() / 1e9
         monitor = monitor_of(config)
-        deadline = UPDATE_DEADLINE_SECONDS + spec.task.container.healthcheck.start_period.ToNanoseconds() / 1e9
-        if config.HasField("deadline"):
-            deadline = config.deadline.ToNanoseconds() / 1e9 or math.inf
         action = config.failure_action
         # A failure on one node that missed a completed update must not roll back all other nodes.
         catches_up = service.update_status.HasField("completed_at")
@@ -62,7 +59,7 @@ class UpdatePlan:
             monitor=monitor if monitor > delay or not monitor else delay + 1.0,
             trial=monitor,
             strict=monitor == MONITOR_SECONDS and name not in service.explicit_monitors,
-            deadline=deadline,
+            deadline=deadline_of(config, spec),
             action=action,
             ratio=config.max_failure_ratio,
             start_first=starts_first(spec, config),

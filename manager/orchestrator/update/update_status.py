@@ -5,6 +5,7 @@ from typing import TypeAlias
 
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import UPDATE, note
+from flota.specs.rollout.port_setting import keep_choice
 from flota.specs.rollout.updates import awaits_user as awaits_user
 from flota.specs.rollout.updates import has_failed as has_failed
 from flota.specs.rollout.updates import is_paused as is_paused
@@ -99,6 +100,7 @@ def failed(
         changed.spec.CopyFrom(service.previous_spec)
         # The previous spec may be from a time when the service was stopped.
         changed.spec.stopped = service.spec.stopped
+        keep_choice(changed.spec, service.spec)
         changed.spec_version.CopyFrom(service.previous_spec_version)
         changed.standing = service.previous_standing
         changed.ClearField("previous_spec")
@@ -135,6 +137,15 @@ def resumed(service: Service, now: float) -> Service:
             retry = Gate(stage=gate.stage, attempt=gate.attempt + 1, unpassed=gate.unpassed, barrier=gate.barrier)
             changed.gate.CopyFrom(retry)
     status.paused_by_user = False
+    return changed
+
+
+def with_new_ports(service: Service, now: float) -> Service:
+    """Restart the deadlines of an update in progress. A rollback counts as retried, so that its command can succeed."""
+    changed = copy.deepcopy(service)
+    changed.update_status.resumed_at.CopyFrom(timestamp(now))
+    if is_rolling_back(service):
+        changed.update_status.retried_at.CopyFrom(timestamp(now))
     return changed
 
 

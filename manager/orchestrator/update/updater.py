@@ -395,7 +395,7 @@ def _turn(slot: Slot, plan: UpdatePlan, world: World) -> tuple[bool, ...]:
     recent = [other for other in running if is_unproven(other, max(plan.monitor, STABLE_AFTER), world.now)]
     has_fault = any(classify(other) in (Phase.UNHEALTHY, Phase.PORTS_CLOSED) for other in running)
     is_failing = has_fault or any(other.restarts.attempts for other in recent)
-    has_served_ports = any(map(serving.served_ports, slot.live))
+    has_served_ports = not task.declares_ports and any(map(serving.served_ports, slot.live))
     is_serving = any(map(serving.is_serving, slot.live))
     has_task = _has_healthy_task(slot), not has_ended(task, world)
     return has_served_ports, *has_task, is_serving, not is_failing, is_paused, not recent

@@ -17,6 +17,7 @@ from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_last_resort, is_started_and_wanted
 from flota.specs.rollout.monitoring import is_crash_looping, stopped_at
+from flota.specs.rollout.port_setting import override_hint
 from flota.specs.services.restart_policy import delay_of
 from flota.specs.services.service_tasks import (
     at_rest,
@@ -108,7 +109,7 @@ def replicas(view: View, service: Service) -> Findings:
     else:
         wanted -= status.completed_tasks
     ready = ready or sum(
-        phase is Phase.STARTING and is_last_resort(task) and has_open_target(task)
+        phase is Phase.STARTING and _serves_while_starting(task)
         for task, phase in zip(filter(is_replica, tasks), phases, strict=True)
     )
     if ready >= wanted:
@@ -128,6 +129,7 @@ def replicas(view: View, service: Service) -> Findings:
         text = f"service {name} has {ready} of {wanted} replicas ready: the health check fails in {unready}"
     elif closed:
         text = f"service {name} has {ready} of {wanted} replicas ready: the served ports are closed in {closed}"
+        text += next((override_hint(task) for task in tasks if classify(task) is Phase.PORTS_CLOSED), "")
     else:
         why = _why_short(view, service, tasks)
         text = f"service {name} has {ready} of {wanted} replicas" + (f": {why}" if why else "")
@@ -337,3 +339,8 @@ def _cause_of_only_node(view: View) -> str:
     if len(list(islice(up, 2))) > 1:
         return ""
     return next((DOWN.id_of(node) for node in nodes if node.status.state == NodeState.NODE_STATE_DOWN), "")
+
+
+def _serves_while_starting(task: Task) -> bool:
+    lacks_declared_port = task.declares_ports and task.must_listen
+    return is_last_resort(task) and has_open_target(task) and not lacks_declared_port

@@ -23,6 +23,7 @@ from flota.manager.problems.model import (
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.rollout.lifecycle import is_slow_to_listen
+from flota.specs.rollout.port_setting import override_hint
 from flota.specs.rollout.slots import name_of, way_back
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_job
@@ -79,7 +80,7 @@ def stalled_update(view: View, service: Service) -> Findings:
             fix += f"; to give the update up: flota service rollback {name}"
         yield UPDATE_STALLED.problem(service, text, fix)
     elif slow := next(filter(is_slow_to_listen, view.store.tasks.by("service", service.id)), None):
-        text = f"{name_of(slow, view.store.nodes.get(slow.node_id))} is {slow.status.error}"
+        text = f"{name_of(slow, view.store.nodes.get(slow.node_id))} is {slow.status.error}{override_hint(slow)}"
         fix = f"flota logs {name}"
         if way_back(service):
             fix += f"; to give the update up: flota service rollback {name}"

@@ -550,6 +550,7 @@ class ServiceSpec(_message.Message):
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
     ALLOW_DOWNTIME_FIELD_NUMBER: _builtins.int
     QUORUM_FIELD_NUMBER: _builtins.int
+    WAIT_FOR_PORTS_FIELD_NUMBER: _builtins.int
     rebalance: _types_pb2.RebalancePolicy.ValueType
     """Unspecified = the cluster's default."""
     stopped: _builtins.bool
@@ -563,6 +564,10 @@ class ServiceSpec(_message.Message):
     quorum: _builtins.str
     """The tasks of all services of a stack with the same name here are the members of one cluster. They share a
     disruption budget, and are placed apart. Kept outside of `task`, so that changing it replaces no task.
+    """
+    wait_for_ports: _builtins.str
+    """The ports on which a ready task listens: "auto" (or empty), "none", or a list such as "80,53/udp". Kept outside of
+    `task`, so that changing it replaces no task.
     """
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
@@ -652,10 +657,11 @@ class ServiceSpec(_message.Message):
         allow_from: _abc.Iterable[_builtins.str] | None = ...,
         allow_downtime: _builtins.bool = ...,
         quorum: _builtins.str = ...,
+        wait_for_ports: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "follow_image", b"follow_image", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "schedule", b"schedule", "sleep_after", b"sleep_after", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_downtime", b"allow_downtime", "allow_from", b"allow_from", "annotations", b"annotations", "autoscale", b"autoscale", "backups", b"backups", "balance", b"balance", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "follow_image", b"follow_image", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "muted", b"muted", "quorum", b"quorum", "rebalance", b"rebalance", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "schedule", b"schedule", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_downtime", b"allow_downtime", "allow_from", b"allow_from", "annotations", b"annotations", "autoscale", b"autoscale", "backups", b"backups", "balance", b"balance", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "follow_image", b"follow_image", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "muted", b"muted", "quorum", b"quorum", "rebalance", b"rebalance", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "schedule", b"schedule", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update", "wait_for_ports", b"wait_for_ports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_mode: _TypeAlias = _typing.Literal["replicated", "global", "replicated_job", "global_job"]  # noqa: Y015
     _WhichOneofArgType_mode: _TypeAlias = _typing.Literal["mode", b"mode"]  # noqa: Y015

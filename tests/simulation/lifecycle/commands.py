@@ -162,6 +162,9 @@ class Operator:
         texts = [self._record.claims[-1].message, last.output if last.end > now() - 1 else ""]
         if choice.isdigit():
             printed = _COMMAND.findall("\n".join(texts))
+            if not behaviour_of(self._service.spec.task.container.image).is_good:
+                # A user who knows that the program has to listen does not overrule the wait.
+                printed = [line for line in printed if "--wait-for-ports" not in line]
             if not printed:
                 return
             line = printed[int(choice) % len(printed)]
@@ -193,6 +196,8 @@ class Operator:
             match flag.split("_"):
                 case ["image"]:
                     self._set_version(spec, value.replace("_", "-"), "")
+                case ["wait", "for", "ports"]:
+                    spec.wait_for_ports = value
                 case ["restart", "condition"]:
                     _set_restart_condition(spec, value)
                 case [config, "monitor"]:
@@ -360,6 +365,8 @@ def _spec_of(flags: dict[str, str]) -> ServiceSpec:
     spec = ServiceSpec(annotations={"name": SERVICE}, replicated={"replicas": int(flags.get("replicas", 1))})
     container = spec.task.container
     _set_restart_condition(spec, flags.get("restart", ""))
+    if "wait_for_ports" in flags:
+        spec.wait_for_ports = flags["wait_for_ports"]
     if "canary" in flags:
         spec.canary.steps.add(percent=10)
     if "global" in flags:

@@ -187,6 +187,7 @@ CREATE: list[tuple[str, str]] = [
     ("--notify off", "muted: true"),
     ("--quorum db", "quorum: 'db'"),
     ("--allow-downtime", "allow_downtime: true"),
+    ("--wait-for-ports 53/UDP,9000,80/tcp", "wait_for_ports: '80,9000,53/udp'"),
     ("--sleep-after 15m", "sleep_after { seconds: 900 }"),
     ("--strategy binpack", in_task("placement { strategy: PLACEMENT_STRATEGY_BINPACK }")),
     (

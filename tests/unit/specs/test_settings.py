@@ -49,7 +49,7 @@ EXAMPLES = {
     "DURATION": ["7s"], "DURATION|never": ["7s", "never"], "FILE": ["file.json"], "FILENAME": ["file.json"],
     "FLOAT": ["0.25"], "INTEGER": ["7"], "KEY=VALUE": ["net.a=1"], "MODE": ["0750"], "NUMBER": ["1.5"], "PATH": ["/x"],
     "PERCENT": ["12.5%"], "PORT": ["8443"], "SIGNAL": ["SIGINT"], "SIZE": ["64m"], "STEPS": ["10%:2m,50%"],
-    "--health-http": ["8080/up", "80"], "--health-tcp": ["5432"],
+    "--health-http": ["8080/up", "80"], "--health-tcp": ["5432"], "--wait-for-ports": ["none", "80", "80,53/udp"],
     "signed": ["-7"], "size or unlimited": ["64m", "-1"], "swappiness": ["0", "7"],
     "--allow-from": ["s_db:5432", "monitoring_*"],
     "--backup": [

@@ -264,7 +264,7 @@ def test_the_remedy_for_a_stop_that_a_failed_update_blocks_does_not_resume_the_u
     case = Situation(
         "web=2-replicas,update-failed,volume-per-slot,has-previous-spec task=old task2=slot2,waits-for-ports"
     )
-    assert waits_for([case.task], case.tables, case.world.now).endswith("(to go on: flota service rollback web)")
+    assert "(to go on: flota service rollback web)" in waits_for([case.task], case.tables, case.world.now)
 
 
 def test_each_service_spares_only_its_own_tasks():

@@ -7,7 +7,8 @@ def test_only_closed_served_ports_fail_at_the_deadline():
     table = """
         # A task that keeps its served ports closed fails the update at the deadline. A wait for guessed ports never
         # does.
-        web=updating,deadline-10s task=waits-for-ports,ports-closed | * did not start within 10s*
+        web=updating,deadline-10s task=waits-for-ports,ports-closed
+            | * did not start within 10s* (* --wait-for-ports none web)
         web=updating task=waits-for-ports,ports-closed              | update in progress
         web=updating,deadline-10s task=waits-for-ports              | update in progress
     """

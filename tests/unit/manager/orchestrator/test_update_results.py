@@ -108,8 +108,10 @@ def test_a_task_whose_ports_have_closed():
         # A task that has closed its served ports holds up the update, and fails it at the deadline.
         web=updating task=ports-closed                     | update in progress
         web=updating task=ports-closed n1=unknown          | update in progress
-        web=updating,deadline-10s task=ports-closed        | * listens on none of the published or routed ports *
-        web=updating,deadline-10s task=ports-closed,proven | * listens on none of the published or routed ports *
+        web=updating,deadline-10s task=ports-closed
+            | * listens on none of the published or routed ports * (* --wait-for-ports none web)
+        web=updating,deadline-10s task=ports-closed,proven
+            | * listens on none of the published or routed ports * (* --wait-for-ports none web)
 
         # Closed ports do not count if the monitor is off, or the task has passed an explicit monitor time.
         web=updating,monitor-0s task=ports-closed        | update completed

@@ -25,7 +25,7 @@ def test_what_a_service_lacks():
         # closed.
         task=preparing,error-denied                  | BLOCKED *
         task=starting,error-slow                     | PROGRESSING * is starting: slow
-        task=waits-for-ports,ports-closed,error-deaf | BLOCKED *
+        task=waits-for-ports,ports-closed,error-deaf | BLOCKED * (* --wait-for-ports none web)
 
         # A slot is blocked after a short run, by a failing health check, or by an unreachable node.
         task=starting,after-1-short-runs | BLOCKED *

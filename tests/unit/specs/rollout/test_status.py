@@ -51,7 +51,7 @@ def test_a_service_converges_when_its_slots_are_ready():
         # The message names the state of a task that is on its way.
         task=starting                     | progressing; task web.1 on n1 is starting
         task=pending,message-queued       | progressing; task web.1 is pending: queued
-        task=waits-for-ports,ports-closed | progressing; * is starting
+        task=waits-for-ports,ports-closed | progressing; * is starting (* --wait-for-ports none web)
 
         # Only a prepared restart is called restarting. A move, a standby or an unprepared task is not.
         task=held,after-1-restarts         | progressing; * is restarting
@@ -189,17 +189,19 @@ def test_the_outcome_during_and_after_an_update():
 def test_tasks_that_do_not_listen():
     table = """
         # A rollout passes on the worker's warning about a task that started without opening its expected ports.
-        task=error-deaf,predecessor-port-80 | converged; task web.1 on n1 is running: deaf
-        task=error-deaf,listen-timed-out    | converged; * deaf
+        task=error-deaf,predecessor-port-80 | converged; task web.1 on n1 is running: deaf (* --wait-for-ports none web)
+        task=error-deaf,listen-timed-out    | converged; * deaf (* --wait-for-ports none web)
 
         # There is no warning if the task passes a health check, or the worker gave none.
         task=error-deaf,predecessor-port-80,healthy | converged
         task=predecessor-port-80                    | converged
 
         # An update names the task whose served ports are closed, in the worker's own words if there are any.
-        web=updating task=ports-closed            | progressing; task web.1 on n1 listens on none of *
-        web=updating task=ports-closed,on-trial   | progressing; task web.1 on n1 listens on none of *
-        web=updating task=ports-closed,error-late | progressing; * is running: late
+        web=updating task=ports-closed
+            | progressing; task web.1 on n1 listens on none of * (* --wait-for-ports none web)
+        web=updating task=ports-closed,on-trial
+            | progressing; task web.1 on n1 listens on none of * (* --wait-for-ports none web)
+        web=updating task=ports-closed,error-late | progressing; * is running: late (* --wait-for-ports none web)
     """
     check(table, outcome)
 

@@ -10,7 +10,7 @@ from flota.v1.listening_ports import UDP
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import HealthConfig, Mount, PortConfig, TaskState, TaskStatus
 from flota.worker.runtime.container import Phase
-from flota.worker.tasks.listening import LONG_TIMEOUT, SHORT_TIMEOUT, is_awaited, timeout
+from flota.worker.tasks.awaited_ports import LONG_TIMEOUT, SHORT_TIMEOUT, is_awaited, timeout
 from tests.unit.worker.node import Life, Node, found, task, virtual
 
 
