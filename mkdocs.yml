@@ -114,6 +114,7 @@ nav:
       - Data:
           - reference/volumes.md
           - reference/volume-copies.md
+          - reference/volume-import.md
           - reference/restore-a-snapshot.md
           - reference/backups.md
           - reference/recovery.md

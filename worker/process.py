@@ -54,6 +54,7 @@ from flota.v1.process_pb2 import WorkerConfig
 from flota.v1.task_states import task_name
 from flota.v1.tasks_pb2_grpc import add_TasksServicer_to_server
 from flota.v1.types_pb2 import TaskStatus
+from flota.v1.volume_data_pb2_grpc import add_VolumeDataServicer_to_server
 from flota.worker import metrics
 from flota.worker.agent.description import describe
 from flota.worker.agent.membership import SessionMessages
@@ -106,6 +107,7 @@ from flota.worker.volumes.calls import VolumeCalls
 from flota.worker.volumes.copies.calls import RoundCalls
 from flota.worker.volumes.copies.snapshots import Snapshots
 from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.data.calls import DataCalls
 from flota.worker.volumes.leases import Leases
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer.calls import TransferCalls
@@ -407,6 +409,9 @@ class Worker:
         backups = BackupServicer(state, self._description.hostname, self._runtime, self._snapshots.take, self._copies)
         stack.push_async_callback(cancel, essential(backups.clean_up(), "removing unfinished backups"))
         stack.push_async_callback(cancel, essential(self._restore_tests.clean_up(), "removing scratch space"))
+        volume_data = DataCalls(self._description.hostname, self._copies, self._snapshots.take)
+        add_VolumeDataServicer_to_server(volume_data, server)
+        stack.push_async_callback(cancel, essential(volume_data.clean_up(), "removing unfinished imports"))
         reboots = RebootServicer(self.config.reboot_command, self.config.boot_id, lambda: self.handover.announced)
         stack.push_async_callback(reboots.stop)
         way_to = self._network.wan.way_to
@@ -426,6 +431,7 @@ class Worker:
                 ),
                 "flota.v1.NodeReboots": reboots,
                 "flota.v1.NodeUpgrades": UpgradeServicer(state / "upgrade"),
+                "flota.v1.VolumeData": volume_data,
                 "flota.v1.VolumeTransfers": TransferCalls(
                     self._copies, self._images, self._membership, way_to, self._runtime.has_written
                 ),

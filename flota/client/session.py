@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from flota.v1.upgrades_pb2_grpc import NodeUpgradesAsyncStub
     from flota.v1.users_pb2_grpc import UsersAsyncStub
     from flota.v1.volume_copies_pb2_grpc import VolumeCopiesAsyncStub
+    from flota.v1.volume_data_pb2_grpc import VolumeDataAsyncStub
     from flota.v1.volume_transfers_pb2_grpc import VolumeMovesAsyncStub
     from flota.v1.volumes_pb2_grpc import NodeVolumesAsyncStub
 
@@ -332,6 +333,13 @@ class Session:
         from flota.v1.volumes_pb2_grpc import NodeVolumesStub
 
         return NodeVolumesStub(self.channel)
+
+    @functools.cached_property
+    def volume_data(self) -> VolumeDataAsyncStub:
+        """Imports and exports of the local worker, which need no manager."""
+        from flota.v1.volume_data_pb2_grpc import VolumeDataStub
+
+        return VolumeDataStub(self.channel)
 
     @functools.cached_property
     def moves(self) -> VolumeMovesAsyncStub:

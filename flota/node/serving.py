@@ -42,7 +42,7 @@ from flota.v1.local_pb2 import (
 _STATUS_LIMIT = 2.0
 # Seconds to wait for a starting manager or worker, so that the first command after a restart of flota succeeds.
 _START_LIMIT = 5.0
-_WORKER_SERVICES = ("Agent", "Containers")
+_WORKER_SERVICES = ("Agent", "Containers", "VolumeData")
 _MANAGER_SERVICES = (
     "Backups", "Recoveries", "Control", "Logs", "NetworkChecks", "NodeDisks", "NodeUpgrades", "NodeVolumes",
     "VolumeCopies", "VolumeMoves", "Users", "Audit", "Sessions",

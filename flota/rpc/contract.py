@@ -16,7 +16,7 @@ _FILES = (
     *("load", "local", "logs", "raft", "tasks", "upgrades", "users", "volumes"),
     "volume_transfers",
     *("sessions", "reboots"),
-    *("volume_copies", "volume_rounds"),
+    *("volume_copies", "volume_data", "volume_rounds"),
 )
 _MODULES = [import_module(f"flota.v1.{name}_pb2") for name in _FILES]
 

@@ -89,7 +89,7 @@ def _is_node_path(options: Mapping[str, str]) -> bool:
     return bool(options) and options.get("type") not in ("nfs", "nfs4", "cifs", "smb3", "tmpfs")
 
 
-def _check_usable(tx: Transaction, caller: Caller, name: _Name, shown: str) -> bool:
+def _check_usable(tx: Transaction, caller: Caller, name: _Name, shown: str, *, or_shared: bool = True) -> bool:
     """Return whether the volume name is free. Raises PermissionDenied if the caller may not use the volume."""
     stacks, uses = known_stacks(tx), list(_uses(tx, name))
     if name.is_prefix and any(f"{stack}_".startswith(name.text) for stack in stacks - caller.stacks):
@@ -97,7 +97,7 @@ def _check_usable(tx: Transaction, caller: Caller, name: _Name, shown: str) -> b
     owner = stack_by_prefix(name.text, stacks)
     if not uses and owner and owner not in caller.stacks:
         raise not_own(caller, f"the volume {shown}", owner)
-    shared = {use.name for use in uses if is_shared_with(use.labels, caller.stacks)}
+    shared = {use.name for use in uses if or_shared and is_shared_with(use.labels, caller.stacks)}
     labelled = {use.name: use.labels[STACK] for use in uses if STACK in use.labels}
     mounted_by: defaultdict[str, set[str]] = defaultdict(set)
     for use in uses:
@@ -107,7 +107,7 @@ def _check_usable(tx: Transaction, caller: Caller, name: _Name, shown: str) -> b
         stack = use.labels.get(STACK) or labelled.get(use.name) or stack_by_prefix(use.name, stacks)
         others = ({stack} if stack else mounted_by[use.name] or {""}) - caller.stacks
         if others and use.name not in shared:
-            raise not_own(caller, f"the volume {shown}", max(others), sharing_advice(caller))
+            raise not_own(caller, f"the volume {shown}", max(others), sharing_advice(caller) if or_shared else "")
     return not uses and not owner
 
 
@@ -165,6 +165,14 @@ def admit_volume(tx: Transaction, caller: Caller, request: CreateVolumeRequest) 
         if request.name:
             _check_usable(tx, caller, _Name(request.name), request.name)
         request.labels[STACK] = stack
+
+
+def check_own_files(tx: Transaction, caller: Caller, name: str) -> None:
+    """Check that an operator may read and replace all files of a volume. Raises PermissionDenied."""
+    if caller.stacks:
+        _check_usable(tx, caller, _Name(name), name, or_shared=False)
+    if any(_is_node_path(use.options) for use in _uses(tx, _Name(name))):
+        raise needs_role(caller, f"the volume {name} is a directory or device of its node, so access to its files")
 
 
 def stack_of_volume(volume: Volume, stacks: frozenset[str]) -> str:

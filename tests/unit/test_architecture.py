@@ -86,7 +86,7 @@ LAYERS = {
         runtime.network_shares runtime.user_namespace
         images volumes.users volumes.copy_up volumes.driver_mounts volumes.record volumes.storage_markers
         volumes.identities volumes.histories
-        volumes.filling volumes.origins volumes.pruning
+        volumes.filling volumes.import_records volumes.origins volumes.pruning
         volumes.store volumes.leases
         runtime volumes tasks disk restore_tests building calls standalone
         floating_addresses local_failure_detection container_metrics handover

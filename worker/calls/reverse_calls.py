@@ -34,7 +34,10 @@ if TYPE_CHECKING:
 _log = structlog.get_logger("calls")
 _FIRST_PAUSE = 0.2
 _MAX_PAUSE = 5.0
-_BULK_METHODS = frozenset(f"/flota.v1.Tasks/{name}" for name in ("Exec", "Attach", "Forward", "Copy"))
+_BULK_METHODS = frozenset(f"/flota.v1.Tasks/{name}" for name in ("Exec", "Attach", "Forward", "Copy")) | {
+    "/flota.v1.VolumeData/ImportVolume",
+    "/flota.v1.VolumeData/ExportVolume",
+}
 _MANAGER = Caller(Kind.CALLER_MANAGER)
 
 

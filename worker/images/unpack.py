@@ -45,10 +45,10 @@ _WHITEOUT = ".wh."
 _OPAQUE = ".wh..wh..opq"
 # The prefix of internal files of aufs, a union file system that preceded overlayfs.
 _AUFS_PRIVATE = ".wh..wh."
-_XATTR = "SCHILY.xattr."
+XATTR = "SCHILY.xattr."
 _ACL = "system.posix_acl_"
 _MAX_ID = (1 << 32) - 2
-_NEW_FILE = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC
+_NEW_FILE = os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
 # About half the range of a signed 64-bit count of nanoseconds.
 _LAST_TIME = 1 << 62
 
@@ -95,7 +95,7 @@ def unpack(
         stream = ChunkStream(chunks, recipe)
         try:
             with _descriptors(lowers) as below, confined(directory):
-                sizes.append(_Layer(stream, recipe, below).unpack())
+                sizes.append(Unpacker(stream, recipe, below).unpack())
         except Exception as error:  # noqa: BLE001 - raised again by the thread that waits
             failure.append(error)
         stream.skip_all()
@@ -154,8 +154,8 @@ def total_size(directory: Path | str) -> int:
     return total
 
 
-class _Layer:
-    """The layer being unpacked. All paths are relative to the current directory, which is the thread's root."""
+class Unpacker:
+    """Unpacks one layer. All paths are relative to the current directory, which is the thread's root."""
 
     def __init__(self, stream: ChunkStream, recipe: tar_split.Writer | None, below: Callable[[], list[int]]) -> None:
         self._stream = stream
@@ -177,20 +177,7 @@ class _Layer:
 
     def unpack(self) -> int:
         """Apply all entries, finish the recipe, and return the size of the files. Raises BadLayer, OSError."""
-        archive = None
-        try:
-            archive = BoundedTar(fileobj=self._stream, encoding="utf-8", errors="surrogateescape")
-            while (entry := archive.next()) is not None:
-                # tarfile would keep every entry in memory.
-                archive.members.clear()  # type: ignore[attr-defined]
-                self._take(entry)
-        except tarfile.TarError as error:
-            # Docker accepts an empty layer, and a layer that is truncated within the padding of its last file.
-            at = self._stream.tell()
-            if not (0 < archive.offset - at < _BLOCK if archive is not None else at == 0):
-                raise BadLayer(f"it is not a tar archive: {error}") from None
-        if any(self._stream.last):
-            raise BadLayer(f"the archive is damaged at byte {self._stream.tell() - len(self._stream.last)}")
+        self._take_all()
         self._stream.finish()
         if self._aside.has_replaced and self._recipe is not None:
             self._recipe.embed(self._aside.locate, self._aside.new_path())
@@ -205,20 +192,25 @@ class _Layer:
             raise BadLayer(f"directory {path!r}: {error.strerror}") from None
         return total_size(".") if self._aside.has_replaced or self._copies else self._size
 
+    def _take_all(self) -> None:
+        archive = None
+        try:
+            archive = BoundedTar(fileobj=self._stream, encoding="utf-8", errors="surrogateescape")
+            while (entry := archive.next()) is not None:
+                # tarfile would keep every entry in memory.
+                archive.members.clear()  # type: ignore[attr-defined]
+                self._take(entry)
+        except tarfile.TarError as error:
+            # Docker accepts an empty layer, and a layer that is truncated within the padding of its last file.
+            at = self._stream.tell()
+            if not (0 < archive.offset - at < _BLOCK if archive is not None else at == 0):
+                raise BadLayer(f"it is not a tar archive: {error}") from None
+        if any(self._stream.last):
+            raise BadLayer(f"the archive is damaged at byte {self._stream.tell() - len(self._stream.last)}")
+
     def _take(self, entry: tarfile.TarInfo) -> None:
         try:
-            path = _clean(entry.name)
-            if not path:
-                # Applying the root entry would change the owner and mode of the container's root directory.
-                return
-            folder, _, base = path.rpartition("/")
-            if folder not in self._known:
-                folder = _resolved(folder)
-                self._make_parents(folder)
-            if base.startswith(_WHITEOUT):
-                self._white_out(folder, base)
-            else:
-                self._make(entry, os.path.join(folder, base))
+            self._apply(entry, _clean(entry.name))
         except OSError as error:
             if error.errno in FULL:
                 raise
@@ -227,6 +219,19 @@ class _Layer:
             raise BadLayer(f"entry {entry.name!r}: {error}") from None
 
     # Entries.
+
+    def _apply(self, entry: tarfile.TarInfo, path: str) -> None:
+        if not path:
+            # Applying the root entry would change the owner and mode of the container's root directory.
+            return
+        folder, _, base = path.rpartition("/")
+        if folder not in self._known:
+            folder = _resolved(folder)
+            self._make_parents(folder)
+        if base.startswith(_WHITEOUT):
+            self._white_out(folder, base)
+        else:
+            self._make(entry, os.path.join(folder, base))
 
     def _make(self, entry: tarfile.TarInfo, path: str) -> None:
         mode = entry.mode & 0o7777
@@ -316,8 +321,8 @@ class _Layer:
 
     def _set_xattrs(self, place: str | int, entry: tarfile.TarInfo) -> None:
         for key, value in entry.pax_headers.items():
-            if key.startswith(_XATTR):
-                name = key.removeprefix(_XATTR)
+            if key.startswith(XATTR):
+                name = key.removeprefix(XATTR)
                 self._has_acls |= name.startswith(_ACL)
                 set_xattr(place, name, value.encode("utf-8", "surrogateescape"))
 

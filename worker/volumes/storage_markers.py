@@ -39,6 +39,11 @@ class Mark:
     file_system: str = ""
 
 
+def is_own(attribute: str) -> bool:
+    """Whether flota keeps a volume's identity or history in this extended attribute. Pure."""
+    return attribute.startswith(ATTRIBUTE.removesuffix("mark"))
+
+
 def recorded(directory: Path) -> Mark:
     """The mark that the storage had when it was last used. Does not access the storage."""
     with suppress(Unreadable):

@@ -6,6 +6,7 @@
                       /users/ID      an empty file for each container that uses the volume
                       /filling       the token of an unfinished copy of an image's content (copy_up.py)
                       /sent          the epoch in which a move sent the volume (copy_store.py)
+                      /import        the record of the last import (import_records.py)
                       /trial         the mount point for testing changed driver options
 
 A volume is created at its first use and stays until it is removed.
@@ -26,7 +27,7 @@ from weakref import WeakValueDictionary
 
 from flota.base import file_systems
 from flota.base.background import in_thread
-from flota.base.durable_files import write_durably
+from flota.base.durable_files import sync_directory, write_durably
 from flota.base.format_versions import Unreadable, existing, json_text, read_json, to_dataclass
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from flota.specs.rules.mounts import fault_of_options
@@ -38,7 +39,7 @@ from flota.worker import private_directories
 from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import BadContainer, ContainerError, WrongStorage
 from flota.worker.runtime.user_namespace import UserNamespace
-from flota.worker.volumes import driver_mounts, histories, pruning, storage_markers
+from flota.worker.volumes import driver_mounts, histories, import_records, pruning, storage_markers
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.filling import copy_up, note_seed
 from flota.worker.volumes.identities import Identities, is_marked, refusal
@@ -430,6 +431,10 @@ class Volumes:
         self.changed()
 
     def _add_user(self, name: str, user: str) -> None:
+        if import_records.is_unfinished(self.directory / name):
+            raise ContainerError(f"an import into volume {name} was interrupted: run it again")
+        if is_container(user):
+            import_records.note_mounted(self.directory / name)
         self._current_users.add(user)
         users = self.directory / name / "users"
         users.mkdir(exist_ok=True)
@@ -469,6 +474,16 @@ class Volumes:
         (directory / "_data").chmod(0o755)
         self._write_record(volume)
 
+    def create_from(self, directory: Path, volume: Volume) -> None:
+        """Rename a directory with a complete `_data` to a new volume that a user has requested. Blocks.
+
+        Raises OSError.
+        """
+        self._write_record(volume, directory)
+        self.identities.note_requested(volume)
+        directory.rename(self.directory / volume.name)
+        sync_directory(self.directory)
+
     def write(self, volume: Volume) -> None:
         """Replace a volume's record. Blocks. Raises OSError.
 
@@ -480,11 +495,11 @@ class Volumes:
                 self.identities.note_requested(volume)
         self._write_record(volume)
 
-    def _write_record(self, volume: Volume) -> None:
+    def _write_record(self, volume: Volume, directory: Path | None = None) -> None:
         # Omit the fields outside _FIRST_FIELDS if they are empty, because the first release rejects unknown fields.
         # Only transferred volumes set them.
         record = {key: value for key, value in asdict(volume).items() if value or key in _FIRST_FIELDS}
-        path = self.directory / volume.name / "volume.json"
+        path = (directory or self.directory / volume.name) / "volume.json"
         if history := existing(path).get(histories.KEY):
             record[histories.KEY] = history
         write_durably(path, json_text(record))
@@ -502,6 +517,11 @@ class Volumes:
     def lock(self, name: str) -> asyncio.Lock:
         """Return the lock that is held while a volume is created, changed, or handed to a container."""
         return self._locks.setdefault(name, asyncio.Lock())
+
+
+def is_container(user: str) -> bool:
+    """Whether a volume's user is a container. Backups and exports use the names of their hidden directories."""
+    return not user.startswith(".")
 
 
 def check_name(name: str) -> None:

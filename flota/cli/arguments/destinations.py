@@ -1,7 +1,11 @@
 """Checks the files that commands write."""
 
+import os
 import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import BinaryIO
 
 from flota.cli.failures import CommandFailed
 
@@ -17,3 +21,20 @@ def check_replaceable(path: Path) -> None:
     is_regular = stat.S_ISREG(mode) and path.absolute().parent != Path("/dev")
     if not is_regular and not stat.S_ISDIR(mode):
         raise CommandFailed(f"cannot write {path}: it is a device, a pipe or a socket; name a regular file")
+
+
+@contextmanager
+def atomic_file(path: str, mode: int = 0o666) -> Iterator[BinaryIO]:
+    """A file that is created only if the block succeeds. Raises CommandFailed."""
+    check_replaceable(Path(path))
+    unfinished = Path(f"{path}.unfinished")
+    try:
+        with open(unfinished, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        unfinished.rename(path)
+    except OSError as error:
+        raise CommandFailed(f"cannot write {path}: {error.strerror}") from None
+    finally:
+        unfinished.unlink(missing_ok=True)

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
 from flota.cli import completion
 from flota.cli.arguments.content import open_file
-from flota.cli.arguments.destinations import check_replaceable
+from flota.cli.arguments.destinations import atomic_file
 from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
@@ -157,21 +155,6 @@ async def save(session: Session, images: tuple[str, ...], path: str) -> None:
             sys.stdout.buffer.write(message.data)
         sys.stdout.buffer.flush()
         return
-    with _atomic_file(path) as file:
+    with atomic_file(path) as file:
         async for message in answers:
             file.write(message.data)
-
-
-@contextmanager
-def _atomic_file(path: str) -> Iterator[BinaryIO]:
-    """A file that is created only if the block succeeds. Raises CommandFailed."""
-    check_replaceable(Path(path))
-    unfinished = Path(f"{path}.unfinished")
-    try:
-        with unfinished.open("wb") as file:
-            yield file
-        unfinished.rename(path)
-    except OSError as error:
-        raise CommandFailed(f"cannot write {path}: {error.strerror}") from None
-    finally:
-        unfinished.unlink(missing_ok=True)

@@ -10,6 +10,8 @@ _LAZY = {
     "ls": Lazy("flota.cli.commands.volume_ls", "ls", "List the volumes of all nodes"),
     "create": Lazy("flota.cli.commands.volume_create", "create", "Create a volume on a node"),
     "inspect": Lazy("flota.cli.commands.volume_ls", "inspect", "Show volumes in detail"),
+    "import": Lazy("flota.cli.commands.volume_data", "import_", "Fill a volume from a directory or an archive"),
+    "export": Lazy("flota.cli.commands.volume_data", "export", "Write a volume's files as a tar archive"),
     "promote": Lazy(
         "flota.cli.commands.volume_promote", "promote", "Fail over to a copy after a volume's node is lost"
     ),

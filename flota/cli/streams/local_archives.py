@@ -9,6 +9,7 @@ import io
 import os
 import secrets
 import shutil
+import stat
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -141,5 +142,7 @@ def _set_attributes(member: tarfile.TarInfo, path: Path, keep_owners: bool) -> N
     if keep_owners:
         os.lchown(path, member.uid, member.gid)
     if not path.is_symlink():
-        path.chmod(member.mode & 0o777)
+        # A setgid program gives away its group, so it is kept only with the group that it had in the task.
+        setgid = stat.S_ISGID if keep_owners or member.isdir() else 0
+        path.chmod(member.mode & (0o777 | stat.S_ISVTX | setgid))
         os.utime(path, (member.mtime, member.mtime))

@@ -69,21 +69,21 @@ def signals(handlers: dict[signal.Signals, Callable[[], None]]) -> Iterator[None
             loop.remove_signal_handler(number)
 
 
-async def typed() -> AsyncIterator[bytes]:
-    """Yield standard input in chunks until EOF, reading ahead at most one chunk.
+async def typed(source: int | None = None, size: int = _PIECE) -> AsyncIterator[bytes]:
+    """Yield standard input, or the descriptor `source`, in chunks until EOF, reading ahead at most one chunk.
 
     A daemon thread does the reading, because regular files cannot be polled.
     """
     loop = asyncio.get_running_loop()
     pieces: asyncio.Queue[bytes] = asyncio.Queue()
     wanted = threading.Semaphore(1)
-    descriptor = sys.stdin.fileno()
+    descriptor = sys.stdin.fileno() if source is None else source
 
     def read() -> None:
         while True:
             wanted.acquire()
             try:
-                data = os.read(descriptor, _PIECE)
+                data = os.read(descriptor, size)
             except OSError:
                 data = b""
             try:

@@ -38,12 +38,13 @@ Control/SuspendStack Control/QueueForStack
 Control/CreateRunTask Control/CreateDebugTask Tasks/Exec Tasks/Attach Tasks/Forward Tasks/Copy
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
+NodeVolumes/ImportVolume NodeVolumes/ExportVolume
 Backups/BackUp Backups/ListBackups Backups/VerifyBackup Backups/VerifyCopy
 NodeDisks/GetDiskUsage NodeDisks/PurgeLogs
 """
 _ADMIN = """
 Control/CreateNotifier Control/ListNotifiers Control/RemoveNotifier Control/TestNotifier
-VolumeCopies/PromoteVolume
+VolumeCopies/PromoteVolume NodeVolumes/GetImportState
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
 Control/RebootNodes Control/CancelReboots
 NodeDisks/PruneImages NodeDisks/PruneBuildCache NodeDisks/BuildImage
@@ -94,7 +95,7 @@ NEEDED_HERE = _table(_VIEWER_HERE, _OPERATOR_HERE, _ADMIN_HERE)
 
 
 # Calls in the audit log: those that change something, and those that return a key.
-_READ_ONLY = ("List", "Check", "Resolve", "GetDiskUsage")
+_READ_ONLY = ("List", "Check", "Resolve", "GetDiskUsage", "GetImportState")
 RECORDED = frozenset(
     path
     for path, role in (NEEDED | NEEDED_HERE).items()
@@ -102,7 +103,10 @@ RECORDED = frozenset(
 ) | {"/flota.v1.Users/RenewCertificate"}
 RECORDED_HERE = RECORDED.intersection(NEEDED_HERE)
 # Streaming calls whose handler checks the caller's role and stacks only when the stream opens.
-INTO_TASKS = frozenset(f"/flota.v1.Tasks/{name}" for name in ("Exec", "Attach", "Forward", "Copy"))
+INTO_TASKS = frozenset(f"/flota.v1.Tasks/{name}" for name in ("Exec", "Attach", "Forward", "Copy")) | {
+    "/flota.v1.NodeVolumes/ImportVolume",
+    "/flota.v1.NodeVolumes/ExportVolume",
+}
 
 
 def role_word(role: "UserRole.ValueType") -> str:

@@ -72,6 +72,17 @@ async def restore(jobs: BackupJobs, target: BackupTarget, request: RestoreVolume
     return answer
 
 
+async def replace(store: Store, volume: str, source: str, node: Node, now: float) -> str:
+    """Give a volume the data of the volume `source`, which disappears. Raises FlotaError, StoreError.
+
+    Returns the name under which the former data is kept.
+    """
+    wanted = _plan({volume: source}, node, now)
+    await store.update(lambda tx: _begin(tx, wanted, node))
+    await _until_finished(wanted, store)
+    return wanted.swaps[0].kept
+
+
 async def undo(jobs: BackupJobs, kept: str) -> RestoreVolumeResponse:
     """Undo an in-place restore for all its volumes. Raises FlotaError, StoreError.
 

@@ -4,9 +4,8 @@ from typing import Any
 
 from flota.manager.access.permissions import check_stack, known_stacks
 from flota.manager.access.volume_rights import admit_volume, stack_of_volume
-from flota.manager.nodecalls.calls import NodeCalls
-from flota.manager.store import Store
 from flota.manager.volumes.commands import acceptance
+from flota.manager.volumes.commands.data_calls import DataCalls
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
 from flota.specs.ownership import STACK
@@ -28,15 +27,11 @@ from flota.v1.volumes_pb2 import (
 _SERVICE = "/flota.v1.Agent/"
 
 
-class VolumeCalls(volumes_pb2_grpc.NodeVolumesServicer):
+class VolumeCalls(DataCalls, volumes_pb2_grpc.NodeVolumesServicer):
     """The NodeVolumes servicer of a manager.
 
     All calls raise InvalidArgument, NotFound and Unavailable (for the node), and the errors of the node's worker.
     """
-
-    def __init__(self, store: Store, nodes: NodeCalls) -> None:
-        self._store = store
-        self._nodes = nodes
 
     async def CreateVolume(self, request: CreateNodeVolumeRequest, context: Any) -> CreateVolumeResponse:
         """Create a volume on the requested node."""

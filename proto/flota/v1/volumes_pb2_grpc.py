@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
+from flota.v1 import volume_data_pb2 as flota_dot_v1_dot_volume__data__pb2
 from flota.v1 import volumes_pb2 as flota_dot_v1_dot_volumes__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -55,6 +56,21 @@ class NodeVolumesStub:
                 request_serializer=flota_dot_v1_dot_volumes__pb2.PruneNodeVolumesRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.PruneVolumesResponse.FromString,
                 _registered_method=True)
+        self.ImportVolume = channel.stream_stream(
+                '/flota.v1.NodeVolumes/ImportVolume',
+                request_serializer=flota_dot_v1_dot_volume__data__pb2.ImportRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_volume__data__pb2.ImportResponse.FromString,
+                _registered_method=True)
+        self.GetImportState = channel.unary_unary(
+                '/flota.v1.NodeVolumes/GetImportState',
+                request_serializer=flota_dot_v1_dot_volume__data__pb2.GetImportStateRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_volume__data__pb2.ImportState.FromString,
+                _registered_method=True)
+        self.ExportVolume = channel.unary_stream(
+                '/flota.v1.NodeVolumes/ExportVolume',
+                request_serializer=flota_dot_v1_dot_volume__data__pb2.ExportRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_volume__data__pb2.ExportResponse.FromString,
+                _registered_method=True)
 
 
 class NodeVolumesServicer:
@@ -84,6 +100,25 @@ class NodeVolumesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ImportVolume(self, request_iterator, context):
+        """These run the methods of VolumeData (volume_data.proto). An import returns once the node has reported the volume.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetImportState(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ExportVolume(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_NodeVolumesServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -106,6 +141,21 @@ def add_NodeVolumesServicer_to_server(servicer, server):
                     servicer.PruneVolumes,
                     request_deserializer=flota_dot_v1_dot_volumes__pb2.PruneNodeVolumesRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.PruneVolumesResponse.SerializeToString,
+            ),
+            'ImportVolume': grpc.stream_stream_rpc_method_handler(
+                    servicer.ImportVolume,
+                    request_deserializer=flota_dot_v1_dot_volume__data__pb2.ImportRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_volume__data__pb2.ImportResponse.SerializeToString,
+            ),
+            'GetImportState': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetImportState,
+                    request_deserializer=flota_dot_v1_dot_volume__data__pb2.GetImportStateRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_volume__data__pb2.ImportState.SerializeToString,
+            ),
+            'ExportVolume': grpc.unary_stream_rpc_method_handler(
+                    servicer.ExportVolume,
+                    request_deserializer=flota_dot_v1_dot_volume__data__pb2.ExportRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_volume__data__pb2.ExportResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -216,6 +266,87 @@ class NodeVolumes:
             '/flota.v1.NodeVolumes/PruneVolumes',
             flota_dot_v1_dot_volumes__pb2.PruneNodeVolumesRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.PruneVolumesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ImportVolume(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/flota.v1.NodeVolumes/ImportVolume',
+            flota_dot_v1_dot_volume__data__pb2.ImportRequest.SerializeToString,
+            flota_dot_v1_dot_volume__data__pb2.ImportResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetImportState(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.NodeVolumes/GetImportState',
+            flota_dot_v1_dot_volume__data__pb2.GetImportStateRequest.SerializeToString,
+            flota_dot_v1_dot_volume__data__pb2.ImportState.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/flota.v1.NodeVolumes/ExportVolume',
+            flota_dot_v1_dot_volume__data__pb2.ExportRequest.SerializeToString,
+            flota_dot_v1_dot_volume__data__pb2.ExportResponse.FromString,
             options,
             channel_credentials,
             insecure,

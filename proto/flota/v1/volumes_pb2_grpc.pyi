@@ -7,6 +7,7 @@ runs the Agent method of the same name (local.proto). Node.description.volumes s
 
 from collections import abc as _abc
 from flota.v1 import local_pb2 as _local_pb2
+from flota.v1 import volume_data_pb2 as _volume_data_pb2
 from flota.v1 import volumes_pb2 as _volumes_pb2
 from grpc import aio as _aio
 import abc as _abc_1
@@ -38,6 +39,10 @@ class NodeVolumesStub:
     ListVolumes: _grpc.UnaryUnaryMultiCallable[_volumes_pb2.ListNodeVolumesRequest, _local_pb2.ListVolumesResponse]
     RemoveVolume: _grpc.UnaryUnaryMultiCallable[_volumes_pb2.RemoveNodeVolumeRequest, _local_pb2.RemoveVolumeResponse]
     PruneVolumes: _grpc.UnaryUnaryMultiCallable[_volumes_pb2.PruneNodeVolumesRequest, _local_pb2.PruneVolumesResponse]
+    ImportVolume: _grpc.StreamStreamMultiCallable[_volume_data_pb2.ImportRequest, _volume_data_pb2.ImportResponse]
+    """These run the methods of VolumeData (volume_data.proto). An import returns once the node has reported the volume."""
+    GetImportState: _grpc.UnaryUnaryMultiCallable[_volume_data_pb2.GetImportStateRequest, _volume_data_pb2.ImportState]
+    ExportVolume: _grpc.UnaryStreamMultiCallable[_volume_data_pb2.ExportRequest, _volume_data_pb2.ExportResponse]
 
 @_typing.type_check_only
 class NodeVolumesAsyncStub(NodeVolumesStub):
@@ -46,6 +51,10 @@ class NodeVolumesAsyncStub(NodeVolumesStub):
     ListVolumes: _aio.UnaryUnaryMultiCallable[_volumes_pb2.ListNodeVolumesRequest, _local_pb2.ListVolumesResponse]  # type: ignore[assignment]
     RemoveVolume: _aio.UnaryUnaryMultiCallable[_volumes_pb2.RemoveNodeVolumeRequest, _local_pb2.RemoveVolumeResponse]  # type: ignore[assignment]
     PruneVolumes: _aio.UnaryUnaryMultiCallable[_volumes_pb2.PruneNodeVolumesRequest, _local_pb2.PruneVolumesResponse]  # type: ignore[assignment]
+    ImportVolume: _aio.StreamStreamMultiCallable[_volume_data_pb2.ImportRequest, _volume_data_pb2.ImportResponse]  # type: ignore[assignment]
+    """These run the methods of VolumeData (volume_data.proto). An import returns once the node has reported the volume."""
+    GetImportState: _aio.UnaryUnaryMultiCallable[_volume_data_pb2.GetImportStateRequest, _volume_data_pb2.ImportState]  # type: ignore[assignment]
+    ExportVolume: _aio.UnaryStreamMultiCallable[_volume_data_pb2.ExportRequest, _volume_data_pb2.ExportResponse]  # type: ignore[assignment]
 
 class NodeVolumesServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -75,5 +84,27 @@ class NodeVolumesServicer(metaclass=_abc_1.ABCMeta):
         request: _volumes_pb2.PruneNodeVolumesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.PruneVolumesResponse, _abc.Awaitable[_local_pb2.PruneVolumesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ImportVolume(
+        self,
+        request_iterator: _MaybeAsyncIterator[_volume_data_pb2.ImportRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_volume_data_pb2.ImportResponse], _abc.AsyncIterator[_volume_data_pb2.ImportResponse]]:
+        """These run the methods of VolumeData (volume_data.proto). An import returns once the node has reported the volume."""
+
+    @_abc_1.abstractmethod
+    def GetImportState(
+        self,
+        request: _volume_data_pb2.GetImportStateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_volume_data_pb2.ImportState, _abc.Awaitable[_volume_data_pb2.ImportState]]: ...
+
+    @_abc_1.abstractmethod
+    def ExportVolume(
+        self,
+        request: _volume_data_pb2.ExportRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_volume_data_pb2.ExportResponse], _abc.AsyncIterator[_volume_data_pb2.ExportResponse]]: ...
 
 def add_NodeVolumesServicer_to_server(servicer: NodeVolumesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

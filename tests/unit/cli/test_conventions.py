@@ -51,7 +51,7 @@ ACTIONS = """
 
 
 def test_every_report_and_preview_has_format_json() -> None:
-    acts = {name for name in COMMANDS if name.split()[-1] in ACTIONS.split()} | {"monitoring export"}
+    acts = {name for name in COMMANDS if name.split()[-1] in ACTIONS.split()} | {"monitoring export", "volume export"}
     reports = [name for name, one in COMMANDS.items() if name not in acts or "--dry-run" in options(one)]
     assert lacking(reports, "--format") == []
     assert [name for name in reports if "json" not in options(COMMANDS[name])["--format"].help.lower()] == []

@@ -2,12 +2,12 @@ import os
 
 import pytest
 
+from flota.cli.arguments.destinations import atomic_file
 from flota.cli.commands.backup import replacing
-from flota.cli.commands.image_load import _atomic_file
 from flota.cli.failures import CommandFailed
 
 
-@pytest.mark.parametrize("writer", [replacing, _atomic_file])
+@pytest.mark.parametrize("writer", [replacing, atomic_file])
 def test_an_output_file_does_not_replace_a_special_file(tmp_path, writer):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)

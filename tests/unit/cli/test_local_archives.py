@@ -43,6 +43,16 @@ def test_devices_and_setuid_bits_are_left_out(tmp_path):
     assert [(one.name, one.stat().st_mode & 0o7777) for one in tmp_path.iterdir()] == [("su", 0o755)]
 
 
+@pytest.mark.parametrize(("keep_owners", "file_mode"), [(False, 0o755), (True, 0o2755)])
+def test_sticky_and_setgid_bits_are_kept(tmp_path, keep_owners, file_mode):
+    (source := tmp_path / "source").mkdir()
+    (source / "program").touch()
+    (source / "program").chmod(0o6755)
+    source.chmod(0o3775)
+    extract(io.BytesIO(b"".join(pack(source, "d", keep_owners=True))), tmp_path / "copy", keep_owners=keep_owners)
+    assert [(tmp_path / name).stat().st_mode & 0o7777 for name in ("copy", "copy/program")] == [0o3775, file_mode]
+
+
 def test_an_interrupted_copy_keeps_the_old_file(tmp_path):
     (old := tmp_path / "dump").write_bytes(bytes(5000))
     cut = b"".join(pack(old, "dump", keep_owners=False))[:2000]

@@ -15,7 +15,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeSwap
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes import histories, storage_markers
+from flota.worker.volumes import histories, import_records, storage_markers
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volume, Volumes, check_name
 
@@ -60,6 +60,7 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
         # `filling` marks an unfinished copy of an image's files into the former data, so it no longer applies.
         (data.parent / "filling").unlink(missing_ok=True)
         storage_markers.forget(data.parent)
+        import_records.forget(data.parent)
         if data.exists():
             # The history may exist only in the record, which stays behind.
             histories.copy(data, data)
@@ -70,5 +71,6 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
         histories.supersede(kept, restored)
         restored.rename(data)
         sync_directory(data.parent)
+    import_records.move(restored.parent, data.parent)
     histories.remember(data)
     mounts.delete(restored.parent)

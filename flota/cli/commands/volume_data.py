@@ -1,0 +1,94 @@
+"""`flota volume import` and `volume export`."""
+
+from __future__ import annotations
+
+import click
+
+from flota.cli import completion
+from flota.cli.arguments.options import label_option, quiet_option, result_format_option
+from flota.cli.failures import BadFlag
+from flota.cli.groups import Command
+from flota.cli.session import Session, with_session
+
+_node_option = click.option(
+    "--node", default="", metavar="NODE", help="The volume's node.", shell_complete=completion.nodes
+)
+
+
+@click.command(
+    "import",
+    cls=Command,
+    examples=[
+        "flota volume import shop_db /var/lib/docker/volumes/shop_db/_data",
+        "flota volume import --replace shop_db shop_db.tar.gz",
+        "ssh old cat db.tar.zst | flota volume import db -",
+    ],
+)
+@click.option("--replace", is_flag=True, help="Replace the volume's data, and keep that as VOLUME.replaced-TIME.")
+@label_option
+@result_format_option
+@_node_option
+@quiet_option("Show no progress.")
+@click.argument("name", metavar="VOLUME", shell_complete=completion.volumes)
+@click.argument("source", metavar="SOURCE", type=click.Path(readable=False))
+@with_session
+async def import_(
+    session: Session,
+    name: str,
+    source: str,
+    replace: bool,
+    labels: tuple[str, ...],
+    node: str,
+    quiet: bool,
+    form: str | None,
+) -> None:
+    """Fill a new or empty volume from SOURCE: a directory on the node, a tar archive, or - for standard input.
+
+    Owners, modes, ACLs, extended attributes, hard links and holes are kept. The import is all or nothing. Until a task
+    has used the volume, another import from the same directory copies only the changes.
+    """
+    from flota.cli.volumes import data
+    from flota.specs.errors import BadValue
+    from flota.specs.syntax.pairs import key_value
+    from flota.v1.volume_data_pb2 import ImportStart
+
+    start = ImportStart(name=name, replace=replace)
+    try:
+        start.labels.update(map(key_value, labels))
+    except BadValue as error:
+        raise BadFlag(error.of("--label")) from None
+    data.report(session, start, await data.import_volume(session, start, source, node, quiet), form)
+
+
+@click.command(
+    cls=Command,
+    examples=["flota volume export -o shop_db.tar shop_db", "flota volume export shop_db | zstd >shop_db.tar.zst"],
+)
+@click.option(
+    "-o", "--output", "path", default="-", metavar="FILE", help="Archive to write (default: standard output)."
+)
+@click.option("--pause", metavar="DURATION", help="Longest freeze of the volume's writers (default: 5s).")
+@_node_option
+@quiet_option("Show no progress.")
+@click.argument("name", metavar="VOLUME", shell_complete=completion.volumes)
+@with_session
+async def export(session: Session, name: str, path: str, pause: str | None, node: str, quiet: bool) -> None:
+    """Write a volume's files as a tar archive, with owners, modes, ACLs, extended attributes, hard links and holes.
+
+    If tasks use the volume, they are frozen briefly, and the archive is crash-consistent.
+    """
+    from flota.cli.volumes import data
+    from flota.specs.errors import BadValue
+    from flota.specs.syntax.units import parse_duration
+    from flota.v1.volume_data_pb2 import ExportRequest
+
+    request = ExportRequest(name=name)
+    if pause is not None:
+        try:
+            nanoseconds = parse_duration(pause)
+        except BadValue as error:
+            raise BadFlag(error.of("--pause")) from None
+        if nanoseconds <= 0:
+            raise BadFlag(f"invalid --pause {pause!r}: a duration above 0 is needed")
+        request.pause.FromNanoseconds(nanoseconds)
+    await data.export_volume(session, request, path, node, quiet)

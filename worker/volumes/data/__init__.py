@@ -1,0 +1,1 @@
+"""Imports and exports of a volume's files (docs/internals/volumes.md)."""
