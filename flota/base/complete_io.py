@@ -14,6 +14,11 @@ _EUCLEAN = 117
 # How a read fails on a bad block or on damaged metadata. ext4 and XFS report corruption as EUCLEAN or EBADMSG.
 DISK_ERRORS = (errno.EIO, errno.EBADMSG, _EUCLEAN)
 
+# The errno module has this name only on Linux.
+_EUCLEAN = 117
+# How a read fails on a bad block or on damaged metadata. ext4 and XFS report corruption as EUCLEAN or EBADMSG.
+DISK_ERRORS = (errno.EIO, errno.EBADMSG, _EUCLEAN)
+
 
 def read_at(descriptor: int, length: int, offset: int) -> bytes:
     """Return `length` bytes from `offset`, or fewer only if the file ends there. Raises OSError."""

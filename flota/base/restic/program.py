@@ -1,13 +1,16 @@
 """Runs one restic command with a timeout. restic never outlives its caller, and gets time to remove its lock."""
 
 import asyncio
+import errno
 import json
+import os
 import shutil
 import signal
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
+from flota.base.complete_io import DISK_ERRORS
 from flota.base.memory_budgets import PROGRAMS
 from flota.base.programs import DEVNULL, PIPE, Child
 from flota.base.restic.access import MAX_REASON, ResticError
@@ -20,14 +23,26 @@ _LOW_PRIORITY_FROM = 600.0
 _MAX_ERRORS = 16 << 10
 _PROGRESS = ("total_files", "files_done", "bytes_done")
 _INCOMPLETE = 3
+_MAX_UNREADABLE = 5
 
 
 class Incomplete(ResticError):
-    """restic created a snapshot that lacks some files. `summary` is its last line of output."""
+    """restic created a snapshot that lacks some files. `summary` is its last line of output.
 
-    def __init__(self, why: str, summary: bytes) -> None:
+    `unreadable` has the first paths at which the disk has failed, as restic names them.
+    """
+
+    def __init__(self, why: str, summary: bytes, unreadable: Sequence[str] = ()) -> None:
         super().__init__(why)
-        self.summary = summary
+        self.summary, self.unreadable = summary, unreadable
+
+
+class UnreadableSource(ResticError):
+    """A backup has failed because the disk could not read `paths`, which are relative to its directory."""
+
+    def __init__(self, paths: Sequence[str]) -> None:
+        super().__init__(f"{paths[0][:200]!r} cannot be read: {os.strerror(errno.EIO)}")
+        self.paths = paths
 
 
 async def run(
@@ -52,7 +67,8 @@ async def run(
     except OSError as error:
         raise ResticError(f"{command[0]} cannot be started: {error}") from None
     errors = bytearray()
-    reading = asyncio.create_task(child.stderr.keep_tail(errors, _MAX_ERRORS), name="restic's errors")
+    unreadable: list[str] = []
+    reading = asyncio.create_task(_read_errors(child, errors, unreadable), name="restic's errors")
     try:
         async with asyncio.timeout(timeout) as limit:
             last = await _last_line(child, limit, timeout)
@@ -63,12 +79,36 @@ async def run(
     finally:
         await to_the_end(_stop(child, reading))
     if status == _INCOMPLETE:
-        raise Incomplete(errors.decode(errors="replace").partition("\n")[0][:MAX_REASON], last)
+        raise Incomplete(errors.decode(errors="replace").partition("\n")[0][:MAX_REASON], last, unreadable)
     if status == -signal.SIGKILL:
         raise ResticError(PROGRAMS.explain_kill(command[0]))
     if status:
         raise ResticError(reason(errors) or f"{command[0]} ended with status {status}")
     return last
+
+
+async def _read_errors(child: Child, tail: bytearray, unreadable: list[str]) -> None:
+    """Keep the end of standard error, and the paths with disk errors, which many vanished files would push out."""
+    unfinished = b""
+    while chunk := await child.stderr.read():
+        tail += chunk
+        del tail[:-_MAX_ERRORS]
+        *lines, unfinished = (unfinished[-_MAX_ERRORS:] + chunk).split(b"\n")
+        for path in filter(None, map(_unreadable_path, lines)):
+            if len(unreadable) < _MAX_UNREADABLE and path not in unreadable:
+                unreadable.append(path)
+
+
+def _unreadable_path(line: bytes) -> str:
+    """Return the path if the line reports a disk error. restic gives the error's number, and from 0.17 on its text."""
+    try:
+        report = json.loads(line)
+        error, path = report["error"], report["item"]
+        text = error.get("message", "").lower()
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return ""
+    is_of_disk = any(error.get("Err") == number or text.endswith(os.strerror(number).lower()) for number in DISK_ERRORS)
+    return str(path) if is_of_disk else ""
 
 
 async def _last_line(child: Child, limit: asyncio.Timeout, extension: float) -> bytes:

@@ -146,7 +146,8 @@ class Repository:
     async def save(self, source: Path | int, snapshot: BackupSnapshot, scheduled_by: str, live: bool = False) -> str:
         """Back up a directory, or the swarm's file from a descriptor. Sets the id of `snapshot`; returns a warning.
 
-        A snapshot with unreadable files is removed, unless `live` is set: files may vanish from a directory in use.
+        A snapshot with unreadable files is removed. With `live` it stays, unless the disk has failed: files may vanish
+        from a directory in use.
         """
         tags = [f"node={snapshot.node}", f"origin={snapshot.origin}", f"size={snapshot.size_bytes}"]
         tags += [f"epoch={snapshot.epoch}", f"generation={snapshot.generation}"] if snapshot.generation else []
@@ -167,15 +168,19 @@ class Repository:
         else:
             command += ["--stdin", "--stdin-filename", self._file]
             streams = {"stdin": source}
+        unreadable: Sequence[str] = ()
         try:
             # For volumes, the worker enforces the disk reserve, because it knows their disk.
             async with nullcontext() if isinstance(source, Path) else self._keeping_reserve():
                 summary, warning = await self._run(command, _STALL_TIMEOUT, **streams), ""
         except program.Incomplete as error:
             summary, warning = error.summary, f"some files could not be read: {error}"
+            unreadable = error.unreadable
         snapshot.id, snapshot.scheduled = _parsed(summary)["snapshot_id"], bool(scheduled_by)
-        if warning and not live:
-            await self._run(["forget", "--quiet", snapshot.id], _STALL_TIMEOUT)
+        if unreadable or (warning and not live):
+            await self._run(["forget", "--quiet", "--", snapshot.id], _STALL_TIMEOUT)
+            if unreadable and isinstance(source, Path):
+                raise program.UnreadableSource([_path_below(source, path) for path in unreadable])
             raise ResticError(warning)
         return warning
 
@@ -372,6 +377,15 @@ def in_order(snapshots: Iterable[BackupSnapshot]) -> list[BackupSnapshot]:
         if snapshot.generation:
             by_state[snapshot.origin].append(snapshot)
     return [by_state[one.origin].popleft() if one.generation else one for one in by_time]
+
+
+def _path_below(source: Path, path: str) -> str:
+    """Return a path from restic relative to `source`. restic's are absolute, or relative to the parent directory."""
+    parts = Path(path).parts
+    if Path(path).is_absolute():
+        # restic's working directory has no symbolic links.
+        parts = parts[len(source.parent.resolve().parts) :]
+    return str(Path(*parts[1:]))
 
 
 def _count_later(id: str, times: Mapping[str, datetime]) -> int:

@@ -29,6 +29,7 @@ class FaultyRestic(Restic):
         self.passwords = {"old"}
         self.lock = None
         self.has_unreadable_files = False
+        self.bad_files = []
         self.failing = None
 
     async def run(self, command, environment, **streams):
@@ -41,7 +42,7 @@ class FaultyRestic(Restic):
             return b""
         output = await super().run(command, environment, **streams)
         if "backup" in command and self.has_unreadable_files:
-            raise program.Incomplete("input/output error", output)
+            raise program.Incomplete("no such file or directory", output, self.bad_files)
         return output
 
     def _cat(self, volume, command, _):
@@ -136,6 +137,33 @@ async def test_only_a_live_backup_may_lack_files(restic, repository, back_up):
     live = await back_up(live=True)
     assert "some files could not be read" in live.warning
     assert [backup.id for backup in await repository.snapshots()] == [live.snapshot.id]
+
+
+@pytest.mark.parametrize("live", [False, True])
+async def test_a_backup_that_meets_a_disk_error_fails_and_displaces_no_good_one(restic, repository, back_up, live):
+    good = await back_up(live=live)
+    restic.has_unreadable_files, restic.bad_files = True, ["_data/tables/rows"]
+    with pytest.raises(program.UnreadableSource, match="'tables/rows' cannot be read"):
+        await back_up(live=live)
+    assert [backup.id for backup in await repository.snapshots()] == [good.snapshot.id]
+
+
+@pytest.mark.parametrize(
+    ("error", "unreadable"),
+    [
+        ('{"Op":"read","Path":"_data/rows","Err":5}', ["/v/_data/rows"]),
+        ('{"message":"read _data/rows: input/output error"}', ["/v/_data/rows"]),
+        ('{"Op":"lstat","Path":"_data/rows","Err":2}', []),
+        ('{"message":"open _data/rows: permission denied"}', []),
+        ("{}", []),
+    ],
+)
+async def test_a_disk_error_is_found_among_many_vanished_files(error, unreadable):
+    line = '{{"message_type":"error","error":{},"during":"archival","item":"/v/_data/rows"}}'.format
+    script = 'echo "$1" >&2; yes "$2" | head -n 2000 >&2; exit 3'
+    with pytest.raises(program.Incomplete) as raised:
+        await program.run(["sh", "-c", script, "sh", line(error), line('{"Err":2}')], dict(os.environ), timeout=30)
+    assert raised.value.unreadable == unreadable
 
 
 async def test_a_failed_check_is_reported_and_no_backup_expires(restic, repository, back_up):
