@@ -115,6 +115,7 @@ nav:
           - reference/volumes.md
           - reference/volume-copies.md
           - reference/volume-import.md
+          - reference/failing-disks.md
           - reference/restore-a-snapshot.md
           - reference/backups.md
           - reference/recovery.md

@@ -263,6 +263,10 @@ class Worker:
         await self._adopt(stack)
         await self._snapshots.start()
         stack.push_async_callback(self._snapshots.stop)
+        check_files = partial(
+            self._runtime.volumes.unreadable_files.run, Path(self.config.state_directory, "worker/unreadable.json")
+        )
+        stack.push_async_callback(cancel, asyncio.create_task(lasting(check_files, "checking unreadable files")))
         await self._serve(stack)
         stack.push_async_callback(cancel, asyncio.create_task(lasting(self.log_archive.run, "the archive of logs")))
         state = Path(self.config.state_directory)

@@ -77,7 +77,18 @@ def _has_failed(device: int) -> bool:
     Since Linux 6.15, the mounts of such a file system are not marked as read-only.
     """
     try:
-        name = os.readlink(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").rpartition("/")[2]
-        return b"emergency_ro" in small_files.read(f"/proc/fs/ext4/{name}/options")
+        return b"emergency_ro" in small_files.read(f"/proc/fs/ext4/{_name_of(device)}/options")
     except OSError:
         return False
+
+
+def ext4_warnings(device: int) -> int | None:
+    """Return how many warnings the ext4 file system on `device` has logged since its mount; None for other types."""
+    try:
+        return int(small_files.read(f"/sys/fs/ext4/{_name_of(device)}/warning_count"))
+    except OSError:
+        return None
+
+
+def _name_of(device: int) -> str:
+    return os.readlink(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").rpartition("/")[2]

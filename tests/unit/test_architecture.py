@@ -87,7 +87,8 @@ LAYERS = {
         images volumes.users volumes.copy_up volumes.driver_mounts volumes.record volumes.storage_markers
         volumes.identities volumes.histories
         volumes.filling volumes.import_records volumes.origins volumes.pruning
-        volumes.store volumes.leases
+        volumes.transfer.system volumes.transfer.tree volumes.transfer.attributes volumes.unreadable_files
+        volumes.write_errors volumes.store volumes.leases
         runtime volumes tasks disk restore_tests building calls standalone
         floating_addresses local_failure_detection container_metrics handover
         load_reports memory kernel_settings host_checks node_checks disk_facts cluster_components process __main__

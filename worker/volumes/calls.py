@@ -29,6 +29,8 @@ from flota.worker.volumes import driver_mounts
 from flota.worker.volumes.store import BrokenVolume, Volume, VolumeNotFound, Volumes
 
 _UNKNOWN = -1
+# In bytes. The managers print no command with a path of this length, so none removes the wrong file.
+_MAX_REPORTED_PATH = 400
 
 
 class VolumeCalls(EventSource):
@@ -143,6 +145,10 @@ def all_described(volumes: Volumes) -> list[types.Volume]:
         return [_as_unreadable(shown) for shown in volumes.last_report]
     pairs = [(volume, without_credentials(described(volume))) for volume in volumes.all()]
     volumes.identities.describe(pairs)
+    for volume, shown in pairs:
+        if paths := volumes.unreadable_files.paths(volume.name):
+            shown.unreadable_files.extend(os.fsencode(path)[:_MAX_REPORTED_PATH] for path in paths)
+            shown.mountpoint = str(volumes.mountpoint(volume.name))
     is_read_only = volumes.is_read_only()
     if is_read_only or volumes.is_system_disk_read_only():
         for _, shown in pairs:

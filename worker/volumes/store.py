@@ -45,7 +45,9 @@ from flota.worker.volumes.filling import copy_up, note_seed
 from flota.worker.volumes.identities import Identities, is_marked, refusal
 from flota.worker.volumes.record import BrokenVolume as BrokenVolume
 from flota.worker.volumes.record import Volume as Volume
+from flota.worker.volumes.unreadable_files import UnreadableFiles
 from flota.worker.volumes.users import ServiceUsers, no_services
+from flota.worker.volumes.write_errors import WriteErrors
 
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _DRIVERS = ("", "local")
@@ -74,6 +76,8 @@ class Volumes:
         self.directory = directory
         self.identities = Identities(directory)
         self.branches = histories.Branches()
+        self.unreadable_files = UnreadableFiles(directory, self.get, lambda: self.changed())
+        self.write_errors = WriteErrors(directory)
         self._disk_faults = (False, False, False)
         # The last report of the volumes, which still names them after their disk has failed.
         self.last_report: list[types.Volume] = []

@@ -33,10 +33,10 @@ from flota.client import lookup
 @click.argument("name", metavar="VOLUME", shell_complete=completion.volumes)
 @with_session
 async def promote(session: Session, name: str, node: str, dry_run: bool, form: str | None) -> None:
-    """Promote a copy of VOLUME after its home node is lost. The volume's task then starts on the copy's node.
+    """Promote a copy of VOLUME after its home node is lost, or cannot read one of its files.
 
-    Data written after the copy was taken is missing, unless the home can still send it. If the former home returns,
-    its directory is renamed to VOLUME.diverged-EPOCH.
+    The volume's task then starts on the copy's node. Data written after the copy was taken is missing, unless the home
+    can still send it. If the former home returns, its directory is renamed to VOLUME.diverged-EPOCH.
     """
     from flota.cli.output.objects import print_data
     from flota.v1.volume_copies_pb2 import PromoteVolumeRequest

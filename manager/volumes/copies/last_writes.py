@@ -32,6 +32,10 @@ _ATTEMPTS, _RETRY_DELAY = 3, 2.0
 _MIN_BYTES, _MIN_FILES = 20 << 20, 200
 
 
+class _LostWrites(Exception):
+    """The home's disk may return wrong data without an error."""
+
+
 async def take_along(chosen: Promotion, store: Store, clock: Clock, nodes: CopyNodes) -> Promotion:
     """Return the promotion of the newest state that can be had. Raises FailedPrecondition, StoreError."""
     if serial := await _unrecorded_cycle(chosen, store, nodes):
@@ -76,6 +80,9 @@ async def _sync(chosen: Promotion, store: Store, clock: Clock, nodes: CopyNodes)
         except TimeoutError:
             _log.warning("the last sync made no progress", volume=chosen.homes[0].name)
             break
+        except _LostWrites:
+            _log.warning("no last sync: the disk has failed writes, and may return zeros", volume=chosen.homes[0].name)
+            break
         except FlotaError as error:
             _log.warning("the last sync failed", volume=chosen.homes[0].name, reason=str(error))
         else:
@@ -90,11 +97,16 @@ def _is_readable(homes: Sequence[VolumeHome], tables: ReadTables) -> bool:
 
 
 async def _send(homes: Sequence[VolumeHome], target_id: str, store: Store, nodes: CopyNodes) -> int:
-    """Send each volume in one pass, and return the serial of that state. Raises FlotaError, TimeoutError."""
+    """Send each volume in one pass, and return the serial of that state.
+
+    Raises FlotaError, TimeoutError, _LostWrites.
+    """
     names = [home.name for home in homes]
     async with asyncio.timeout(STALL_LIMIT):
         target = await nodes.states(target_id, names)
-        source = await nodes.measure(homes[0].node_id, names)
+        source = await nodes.measure(homes[0].node_id, names, check_writes=True)
+    if any(use.has_write_errors for use in source.volumes.values()):
+        raise _LostWrites
     for home in homes:
         _check_order(home, source.volumes[home.name], target.copies[home.name])
     serials = [use.serial for use in source.volumes.values()]

@@ -54,8 +54,8 @@ class CopyNodes(Protocol):
         """
         ...
 
-    async def measure(self, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
-        """Return the size and state of these volumes and of their copies on the node."""
+    async def measure(self, node_id: str, names: Sequence[str], check_writes: bool = False) -> MeasureVolumesResponse:
+        """Return the size and state of these volumes and of their copies on the node. See MeasureVolumesRequest."""
         ...
 
     async def states(self, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
@@ -113,9 +113,9 @@ class CalledNodes:
                 link.refusals[node_id] = str(error)
         return link
 
-    async def measure(self, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
+    async def measure(self, node_id: str, names: Sequence[str], check_writes: bool = False) -> MeasureVolumesResponse:
         """See CopyNodes."""
-        request = MeasureVolumesRequest(names=names)
+        request = MeasureVolumesRequest(names=names, check_writes=check_writes)
         return await self._calls.ask(node_id, f"{_TRANSFERS}MeasureVolumes", request, MeasureVolumesResponse)
 
     async def states(self, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:

@@ -8,7 +8,7 @@ from flota.manager.volumes.copies import plan, promotion, restored_nodes
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, NotFound
-from flota.v1.objects_pb2 import VolumeHome
+from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.volume_copies_pb2 import ListHomesRequest, ListHomesResponse, PromoteVolumeRequest, PromoteVolumeResponse
 from flota.v1.volume_copies_pb2_grpc import VolumeCopiesServicer
 from flota.v1.volume_moves import is_unfinished
@@ -42,7 +42,7 @@ class VolumeCopies(VolumeCopiesServicer):
             if is_forgotten
             else await self._behind(request)
         )
-        planned = lost or await self._correct_copies(request)
+        planned = lost or await self._give_up_damaged(request) or await self._correct_copies(request)
         if request.dry_run:
             chosen = promotion.choose(planned, self._store, request.node_id)
         else:
@@ -56,6 +56,25 @@ class VolumeCopies(VolumeCopiesServicer):
             now=timestamp(self._clock.now()),
             writer_may_run=bool(chosen.writers),
         )
+
+    async def _give_up_damaged(self, request: PromoteVolumeRequest) -> list[VolumeHome]:
+        """Return the homes as lost if one has an unreadable file. Store them too, unless the request is a dry run."""
+        homes = list(self._together(request.name))
+        node = self._store.nodes.get(homes[0].node_id) or Node()
+        if promotion.is_lost(homes, self._store) or not any(
+            lineages.has_unreadable_files(home, node) for home in homes
+        ):
+            return []
+        actual = await self._copies.with_actual_copies(list(map(_given_up, homes)))
+        # The home still serves, so it is given up only for a copy that can replace it.
+        copy = promotion.choose(actual, self._store, request.node_id).copy
+        if why := promotion.explain_vanished_copies(actual, self._store):
+            raise FailedPrecondition(why)
+        if why := promotion.why_no_start(actual[0], copy, self._store):
+            raise FailedPrecondition(f"{copy.hostname}, which has the copy, may not run the service: {why}")
+        if not request.dry_run:
+            await self._store.update(lambda tx: _give_up(tx, homes, actual))
+        return actual
 
     async def _correct_copies(self, request: PromoteVolumeRequest) -> list[VolumeHome]:
         """Return the homes with the copies that exist. Store them too, unless the request is a dry run."""
@@ -95,6 +114,22 @@ class VolumeCopies(VolumeCopiesServicer):
 def _rounds(home: VolumeHome) -> list[tuple[str, int, int]]:
     """Identify each copy's sync cycle. Epochs are left out, as they differ if a volume was added after a move."""
     return [(copy.node_id, copy.serial, copy.taken_at.ToNanoseconds()) for copy in home.copies]
+
+
+def _given_up(home: VolumeHome) -> VolumeHome:
+    changed = plan.changed(home)
+    changed.abandoned_epoch = home.epoch
+    return changed
+
+
+def _give_up(tx: Transaction, homes: list[VolumeHome], given_up: list[VolumeHome]) -> None:
+    for home, changed in zip(homes, given_up, strict=True):
+        stored = promotion.current(home, tx)
+        if stored.copies != home.copies or is_unfinished(stored.move) or stored.restore.active:
+            raise FailedPrecondition(f"volume {home.name} is being copied, moved or restored: try again")
+        written = _given_up(stored)
+        plan.set_copies(written, changed.copies)
+        tx.update(written)
 
 
 def _abandon_homes(tx: Transaction, abandoned: list[VolumeHome]) -> None:

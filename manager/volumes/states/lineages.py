@@ -42,12 +42,18 @@ def is_abandoned(home: VolumeHome) -> bool:
     return bool(home.copies) and home.abandoned_epoch == home.epoch > 0
 
 
+def has_unreadable_files(home: VolumeHome, node: Node) -> bool:
+    """Whether the node reports I/O errors for files of the volume. Only a user gives up a home for that."""
+    volume = reported(node, home.name)
+    return volume is not None and bool(volume.unreadable_files)
+
+
 def why_given_up(home: VolumeHome, node: Node) -> str:
     """Return why a copy has to replace a home that still has its data, phrased like `fault`; or an empty string."""
     if not home.copies:
         return ""
     if is_abandoned(home):
-        return "was given up for a later state"
+        return "has an unreadable file" if has_unreadable_files(home, node) else "was given up for a later state"
     if not is_read_only(node):
         return ""
     if has_writable_volumes(node):

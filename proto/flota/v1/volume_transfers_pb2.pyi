@@ -27,8 +27,11 @@ class MeasureVolumesRequest(_message.Message):
 
     NAMES_FIELD_NUMBER: _builtins.int
     STATES_ONLY_FIELD_NUMBER: _builtins.int
+    CHECK_WRITES_FIELD_NUMBER: _builtins.int
     states_only: _builtins.bool
     """Leave out the sizes, which take a walk of each tree."""
+    check_writes: _builtins.bool
+    """Sync the volumes' file system, and set `has_write_errors`."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -36,10 +39,11 @@ class MeasureVolumesRequest(_message.Message):
         *,
         names: _abc.Iterable[_builtins.str] | None = ...,
         states_only: _builtins.bool = ...,
+        check_writes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "states_only", b"states_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_writes", b"check_writes", "names", b"names", "states_only", b"states_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -86,6 +90,7 @@ class MeasureVolumesResponse(_message.Message):
         SYNCED_AT_FIELD_NUMBER: _builtins.int
         HISTORY_FIELD_NUMBER: _builtins.int
         FALLBACK_SERIAL_FIELD_NUMBER: _builtins.int
+        HAS_WRITE_ERRORS_FIELD_NUMBER: _builtins.int
         bytes: _builtins.int
         """Disk space, without holes."""
         files: _builtins.int
@@ -102,6 +107,8 @@ class MeasureVolumesResponse(_message.Message):
         """For a copy: applying a later state was interrupted."""
         fallback_serial: _builtins.int
         """For a copy: the serial of the state from before a move, if it still has that in the same epoch; 0 = none."""
+        has_write_errors: _builtins.bool
+        """The disk has failed a write since the volume's last sync cycle, so reads may return zeros. From 0.8.0 on."""
         @_builtins.property
         def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """Containers that have it mounted."""
@@ -132,10 +139,11 @@ class MeasureVolumesResponse(_message.Message):
             synced_at: _timestamp_pb2.Timestamp | None = ...,
             history: _types_pb2.VolumeHistory | None = ...,
             fallback_serial: _builtins.int = ...,
+            has_write_errors: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "synced_at", b"synced_at"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "fallback_serial", b"fallback_serial", "files", b"files", "has_journal", b"has_journal", "held_serial", b"held_serial", "history", b"history", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "synced_at", b"synced_at", "users", b"users"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "fallback_serial", b"fallback_serial", "files", b"files", "has_journal", b"has_journal", "has_write_errors", b"has_write_errors", "held_serial", b"held_serial", "history", b"history", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "synced_at", b"synced_at", "users", b"users"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, closing, contextmanager
 from flota.rpc.errors import Unavailable
 from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, TransferPeer
 from flota.worker.volumes.copies.snapshots import NoState
-from flota.worker.volumes.transfer import frames, helper, journal
+from flota.worker.volumes.transfer import frames, helper, journal, sessions
 from flota.worker.volumes.transfer.differ import Differ, scan
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.mirror import Mirror
@@ -21,7 +21,7 @@ def _as_in_a_helper():
     try:
         yield
     except helper.FAILURES as error:
-        raise Unavailable(helper.words(error)) from None
+        raise sessions.failure(helper.report(error)) from None
 
 
 class Receiver:

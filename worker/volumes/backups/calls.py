@@ -46,12 +46,13 @@ from flota.worker import private_directories
 from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
-from flota.worker.volumes import driver_mounts, histories, origins
+from flota.worker.volumes import disk_errors, driver_mounts, histories, origins
 from flota.worker.volumes.backups import disk_reserve, external, restored, swap
 from flota.worker.volumes.backups.commands import commands_around, run_owed_command
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.space import NoSpace
 from flota.worker.volumes.store import Volume, VolumeNotFound, check_name
+from flota.worker.volumes.transfer.tree import UnreadableFile
 
 # Copies volumes into new directories under one freeze, which lasts at most the given number of seconds.
 TakeState = Callable[[Mapping[str, Path], float], Awaitable[None]]
@@ -115,7 +116,8 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         """Back up the volume and the request's other volumes under one freeze, then apply the retention policy."""
         # A pending `after` command could remove the dump that this job's `before` command writes.
         await self._owes_no_command.wait()
-        with self._explained():
+        names = [asked.repository.volume for asked in (request, *request.others)]
+        with self._explained(), disk_errors.noted(self._volumes, names):
             async with AsyncExitStack() as stack:
                 jobs = [await self._begin(one, stack) for one in (request, *request.others)]
                 _mark_as_set(jobs)
@@ -294,7 +296,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
     def _explained(self) -> Iterator[None]:
         try:
             yield
-        except (ResticError, ContainerError, NoSpace, OSError) as error:
+        except (ResticError, ContainerError, NoSpace, UnreadableFile, OSError) as error:
             raise FailedPrecondition(f"on {self._hostname}: {error}") from None
 
 

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import stat
-from contextlib import suppress
 from pathlib import Path
 
 from flota.base.background import in_thread
@@ -12,6 +11,7 @@ from flota.base.restic.repository import Repository
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.worker.runtime import processes
 from flota.worker.volumes import space
+from flota.worker.volumes.transfer import tree
 
 _MIN_SPARSE = 1 << 20
 _TIMEOUT = 3600.0
@@ -20,18 +20,30 @@ _DIG = 'for file; do fallocate --dig-holes -- "$file"; done'
 
 
 def measure(data: Path) -> tuple[int, int]:
-    """Return the total size of the files, and how many of those bytes are holes. Blocks. Raises OSError."""
+    """Return the total size of the files, and how many of those bytes are holes. Blocks.
+
+    Raises UnreadableFile, OSError.
+    """
+
+    def check(error: OSError) -> None:
+        tree.raise_if_unreadable(error, os.path.relpath(error.filename or data, data))
+
     size = holes = 0
     linked: set[int] = set()
-    for folder, _, names in os.walk(data):
+    for folder, _, names in os.walk(data, onerror=check):
         for path in (os.path.join(folder, name) for name in names):
-            # Files may disappear, because the volume is in use.
-            with suppress(FileNotFoundError):
+            try:
                 status = os.lstat(path)
-                if stat.S_ISREG(status.st_mode) and status.st_ino not in linked:
-                    linked.update([status.st_ino] if status.st_nlink > 1 else [])
-                    size += status.st_size
-                    holes += max(0, status.st_size - status.st_blocks * 512) if status.st_size >= _MIN_SPARSE else 0
+            except FileNotFoundError:
+                # Files may disappear, because the volume is in use.
+                continue
+            except OSError as error:
+                check(error)
+                raise
+            if stat.S_ISREG(status.st_mode) and status.st_ino not in linked:
+                linked.update([status.st_ino] if status.st_nlink > 1 else [])
+                size += status.st_size
+                holes += max(0, status.st_size - status.st_blocks * 512) if status.st_size >= _MIN_SPARSE else 0
     return size, holes
 
 

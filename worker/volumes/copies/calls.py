@@ -14,11 +14,12 @@ from flota.specs.volumes.states import Order, State, compare
 from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
-from flota.worker.volumes import histories, space, storage_markers
+from flota.worker.volumes import disk_errors, histories, space, storage_markers
 from flota.worker.volumes.copies.snapshots import NoState, Snapshot, Snapshots
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.transfer import sessions
 from flota.worker.volumes.transfer.calls import as_api_errors
+from flota.worker.volumes.transfer.sessions import DiskError
 
 
 def why_not_sent(epoch: int, serial: int, asked: RoundRequest.Volume) -> str:
@@ -51,7 +52,8 @@ class RoundCalls:
             return
         if not request.volumes or any(len(target.peers) != len(request.volumes) for target in request.targets):
             raise InvalidArgument("a round needs volumes, and each target a peer for each of them")
-        with as_api_errors():
+        names = [volume.name for volume in request.volumes]
+        with as_api_errors(), disk_errors.noted(self._copies.volumes, names):
             for volume in request.volumes:
                 await asyncio.to_thread(self._copies.source, volume.name, volume.epoch)
                 await self._copies.discard_replaced_copy(volume.name)
@@ -59,7 +61,7 @@ class RoundCalls:
                 peer.host = self._way_to(peer.node_id, peer.host)
             rate = request.bytes_per_second
             async with AsyncExitStack() as stack:
-                snapshot = await stack.enter_async_context(self._snapshots.kept([one.name for one in request.volumes]))
+                snapshot = await stack.enter_async_context(self._snapshots.kept(names))
                 senders = {
                     target.node_id: [
                         await stack.enter_async_context(sessions.sending(self._identity(), path, peer, rate))
@@ -77,6 +79,8 @@ class RoundCalls:
     async def _round(
         self, request: RoundRequest, snapshot: Snapshot, senders: dict[str, list[sessions.Sender]]
     ) -> RoundOutcome:
+        write_errors = self._copies.volumes.write_errors
+        errors_before = await asyncio.to_thread(write_errors.count)
         try:
             await self._snapshots.renew(snapshot, request.pause_seconds)
         except NoState as error:
@@ -84,7 +88,16 @@ class RoundCalls:
         for volume, path in zip(request.volumes, snapshot.paths, strict=True):
             await self._mark(volume, request.serial, path, frozenset(senders))
         faults = await asyncio.gather(*(_send(request, some) for some in senders.values()))
-        return RoundOutcome(faults={node_id: fault for node_id, fault in zip(senders, faults, strict=True) if fault})
+        for fault in faults:
+            # This node's disk is no fault of a target, which the leader would replace.
+            if isinstance(fault, DiskError):
+                raise fault
+        if not all(faults):
+            for volume in request.volumes:
+                write_errors.note_copied(volume.name, errors_before)
+        return RoundOutcome(
+            faults={node_id: str(fault) for node_id, fault in zip(senders, faults, strict=True) if fault}
+        )
 
     async def _mark(self, asked: RoundRequest.Volume, serial: int, snapshot: Path, receivers: frozenset[str]) -> None:
         """Record the sync cycle beside the data before sending it, to detect an empty or restored directory later."""
@@ -113,12 +126,12 @@ class RoundCalls:
         return SetAsideResponse()
 
 
-async def _send(request: RoundRequest, senders: Sequence[sessions.Sender]) -> str:
-    """Send the snapshot to one node. Returns a failure text, or "" on success."""
+async def _send(request: RoundRequest, senders: Sequence[sessions.Sender]) -> FlotaError | None:
+    """Send the snapshot to one node, and return the error if that fails."""
     try:
         for volume, sender in zip(request.volumes, senders, strict=True):
             async for _ in sender.send_pass(volume.epoch, request.serial, settle=True):
                 pass
     except FlotaError as error:
-        return str(error)
-    return ""
+        return error
+    return None

@@ -18,7 +18,7 @@ from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.watchdogs import Watchdogs
 from flota.worker.volumes.space import NoSpace
 from flota.worker.volumes.store import Volumes
-from flota.worker.volumes.transfer.sessions import Helper
+from flota.worker.volumes.transfer.sessions import DiskError, Helper
 
 # Seconds for which an unused snapshot is kept, so that a new leader can reuse it.
 _LINGER = 60.0
@@ -114,7 +114,7 @@ class Snapshots:
             snapshot = Snapshot(self._volumes, names, [place / name for name in names])
         try:
             yield snapshot
-        except NoSpace:
+        except (NoSpace, DiskError):
             await snapshot.close()
             raise
         finally:

@@ -11,6 +11,8 @@ _FIXED = struct.Struct("<IIIQ")
 _LENGTH = struct.Struct("<I")
 # The mode that marks an additional hard link to a file. It has no type bits.
 HARD_LINK = 0
+# The attributes of a file whose content cannot be read. No file has all type bits.
+DAMAGED = _FIXED.pack(stat.S_IFMT(0o177777), 0, 0, 0)
 # SELinux labels are not transferred, because each node's policy labels its own files.
 _LOCAL = "security.selinux"
 

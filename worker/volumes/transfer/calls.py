@@ -27,7 +27,7 @@ from flota.v1.volume_transfers_pb2 import (
 )
 from flota.worker.images.store import ImageStore
 from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes import space
+from flota.worker.volumes import disk_errors, space
 from flota.worker.volumes.copy_store import Copies, copy_name
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import journal, requirements, sessions, tree
@@ -54,10 +54,16 @@ class TransferCalls:
 
     async def MeasureVolumes(self, request: MeasureVolumesRequest, context: Any) -> MeasureVolumesResponse:
         """Report the size and state of volumes and their copies. This walks their directory trees."""
-        with as_api_errors():
+        with as_api_errors(), disk_errors.noted(self._volumes, request.names):
             for name in request.names:
                 await self._copies.open_earlier_layout(name)
-            return await asyncio.to_thread(self._measure, list(request.names), request.states_only)
+            answer = await asyncio.to_thread(self._measure, list(request.names), request.states_only)
+        if request.check_writes:
+            write_errors = self._volumes.write_errors
+            await asyncio.to_thread(write_errors.sync)
+            for name, use in answer.volumes.items():
+                use.has_write_errors = await asyncio.to_thread(write_errors.has_new_errors, name)
+        return answer
 
     def _measure(self, names: list[str], states_only: bool) -> MeasureVolumesResponse:
         directory = self._volumes.directory
@@ -88,7 +94,7 @@ class TransferCalls:
         """Receive a volume until the sender disconnects."""
         if not request.sender_node_id or not request.home_id:
             raise InvalidArgument("sender_node_id and home_id are needed")
-        with as_api_errors():
+        with as_api_errors(), disk_errors.noted(self._volumes, ()):
             async with self._copies.receiving(*self._membership(), request) as receiver:
                 async for message in receiver.messages():
                     yield message
@@ -97,7 +103,7 @@ class TransferCalls:
         """Send one pass over the live volume for each request."""
         if (first := await anext(requests, None)) is None:
             return
-        with as_api_errors():
+        with as_api_errors(), disk_errors.noted(self._volumes, [first.name]):
             async with AsyncExitStack() as stack:
                 source = await asyncio.to_thread(self._copies.source, first.name, first.epoch)
                 await self._copies.mark_as_sent(first.name, first.epoch)

@@ -6,13 +6,12 @@ the next write sets the ctime. So only a ctime from before the last sync is trus
 `_MARGIN_NS`, because a write sets the ctime when it starts, from a coarse clock.
 """
 
-import errno
 import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from flota.base.complete_io import read_at
+from flota.base.complete_io import DISK_ERRORS, read_at
 from flota.base.wall_time import wall_time_ns
 from flota.worker.volumes.transfer import attributes, frames, system, tree
 from flota.worker.volumes.transfer.frames import Change
@@ -34,6 +33,8 @@ class Differ:
         self.seen_bytes = self.seen_files = 0
         self._root = root
         self._trusted_before = 0
+        # How far the current file has been read.
+        self._offset = 0
 
     def changes(self, settle: bool) -> Iterator[Change]:
         """Yield the changes of one pass. With `settle`, sync the file system first, so that later passes can skip more.
@@ -82,6 +83,9 @@ class Differ:
                 else:
                     try:
                         yield from self._compare(path, *pinned, old, made)
+                    except OSError as error:
+                        tree.raise_if_unreadable(error, path, self._offset)
+                        raise
                     finally:
                         os.close(pinned[0])
                 if is_linked:
@@ -96,6 +100,7 @@ class Differ:
     def _compare(
         self, path: str, pinned: int, status: os.stat_result, old: Entry | None, made: set[str]
     ) -> Iterator[Change]:
+        self._offset = 0
         stamp = _stamp(status) if status.st_ctime_ns < self._trusted_before else 0
         if stat.S_ISREG(status.st_mode):
             file = os.open(tree.path_of(pinned), _READ)
@@ -137,12 +142,12 @@ class Differ:
         """Yield the blocks that differ from `old`, and fill `hashes`."""
         size = status.st_size
         known, old_size = (unpacked(old.blocks), attributes.type_and_size(old.attributes)[1]) if old else ({}, 0)
-        has_holes = status.st_blocks * 512 < size or (size > BLOCK and _seek(file, 0, os.SEEK_HOLE, size) < size)
+        has_holes = status.st_blocks * 512 < size or (size > BLOCK and tree.seek(file, 0, os.SEEK_HOLE, size) < size)
         kind = frames.SPARSE_DATA if has_holes else frames.DATA
         offset = 0
         while offset < size:
             if has_holes:
-                offset = _seek(file, offset, os.SEEK_DATA, size)
+                offset = tree.seek(file, offset, os.SEEK_DATA, size)
                 if offset >= size:
                     break
                 offset -= offset % CHUNK
@@ -157,15 +162,30 @@ class Differ:
                 for first, end in _differing(now, before, new_from):
                     yield Change(kind, "", offset + first * BLOCK, data[first * BLOCK : end * BLOCK])
             self.seen_bytes += length
-            offset += CHUNK
+            self._offset = offset = offset + CHUNK
         for number in known:
             if number * CHUNK < size:
                 yield Change(frames.HOLE, "", number * CHUNK)
 
 
+class _Scanner(Differ):
+    def _compare_file(
+        self, path: str, file: int, status: os.stat_result, old: Entry | None, new: Entry
+    ) -> Iterator[Change]:
+        try:
+            yield from super()._compare_file(path, file, status, old, new)
+        except OSError as error:
+            if error.errno not in DISK_ERRORS:
+                raise
+            self.index.put(path, Entry(attributes.DAMAGED, 0))
+
+
 def scan(root: Path, seed: int | None = None) -> Index:
-    """Build the index of an unchanging tree by reading all of it. Raises TransferError, OSError."""
-    differ = Differ(root, Index(seed))
+    """Build the index of an unchanging copy by reading all of it. Raises TransferError, OSError.
+
+    A file with a bad block gets an entry that equals no file, so that the next pass replaces it.
+    """
+    differ = _Scanner(root, Index(seed))
     for _ in differ.changes(settle=False):
         pass
     return differ.index
@@ -186,16 +206,6 @@ def _pin(parent: int, name: str, listed: os.stat_result) -> tuple[int, os.stat_r
         return pinned, status
     os.close(pinned)
     return None
-
-
-def _seek(file: int, offset: int, whence: int, size: int) -> int:
-    """Seek to data or a hole. On ext4 and btrfs this also waits for a write in progress, as a read does on XFS."""
-    try:
-        return os.lseek(file, offset, whence)
-    except OSError as error:
-        if error.errno == errno.ENXIO:
-            return size
-        raise
 
 
 def _differing(now: list[int], before: list[int], new_from: int) -> Iterator[tuple[int, int]]:

@@ -1,5 +1,6 @@
 """Shared code of the transfer helper processes: they exchange JSON lines with the worker, and exit when it does."""
 
+import errno
 import json
 import os
 import queue
@@ -9,7 +10,8 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from flota.worker.volumes.transfer.tree import TransferError
+from flota.worker.volumes.transfer.system import SyncFailed
+from flota.worker.volumes.transfer.tree import TransferError, UnreadableFile
 
 Order = dict[str, Any]
 _speaking = threading.Lock()
@@ -28,6 +30,15 @@ def words(error: Exception) -> str:
     return (error.strerror if isinstance(error, OSError) else "") or str(error) or type(error).__name__
 
 
+def report(error: Exception) -> dict[str, object]:
+    """Return the message that tells the worker of a failure."""
+    if isinstance(error, UnreadableFile):
+        return {"error": words(error), "disk": {"path": error.path, "offset": error.offset}}
+    if isinstance(error, SyncFailed) and error.errno != errno.EROFS:
+        return {"error": f"the disk has failed a write: {words(error)}", "disk": {}}
+    return {"error": words(error)}
+
+
 FAILURES = (TransferError, EOFError, OSError, struct.error, ValueError, OverflowError)
 
 
@@ -44,6 +55,6 @@ def run(main: Callable[[Callable[[], Order]], None]) -> None:
     try:
         main(orders.get)
     except FAILURES as error:
-        say(error=words(error))
+        say(**report(error))
     # A normal exit would wait for the stdin lock, which the listener thread holds.
     os._exit(0)

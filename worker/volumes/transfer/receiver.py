@@ -37,7 +37,7 @@ def main(next_order: Callable[[], Order]) -> None:
         try:
             _receive(connection, directory, order)
         except helper.FAILURES as error:
-            helper.say(error=helper.words(error))
+            helper.say(**helper.report(error))
             _refuse(connection, helper.words(error))
     else:
         journal.replay(directory)

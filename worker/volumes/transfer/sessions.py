@@ -18,6 +18,19 @@ from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, Re
 _END_LIMIT = 600.0
 
 
+class DiskError(Unavailable):
+    """A helper could not read `path` at or after `offset`. Without a path, its file system has failed a write."""
+
+    def __init__(self, message: str, path: str | None = None, offset: int = 0) -> None:
+        super().__init__(message)
+        self.path, self.offset = path, offset
+
+
+def failure(report: dict[str, Any]) -> Unavailable:
+    """Return the error that a helper has reported."""
+    return DiskError(report["error"], **report["disk"]) if "disk" in report else Unavailable(report["error"])
+
+
 class Helper(programs.Child):
     """A helper process that reads and writes JSON lines. Raises OSError."""
 
@@ -32,7 +45,7 @@ class Helper(programs.Child):
                     raise Unavailable(f"the transfer's process was ended (status {status})")
             return {}
         if "error" in message:
-            raise Unavailable(message["error"])
+            raise failure(message)
         return message
 
     async def close(self) -> None:

@@ -16,6 +16,10 @@ _LOCAL = (0xEF53, 0x58465342, 0x9123683E, 0x01021994)
 _ZEROS = bytes(1 << 20)
 
 
+class SyncFailed(OSError):
+    """A file system could not write all its data, or takes no writes at all (EROFS)."""
+
+
 def _check(result: int) -> None:
     if result != 0:
         number = ctypes.get_errno()
@@ -24,7 +28,10 @@ def _check(result: int) -> None:
 
 def sync_file_system(descriptor: int) -> None:
     """syncfs(2)."""
-    _check(_libc.syncfs(descriptor))
+    try:
+        _check(_libc.syncfs(descriptor))
+    except OSError as error:
+        raise SyncFailed(error.errno, error.strerror) from None
 
 
 def begin_writeback(descriptor: int) -> None:

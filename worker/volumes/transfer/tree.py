@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from flota.base.complete_io import DISK_ERRORS
 from flota.worker.volumes.transfer import system
 
 # The maximum directory depth. Each level takes a descriptor.
@@ -27,6 +28,20 @@ Selection = Callable[[str], Collection[str] | None]
 
 class TransferError(Exception):
     """A transfer has failed. The message is for users."""
+
+
+class UnreadableFile(TransferError):
+    """The disk has failed a read of `path`, which is relative to the tree's root, at or after `offset`."""
+
+    def __init__(self, path: str, reason: str | None, offset: int = 0) -> None:
+        super().__init__(f"{path[:200]!r} cannot be read: {reason}")
+        self.path, self.offset = path, offset
+
+
+def raise_if_unreadable(error: OSError, path: str, offset: int = 0) -> None:
+    """Raise UnreadableFile if the error is the disk's."""
+    if error.errno in DISK_ERRORS:
+        raise UnreadableFile(path, error.strerror, offset) from error
 
 
 @contextmanager
@@ -56,6 +71,7 @@ def walk(root: int, select: Selection = lambda _: None) -> Iterator[Visit]:
                 except OSError as error:
                     if error.errno in GONE:
                         continue
+                    raise_if_unreadable(error, prefix + name)
                     raise
                 if inner is None:
                     yield prefix + name, parent, name, status
@@ -78,8 +94,10 @@ def _level(prefix: str, directory: int, selected: Collection[str] | None) -> tup
     try:
         with suppress(FileNotFoundError):
             names = sorted(os.listdir(directory) if selected is None else selected)
-    except BaseException:
+    except BaseException as error:
         os.close(directory)
+        if isinstance(error, OSError):
+            raise_if_unreadable(error, prefix.removesuffix("/") or ROOT)
         raise
     return prefix, directory, iter(names)
 
@@ -107,6 +125,16 @@ def drop_cached_pages(root: Path) -> None:
                     os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
                 finally:
                     os.close(file)
+
+
+def seek(file: int, offset: int, whence: int, size: int) -> int:
+    """Seek to data or a hole. On ext4 and btrfs this also waits for a write in progress, as a read does on XFS."""
+    try:
+        return os.lseek(file, offset, whence)
+    except OSError as error:
+        if error.errno == errno.ENXIO:
+            return size
+        raise
 
 
 def measure(root: Path) -> tuple[int, int]:

@@ -33,6 +33,25 @@ def replaced_data(scene):
     yield
 
 
+@row("volume-file-unreadable", "services", "m1", "volume worn on m1 has an I/O error: it cannot read 'all rows'")
+def bad_blocks(scene):
+    m1, image = scene.nodes["m1"], scene.folder / "worn.img"
+    (shelf := scene.folder / "shelf").mkdir()
+    target(m1, "shelf", str(shelf))
+    scene.flota("volume", "create", "--node", "m1", "worn")
+    # The file system's own blocks are at the beginning of the disk, which then loses its end.
+    script = """
+        truncate -s 16M $0; mkfs.ext4 -q -b 4096 -O ^has_journal $0; mount -o loop $0 $1; cd $1
+        head -c 12M /dev/urandom | dd of='all rows' bs=1M iflag=fullblock oflag=direct conv=fsync status=none
+        truncate -s 8M $0; losetup -c $(findmnt -no SOURCE .)
+    """
+    m1.exec(["sh", "-ec", script, str(image), str(m1.disk / "flota/volumes/worn/_data")])
+    back_up = ["flota", "volume", "backup", "create", "--to", "shelf", "worn"]
+    assert "'all rows' cannot be read" in m1.exec(back_up, check=False).stderr
+    scene.run_fix((yield), choose="rm -r")
+    m1.exec(back_up)
+
+
 @row("volume-home-behind", "services", "dated", "volume dated on its home m1 is behind: w1 has a later state")
 def later_copy_on_another_node(scene):
     record = json.loads((used_volume(scene, "dated") / "volume.json").read_text())

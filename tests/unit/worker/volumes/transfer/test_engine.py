@@ -330,7 +330,7 @@ def test_an_unreadable_file_is_not_mistaken_for_a_missing_one(source, monkeypatc
         number = harmless
         scan(source)
         number = errno.EIO
-        with pytest.raises(OSError, match="failed"):
+        with pytest.raises(tree.UnreadableFile, match="failed"):
             scan(source)
 
 

@@ -1,14 +1,14 @@
 """The differ and the applier on files whose reads return fewer bytes than requested."""
 
-import errno
 import os
 from random import Random
 
 import pytest
 
 from flota.worker.volumes.transfer.index import BLOCK, CHUNK
-from flota.worker.volumes.transfer.tree import TransferError
-from tests.unit.worker.volumes.transfer.trees import Mirror
+from flota.worker.volumes.transfer.tree import TransferError, UnreadableFile
+from tests.unit.worker.volumes.bad_blocks import spoil
+from tests.unit.worker.volumes.transfer.trees import Mirror, account
 
 pytestmark = pytest.mark.usefixtures("synced")
 
@@ -20,20 +20,6 @@ def source(tmp_path):
     (tmp_path / "source").mkdir()
     (tmp_path / "source/rows").write_bytes(ROWS)
     return tmp_path / "source"
-
-
-def spoil(monkeypatch, path, bad_offset):
-    """Answer reads of the file as Linux does for a bad block: first with the bytes before it, and then with EIO."""
-    pread = os.pread
-
-    def read(descriptor, length, offset):
-        if os.readlink(f"/proc/self/fd/{descriptor}") == str(path) and offset <= bad_offset < offset + length:
-            if offset == bad_offset:
-                raise OSError(errno.EIO, os.strerror(errno.EIO))
-            length = bad_offset - offset
-        return pread(descriptor, length, offset)
-
-    monkeypatch.setattr(os, "pread", read)
 
 
 @pytest.mark.parametrize("side", ["source", "copy"])
@@ -63,3 +49,22 @@ def test_a_file_that_is_truncated_while_it_is_read_fails_nothing(source, tmp_pat
     mirror.run()
     mirror.run()
     assert (tmp_path / "copy/rows").read_bytes() == ROWS[: BLOCK + 7]
+
+
+def test_a_pass_names_the_unreadable_file_and_how_far_it_is_readable(source, tmp_path, monkeypatch):
+    spoil(monkeypatch, source / "rows", CHUNK + BLOCK)
+    with pytest.raises(UnreadableFile) as raised:
+        Mirror(source, tmp_path / "copy").run()
+    assert (raised.value.path, raised.value.offset) == ("rows", CHUNK)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_the_next_pass_replaces_a_file_that_the_copy_cannot_read(source, tmp_path, monkeypatch, is_deleted):
+    Mirror(source, tmp_path / "copy").run()
+    with monkeypatch.context() as patch:
+        spoil(patch, tmp_path / "copy/rows", CHUNK + BLOCK)
+        mirror = Mirror(source, tmp_path / "copy")
+    if is_deleted:
+        (source / "rows").unlink()
+    assert mirror.run() == (0 if is_deleted else len(ROWS))
+    assert account(mirror.copy) == account(source)

@@ -1,0 +1,82 @@
+"""The problem of a volume with a file that its node cannot read."""
+
+import os
+import shlex
+from collections.abc import Iterator
+
+from flota.manager.clock import seconds
+from flota.manager.problems.model import CRITICAL, Code, Findings, View, each_node, utc
+from flota.manager.problems.rules.volumes import volume_subject
+from flota.manager.volumes.copies import plan, promotion
+from flota.manager.volumes.states import lineages
+from flota.specs.node_names import node_name
+from flota.v1.objects_pb2 import Node, VolumeHome
+from flota.v1.types_pb2 import NodeState, Volume
+
+UNREADABLE = Code(
+    "volume-file-unreadable",
+    "copies",
+    CRITICAL,
+    meaning="A node's disk answers reads of a file in a volume with an I/O error. Sync cycles, backups and moves that "
+    "read it fail, so copies and backups keep their last good state. The problem ends when the file is readable, "
+    "restored or deleted.",
+    remedy="Go on from a copy with `flota volume promote VOLUME`, or restore a backup in place. Both keep the damaged "
+    "state as another volume. If you delete the file instead, the copies lose it too. Then "
+    "[check the disk](failing-disks.md).",
+)
+# A longer command would push the other remedies out of the problem's text.
+_MAX_QUOTED_PATH = 220
+
+
+@each_node
+def unreadable_files(view: View, node: Node) -> Findings:
+    for volume in node.description.volumes:
+        if not volume.unreadable_files or node.status.state == NodeState.NODE_STATE_DOWN:
+            continue
+        homes = view.store.volume_homes.by("name", volume.name)
+        if any(lineages.left_behind(home, node) is not None for home in homes):
+            continue
+        home = next((home for home in homes if home.node_id == node.id), None)
+        first, *others = volume.unreadable_files
+        files = _quoted(first) + (f" and {len(others)} more" if others else "")
+        text = f"volume {volume.name} on {node_name(node)} has an I/O error: it cannot read {files}"
+        subject = node if home is None else volume_subject(view, home)
+        fix = "; or ".join(_remedies(view, node, volume, home))
+        yield UNREADABLE.problem(subject, text, fix, part=volume.name if home is None else "")
+
+
+def _remedies(view: View, node: Node, volume: Volume, home: VolumeHome | None) -> Iterator[str]:
+    """Yield the ways on, beginning with the one that loses least."""
+    if home is not None:
+        for copy in home.copies:
+            if plan.is_ready(view.store.nodes.get(copy.node_id)) and not promotion.why_no_start(home, copy, view.store):
+                command = f"flota volume promote --node {copy.hostname} {volume.name}"
+                yield f"go on from the copy of {utc(seconds(copy.taken_at))}: {command}"
+                break
+    if not lineages.has_writable_volumes(node):
+        yield f"repair the disk of {node_name(node)}, and mount it again"
+        return
+    statuses = [
+        status
+        for status in view.store.backup_statuses
+        if status.volume == volume.name and status.only_node_id in ("", node.id) and status.HasField("last")
+    ]
+    if statuses and not volume.options:
+        newest = max(statuses, key=lambda status: seconds(status.last.time))
+        options = f"--in-place{' --set' * bool(newest.last.other_volumes)} --from {newest.target}"
+        command = f"flota volume backup restore {options} --node {node_name(node)} {volume.name}"
+        yield f"restore the backup of {utc(seconds(newest.last.time))}: {command}"
+    path = _quoted(os.path.join(os.fsencode(volume.mountpoint), volume.unreadable_files[0]))
+    if volume.options or volume.unreadable_files[0] == b"." or len(path) > _MAX_QUOTED_PATH:
+        yield "replace or delete the file"
+    else:
+        yield f"give the file up, on {node_name(node)}: rm -r {path}"
+
+
+def _quoted(path: bytes) -> str:
+    """Return a path as a shell reads it. A problem's text keeps neither control characters nor runs of spaces."""
+    text = os.fsdecode(path)
+    if text.isprintable() and "  " not in text:
+        return shlex.quote(text)
+    plain = frozenset(range(0x21, 0x7F)) - frozenset(b"'\\")
+    return "$'" + "".join(chr(byte) if byte in plain else f"\\x{byte:02x}" for byte in path) + "'"

@@ -1,0 +1,29 @@
+"""Passes the disk errors of operations on to the records of their volumes."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from flota.base.restic.program import UnreadableSource
+from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer.sessions import DiskError
+from flota.worker.volumes.transfer.tree import UnreadableFile
+
+
+@contextmanager
+def noted(volumes: Volumes, names: Sequence[str]) -> Iterator[None]:
+    """Note a disk error of a block that reads these volumes or their snapshots, and raise it again."""
+    try:
+        yield
+    except UnreadableFile as error:
+        volumes.unreadable_files.suspect(names, error.path, error.offset)
+        raise
+    except UnreadableSource as error:
+        for path in error.paths:
+            volumes.unreadable_files.suspect(names, path)
+        raise
+    except DiskError as error:
+        if error.path is None:
+            volumes.write_errors.note_failed_sync()
+        else:
+            volumes.unreadable_files.suspect(names, error.path, error.offset)
+        raise
