@@ -205,6 +205,7 @@ class NodeDescription(_message.Message):
     LISTENERS_FIELD_NUMBER: _builtins.int
     BYPASSED_PORTS_FIELD_NUMBER: _builtins.int
     PROXY_PORTS_FIELD_NUMBER: _builtins.int
+    IP_FORWARD_OFF_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -238,6 +239,8 @@ class NodeDescription(_message.Message):
     """Its daemon has a reboot command, and its worker answers NodeReboots."""
     installs_packages: _builtins.bool
     """apt or dpkg is running on the machine. Workers before 0.3.0 do not report this."""
+    ip_forward_off: _builtins.bool
+    """The sysctl net.ipv4.ip_forward is 0. Workers before 0.8.0 do not report this."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -355,10 +358,11 @@ class NodeDescription(_message.Message):
         listeners: _abc.Iterable[Global___NodeListener] | None = ...,
         bypassed_ports: _abc.Iterable[Global___BypassedPorts] | None = ...,
         proxy_ports: _abc.Iterable[_builtins.int] | None = ...,
+        ip_forward_off: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "bypassed_ports", b"bypassed_ports", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "installs_packages", b"installs_packages", "listeners", b"listeners", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "proxy_ports", b"proxy_ports", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "bypassed_ports", b"bypassed_ports", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "installs_packages", b"installs_packages", "ip_forward_off", b"ip_forward_off", "listeners", b"listeners", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "proxy_ports", b"proxy_ports", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1788,6 +1792,7 @@ class Task(_message.Message):
     ROUTED_PORTS_FIELD_NUMBER: _builtins.int
     AWAITED_PORTS_FIELD_NUMBER: _builtins.int
     MUST_LISTEN_FIELD_NUMBER: _builtins.int
+    DECLARES_PORTS_FIELD_NUMBER: _builtins.int
     TARGET_PORTS_FIELD_NUMBER: _builtins.int
     LISTEN_DEADLINE_FIELD_NUMBER: _builtins.int
     FRONT_PORT_LEAD_FIELD_NUMBER: _builtins.int
@@ -1856,6 +1861,10 @@ class Task(_message.Message):
     must_listen: _builtins.bool
     """Its version has yet to serve. It stays STARTING for as long as it listens on none of the published or routed
     ports among `awaited_ports`.
+    """
+    declares_ports: _builtins.bool
+    """`awaited_ports` are those of its service's `wait_for_ports`, and no guess. It stays STARTING until all are open.
+    With `must_listen`, it is ready only while they stay open. Workers before 0.8.0 take them for a guess.
     """
     listen_deadline: _builtins.int
     """The update's explicit deadline in seconds. The task has at least this time to listen."""
@@ -2076,6 +2085,7 @@ class Task(_message.Message):
         routed_ports: _abc.Iterable[_builtins.int] | None = ...,
         awaited_ports: _abc.Iterable[_builtins.int] | None = ...,
         must_listen: _builtins.bool = ...,
+        declares_ports: _builtins.bool = ...,
         target_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         listen_deadline: _builtins.int = ...,
         front_port_lead: _builtins.float = ...,
@@ -2098,7 +2108,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "recovered_at", b"recovered_at", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
