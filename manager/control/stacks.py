@@ -9,7 +9,7 @@ from typing import Any
 
 from flota.manager.access.permissions import check_stack
 from flota.manager.control.base import ControlBase
-from flota.manager.controllers.stacks import history, lock, members, queues, release
+from flota.manager.controllers.stacks import evidence, history, lock, members, queues, release
 from flota.manager.controllers.stacks.admission import Submission, started_by
 from flota.manager.controllers.stacks.findings import of_deploy
 from flota.manager.controllers.stacks.planning import Refusal, first_refusal, make_plan
@@ -95,6 +95,8 @@ class Stacks(ControlBase):
         revisions = copy.deepcopy(history.revisions(store, name)) if request.with_revisions else []
         for revision in revisions[1:] if request.with_source else revisions:
             revision.ClearField("compose")
+        if revisions:
+            revisions[0].unproven_services[:] = evidence.unproven_services(store, revisions[0], self._clock.now())
         return api.GetStackResponse(
             release=members.as_of_now(store, release.newest(store, name)),
             locked_by=self._waits_for(name),

@@ -22,10 +22,7 @@ from flota.cli.session import Session, with_session
 from flota.client.names import suggestion_from
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from flota.client.stacks.inventory import Revision
-    from flota.v1.stack_pb2 import StackRevision
 
 _LONGEST = 60
 
@@ -108,7 +105,7 @@ def _row(kept: Revision, no_trunc: bool) -> dict[str, Any]:
     "--to",
     type=click.IntRange(min=1),
     metavar="REVISION",
-    help="Revision to roll back to (default: the latest earlier one that did not fail).",
+    help="Revision to roll back to (default: the latest earlier one that has worked).",
     shell_complete=completion.stack_revisions,
 )
 @click.option(
@@ -145,13 +142,14 @@ async def rollback(
     from flota.cli.stack.reporting import printing
     from flota.client.stacks import actions, inventory
     from flota.client.stacks.reporting import Options
+    from flota.client.stacks.rollback_target import rollback_target
 
     revisions = await inventory.history(session, name)
     if not revisions:
         raise CommandFailed(f"stack {name} has no history (flota stack history {name})")
     if to is None and len(revisions) < 2:
         raise CommandFailed(f"stack {name} has no revision before {revisions[0].revision.revision}")
-    chosen = _rollback_target(session, name, revisions) if to is None else inventory.find_revision(revisions, name, to)
+    chosen = inventory.find_revision(revisions, name, to) if to else rollback_target(name, revisions, session.warn)
     if plan:
         from flota.cli.stack.planning import show_plan
 
@@ -162,14 +160,3 @@ async def rollback(
     options = Options(with_registry_auth=with_registry_auth, detach=detach, stall_timeout=stall_timeout)
     with printing(name, quiet) as printer:
         await actions.roll_back(session, name, chosen, options, printer)
-
-
-def _rollback_target(session: Session, name: str, revisions: Sequence[Revision]) -> StackRevision:
-    """Return the newest earlier revision that did not fail."""
-    from flota.stacks.records import is_failure
-
-    for earlier in revisions[1:]:
-        if not is_failure(earlier.outcome):
-            return earlier.revision
-        session.warn(f"revision {earlier.revision.revision} is skipped: {earlier.outcome}")
-    raise CommandFailed(f"all earlier revisions of stack {name} have failed: choose one with --to")

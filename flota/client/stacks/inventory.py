@@ -38,6 +38,8 @@ class Revision(NamedTuple):
     revision: StackRevision
     # "converged", or the reason why the deploy did not converge. Empty if no client waited for the result.
     outcome: str
+    # As in StoredRevision.
+    unproven_services: Sequence[str] = ()
 
 
 def of_stack(name: str) -> ListFilters:
@@ -99,7 +101,11 @@ async def history(session: Session, name: str) -> list[Revision]:
         stored = list((await session.control.GetStack(GetStackRequest(name=name, with_revisions=True))).revisions)
     else:
         stored = (await inventory(session, name)).revisions
-    return [Revision(revision, each.outcome) for each in stored if (revision := unpack(each.content)) is not None]
+    return [
+        Revision(revision, each.outcome, each.unproven_services)
+        for each in stored
+        if (revision := unpack(each.content)) is not None
+    ]
 
 
 def find_revision(revisions: Sequence[Revision], stack: str, number: int) -> StackRevision:

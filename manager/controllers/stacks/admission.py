@@ -13,7 +13,7 @@ from functools import partial
 
 from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
-from flota.manager.controllers.stacks import lock, members, queues, release
+from flota.manager.controllers.stacks import evidence, lock, members, queues, release
 from flota.manager.controllers.stacks.findings import limited, of_deploy, remember_notes
 from flota.manager.controllers.stacks.order import in_release_order
 from flota.manager.controllers.stacks.planning import Planned, first_refusal, make_plan, state_of, versions_of
@@ -245,6 +245,7 @@ class Submission:
             if (batch := tx.stack_batches.get(id)) is None:
                 raise OutOfSequence(f"the plan of stack {self.name} has expired")
             tx.require(batch)
+        evidence.record(tx, self.name, self.op.now())
         stored = tx.stacks.by_name(self.name)
         stack = Stack(id=self.op.new_id(), name=self.name) if stored is None else copy.deepcopy(stored)
         if run.release.state:

@@ -596,6 +596,7 @@ class StoredRevision(_message.Message):
     CONTENT_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
     COMPOSE_FIELD_NUMBER: _builtins.int
+    UNPROVEN_SERVICES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack: _builtins.str
     number: _builtins.int
@@ -611,6 +612,12 @@ class StoredRevision(_message.Message):
     def compose(self) -> Global___StackSource:
         """Clients get it only with GetStackRequest.with_source."""
 
+    @_builtins.property
+    def unproven_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services that had not become ready when the next deploy was accepted; for the newest revision, GetStack gives
+        their present state. Empty if the deploy has converged, and before 0.8.0.
+        """
+
     def __init__(
         self,
         *,
@@ -622,10 +629,11 @@ class StoredRevision(_message.Message):
         content: _builtins.bytes = ...,
         incomplete: _builtins.bool = ...,
         compose: Global___StackSource | None = ...,
+        unproven_services: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "content", b"content", "id", b"id", "incomplete", b"incomplete", "meta", b"meta", "number", b"number", "outcome", b"outcome", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "content", b"content", "id", b"id", "incomplete", b"incomplete", "meta", b"meta", "number", b"number", "outcome", b"outcome", "stack", b"stack", "unproven_services", b"unproven_services"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,97 @@
+"""`stack rollback` goes only to a revision that has worked."""
+
+import pytest
+
+from tests.unit.cli.stacks import QUICK, deploy, write
+
+pytestmark = pytest.mark.slow
+
+FILE = """
+services:
+  web:
+    <<: *quick
+    image: {image}
+    deploy:
+      <<: *deploy
+      update_config: {{monitor: {monitor}, failure_action: {action}}}
+      rollback_config: *update
+      placement: {{constraints: [node.hostname=={node}]}}
+  worker: {{<<: *quick, image: "worker:{worker}"}}
+"""
+
+
+@pytest.fixture
+def shop(working, flota, tmp_path):
+    def run(image, *flags, node="m1", worker=1, monitor="10ms", action="pause"):
+        text = QUICK + FILE.format(image=image, node=node, worker=worker, monitor=monitor, action=action)
+        assert deploy(flota, write(tmp_path, text), *flags).status == 0
+
+    return run
+
+
+def until(daemon, condition):
+    daemon.until(lambda: condition(daemon.cluster.service("shop_web")))
+
+
+def until_ready(daemon):
+    def is_ready(service):
+        rollout = daemon.cluster.store.rollouts.get(service.id)
+        return rollout is not None and rollout.spec_version == service.spec_version and rollout.ready == 1
+
+    until(daemon, is_ready)
+
+
+def target(flota, *flags):
+    done = flota("stack", "rollback", "-d", *flags, "shop")
+    assert done.status == 0, done.err
+    source = flota("stack", "history", "--format", "{{.Source}}", "shop").lines[0]
+    return int(source.removeprefix("rollback to ")), done.err
+
+
+def test_a_detached_revision_that_never_ran_is_skipped_unless_it_is_named(shop, flota):
+    shop("web:1")
+    shop("web:2", "-d", node="none")
+    shop("web:2", "-d", node="none", worker=2)
+    shop("web:4")
+    number, warnings = target(flota)
+    assert number == 1
+    assert all(f"revision {skipped} is skipped: shop_web" in warnings for skipped in (2, 3))
+    assert target(flota, "--to", "2")[0] == 2
+
+
+@pytest.mark.parametrize("monitor", ["10ms", "1h"])
+def test_a_detached_revision_that_became_ready_counts(shop, working, flota, monitor):
+    shop("web:1")
+    shop("web:2", "-d", monitor=monitor)
+    until_ready(working)
+    shop("web:3")
+    assert target(flota) == (2, "")
+
+
+def test_a_detached_revision_that_its_service_has_rolled_back_is_skipped(shop, working, flota):
+    shop("web:1")
+    shop("crash:2", "-d", monitor="1s", action="rollback")
+    until(working, lambda service: service.update_status.state == service.update_status.STATE_ROLLBACK_COMPLETED)
+    shop("web:3")
+    assert target(flota)[0] == 1
+
+
+def test_a_revision_that_was_repaired_by_hand_is_skipped(shop, flota):
+    shop("web:1")
+    shop("web:2", "-d", node="none")
+    assert flota("service", "update", "--constraint-rm", "node.hostname==none", "shop_web").status == 0
+    shop("web:3")
+    assert target(flota)[0] == 1
+
+
+def test_a_working_stack_does_not_go_back_to_a_first_revision_that_never_ran(shop, flota):
+    shop("web:1", "-d", node="none")
+    shop("web:2")
+    done = flota("stack", "rollback", "shop")
+    assert (done.status, "choose one with --to" in done.err) == (1, True)
+
+
+def test_a_stack_that_has_never_worked_goes_back_one_revision(shop, flota):
+    shop("web:1", "-d", node="none")
+    shop("web:2", "-d", node="none")
+    assert target(flota)[0] == 1
