@@ -47,7 +47,8 @@ def topics_text(notifier: Notifier) -> str:
 
 def status_text(notifier: Notifier) -> str:
     waiting = f" ({len(notifier.outbox)} waiting)" if notifier.outbox else ""
-    return (f"failing: {notifier.error}" if notifier.error else "ok") + waiting
+    dropped = f" ({notifier.rejected} dropped)" if notifier.rejected else ""
+    return (f"failing: {notifier.error}" if notifier.error else "ok") + waiting + dropped
 
 
 def open_alerts(notifier: Notifier) -> list[str]:

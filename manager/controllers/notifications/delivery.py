@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 
 from flota.base import programs
-from flota.manager.controllers.notifications.outbox import HEARTBEAT_MESSAGE, Message
+from flota.manager.controllers.notifications.outbox import HEARTBEAT_MESSAGE, Message, Rejection
 
 _SENDER = (sys.executable, "-P", "-m", "flota.manager.controllers.notifications.sender")
 _PING = (sys.executable, "-P", "-m", "flota.manager.controllers.notifications.ping")
@@ -19,7 +19,7 @@ class NoAnswer(Exception):
 
 
 async def deliver(url: str, message: Message) -> str:
-    """Deliver a message. Return the reason for a failure, or an empty string on success."""
+    """Deliver a message. Return the reason for a failure, which may be a Rejection, or an empty string on success."""
     try:
         return await _ask(_PING if message == HEARTBEAT_MESSAGE else _SENDER, {"url": url, **asdict(message)})
     except NoAnswer as error:
@@ -31,7 +31,7 @@ async def url_error(url: str) -> str:
     return await _ask(_SENDER, {"url": url})
 
 
-async def _ask(command: Sequence[str], job: dict[str, str]) -> str:
+async def _ask(command: Sequence[str], job: dict[str, object]) -> str:
     try:
         done = await programs.run(command, timeout=_LIMIT, input=json.dumps(job).encode(), stderr=programs.DEVNULL)
     except TimeoutError:
@@ -39,6 +39,7 @@ async def _ask(command: Sequence[str], job: dict[str, str]) -> str:
     except OSError as error:
         raise NoAnswer(f"the sender does not start: {error}") from None
     try:
-        return str(json.loads(done.stdout.splitlines()[-1])["error"])
+        result = json.loads(done.stdout.splitlines()[-1])
+        return Rejection(result["error"]) if result.get("is_final") else str(result["error"])
     except (ValueError, LookupError):
         raise NoAnswer(f"the sender ended with status {done.code}") from None

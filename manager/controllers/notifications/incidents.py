@@ -13,6 +13,7 @@ from apprise.plugins import url_to_dict
 from apprise.plugins.jira import JIRA_API_LOOKUP
 from apprise.plugins.opsgenie import OPSGENIE_API_LOOKUP
 
+from flota.manager.controllers.notifications.limits import fitted
 from flota.specs.notifications import PAGERS
 
 # Services with Opsgenie's Alert API, and their endpoints by region.
@@ -37,6 +38,7 @@ def send_event(url: str, asset: apprise.AppriseAsset, incident: str, kind: str, 
         return False
     if scheme in _ALERT_APIS and kind == "success":
         return _close_by_alias(service, _ALERT_APIS[scheme], incident, body)
+    title, body = fitted(service, url, title, body)
     receivers = apprise.Apprise(service, asset)
     return bool(receivers.notify(body, title, apprise.NotifyType(kind), apprise.NotifyFormat.TEXT))
 

@@ -1,7 +1,7 @@
 """The leader's two controllers for notifications. `Notifications` fills the outboxes, and `Deliveries` sends them.
 
-A notice is stored before it is sent, and removed afterwards, so none is lost. A notice is sent twice only if the leader
-fails between the receiver's answer and that removal.
+A notice is stored before it is sent, and removed when the receiver has accepted it or refused it for good. It is sent
+twice only if the leader fails between the receiver's answer and that removal.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from flota.manager.controllers.notifications import delivery
 from flota.manager.controllers.notifications.conditions import Condition, conditions_of
 from flota.manager.controllers.notifications.decide import decide
 from flota.manager.controllers.notifications.deploys import POLL_INTERVAL, successful_deploys
-from flota.manager.controllers.notifications.outbox import after_delivery, message_of, send_at
+from flota.manager.controllers.notifications.outbox import Rejection, after_delivery, message_of, send_at
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.operations import notifiers
 from flota.manager.problems.loop import ProblemList, Problems
@@ -29,7 +29,7 @@ from flota.specs.notifications import DEPLOYED, is_heartbeat
 from flota.v1.notifications_pb2 import Notifier
 
 _log = structlog.get_logger("notifications")
-MESSAGES = Counter("flota_notifications_total", "Messages to notifiers: sent or failed.", ["notifier", "result"])
+MESSAGES = Counter("flota_notifications_total", "Messages to notifiers: sent, failed, dropped.", ["notifier", "result"])
 # Due times are wall times, so they are checked again after this many seconds, in case the clock has jumped.
 _MAX_WAIT = 60.0
 # Child processes that run Apprise at the same time.
@@ -104,7 +104,7 @@ class Deliveries(_ForEachNotifier):
         notifier, now = self._store.notifiers.get(key), self._clock.now()
         if notifier is None:
             return None
-        for result in ("sent", "failed"):
+        for result in ("sent", "failed", "dropped"):
             # Start both series at 0 (flota/base/counters.py).
             MESSAGES.labels(notifier.name, result)
         if (due := send_at(notifier, now)) > now:
@@ -118,7 +118,7 @@ class Deliveries(_ForEachNotifier):
             if sent is None or send_at(sent, now) > now:
                 return 0.0
             error = await self._send(sent)
-        MESSAGES.labels(sent.name, "failed" if error else "sent").inc()
+        MESSAGES.labels(sent.name, "dropped" if isinstance(error, Rejection) else "failed" if error else "sent").inc()
         if error:
             _log.warning("a notification was not delivered", notifier=sent.name, reason=error)
         await self._record(sent, error)

@@ -9,10 +9,11 @@ import hashlib
 import math
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from flota.base.backoff import doubled
 from flota.manager.clock import seconds, timestamp
+from flota.manager.controllers.notifications.shortening import footer, shortened
 from flota.specs.notifications import is_heartbeat, is_pager, topics_text
 from flota.specs.wording import readable
 from flota.v1.notifications_pb2 import Notice, Notifier
@@ -39,6 +40,14 @@ class Message:
     kind: str
     # The deduplication key of a pager's incident.
     incident: str = ""
+    # For a receiver that takes only a part of the body: its entries, the most important first, and the number of
+    # notices that it stands for.
+    entries: tuple[str, ...] = field(default=(), compare=False)
+    total: int = field(default=0, compare=False)
+
+
+class Rejection(str):
+    """Why a receiver has refused a message for good. Any other error of a delivery is temporary."""
 
 
 HEARTBEAT_MESSAGE = Message("", "", "heartbeat")
@@ -86,7 +95,7 @@ def send_at(notifier: Notifier, now: float) -> float:
     )
     if not is_pager(notifier):
         return max(seconds(notifier.outbox[0].at) + GATHER, _limited_until(notifier), retry_at)
-    # A new event skips the backoff of an earlier event, which the service may refuse permanently.
+    # A new event skips the backoff of an earlier event, which may keep failing.
     due = _event_at(notifier, _next_event(notifier))
     return due if due > seconds(notifier.failed_at) else max(due, retry_at)
 
@@ -133,7 +142,7 @@ def message_of(notifier: Notifier, cluster_id: str) -> Message:
         return _digest(notifier)
     notice = _next_event(notifier)
     kind = "success" if notice.over else "warning" if notice.warning else "failure"
-    body = _entry(notice)[:_MAX_EVENT_LENGTH]
+    body = shortened(_entry(notice), _MAX_EVENT_LENGTH)
     # Notices that a leader of release 0.2.0 stored have no key.
     return Message(_title(notice), body, kind, _incident(cluster_id, notice.key or notice.text))
 
@@ -159,8 +168,9 @@ def _digest(notifier: Notifier) -> Message:
     title = _title(notices[0]) if len(notices) == 1 and not resolved else f"flota: {summary}"
     lines = list(map(_entry, notices if len(notices) <= _MAX_LINES else _most_important(notices)))
     if left_out := len(notices) - len(lines) + notifier.dropped:
-        lines.append(f"and {left_out} more; what is still wrong: flota status")
-    return Message(title, "\n".join(lines), "failure" if counts["new"] else "success")
+        lines.append(footer(left_out))
+    kind, entries = "failure" if counts["new"] else "success", tuple(map(_entry, _most_important(notices)))
+    return Message(title, "\n".join(lines), kind, entries=entries, total=len(notices) + notifier.dropped)
 
 
 def _most_important(notices: Sequence[Notice]) -> list[Notice]:
@@ -197,8 +207,9 @@ def without_backoff(stored: Notifier) -> Notifier:
 def after_delivery(stored: Notifier, sent: Notifier, error: str, now: float) -> Notifier:
     """Record the result of a delivery. `sent` is the notifier from which the message was made; newer notices stay."""
     notifier = copy.deepcopy(stored)
-    notifier.error = one_line(error)
-    if error:
+    is_rejected = isinstance(error, Rejection)
+    notifier.error = "" if is_rejected else one_line(error)
+    if error and not is_rejected:
         notifier.failures += 1
         notifier.failed_at.CopyFrom(timestamp(now))
         return notifier
@@ -206,7 +217,10 @@ def after_delivery(stored: Notifier, sent: Notifier, error: str, now: float) -> 
     _remove(notifier, {notice.number for notice in delivered})
     notifier.failures = 0
     notifier.dropped = max(0, stored.dropped - sent.dropped)
-    notifier.sent_at.CopyFrom(timestamp(now))
+    if is_rejected:
+        notifier.rejected += 1
+        notifier.rejection = one_line(error)
+    (notifier.rejected_at if is_rejected else notifier.sent_at).CopyFrom(timestamp(now))
     if any(not (is_pager(sent) and notice.over) for notice in delivered):
         paid_until = min(max(now, seconds(stored.paid_until)) + PERIOD, now + BURST * PERIOD)
         notifier.paid_until.CopyFrom(timestamp(paid_until))

@@ -10,14 +10,29 @@ import logging
 import re
 import signal
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 from urllib.parse import unquote
 
 import apprise
+import requests
 
 from flota.manager.controllers.notifications.incidents import send_event
+from flota.manager.controllers.notifications.limits import fitted
 
 # The process's time limit in seconds. The manager's timeout is shorter.
 _MAX_LIFE = 90
+# HTTP statuses that blame the message: Bad Request, Content Too Large, URI Too Long and Unprocessable Content.
+_REJECTIONS = (400, 413, 414, 422)
+# Other client errors, and SMTP's permanent ones, may blame either the message or the notifier's URL.
+_TRY_LATER = (408, 425, 429)
+_SMTP_REFUSAL = re.compile(r"\(55[0-4], ")
+_PLACEHOLDER = "flota: a message was refused", "This receiver refused a message. What is wrong: flota status"
+
+
+class _Final(str):
+    """An error that a retry of the same message would get again."""
 
 
 class _Reasons(logging.Handler):
@@ -40,7 +55,7 @@ def without_secrets(text: str, url: str) -> str:
     return " ".join(text.split())
 
 
-def answer(job: dict[str, str]) -> str:
+def answer(job: dict[str, Any]) -> str:
     """Check the URL, and send the message if the job has one. Returns the error, or an empty string."""
     reasons, logger = _Reasons(), logging.getLogger("apprise")  # noqa: TID251 - Apprise's own log
     logger.addHandler(reasons)
@@ -53,12 +68,46 @@ def answer(job: dict[str, str]) -> str:
         return "one URL is needed"
     if "body" not in job:
         return ""
+    with _recording_statuses() as statuses:
+        if _send(receivers, asset, job):
+            return ""
+    error, status = reasons.last or "the receiver did not accept the message", statuses[-1] if statuses else 0
+    if status in _REJECTIONS:
+        return _Final(error)
+    is_refusal = (400 <= status < 500 and status not in _TRY_LATER) or _SMTP_REFUSAL.search(error)
+    if is_refusal and not job["incident"] and job.get("total"):
+        # If the receiver accepts another text, the message is at fault.
+        title, body = _PLACEHOLDER
+        if _send(receivers, asset, job | {"title": title, "body": body, "entries": (), "total": 0}):
+            return _Final(error)
+    return error
+
+
+def _send(receivers: apprise.Apprise, asset: apprise.AppriseAsset, job: dict[str, Any]) -> bool:
     if job["incident"]:
-        accepted = send_event(job["url"], asset, job["incident"], job["kind"], job["title"], job["body"])
-    else:
-        kind = apprise.NotifyType(job["kind"])
-        accepted = bool(receivers.notify(job["body"], job["title"], kind, apprise.NotifyFormat.TEXT))
-    return "" if accepted else reasons.last or "the receiver did not accept the message"
+        return send_event(job["url"], asset, job["incident"], job["kind"], job["title"], job["body"])
+    (service,) = receivers
+    title, body = fitted(service, job["url"], job["title"], job["body"], job.get("entries", ()), job.get("total", 0))
+    return bool(receivers.notify(body, title, apprise.NotifyType(job["kind"]), apprise.NotifyFormat.TEXT))
+
+
+@contextmanager
+def _recording_statuses() -> Iterator[list[int]]:
+    """Yield a list of the HTTP statuses that Apprise gets, which it does not report. 0 stands for no response."""
+    statuses: list[int] = []
+    send = requests.Session.send
+
+    def recording(session: requests.Session, request: requests.PreparedRequest, **options: Any) -> requests.Response:
+        statuses.append(0)
+        response = send(session, request, **options)
+        statuses[-1] = response.status_code
+        return response
+
+    requests.Session.send = recording  # type: ignore[method-assign, assignment]
+    try:
+        yield statuses
+    finally:
+        requests.Session.send = send  # type: ignore[method-assign]
 
 
 def main() -> None:
@@ -68,7 +117,8 @@ def main() -> None:
     # collection, both while it runs and at exit.
     gc.disable()
     job = json.load(sys.stdin)
-    print(json.dumps({"error": without_secrets(answer(job), job["url"])[:1000]}))
+    error = answer(job)
+    print(json.dumps({"error": without_secrets(error, job["url"])[:1000], "is_final": isinstance(error, _Final)}))
     gc.freeze()
 
 

@@ -89,6 +89,9 @@ class Notifier(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     ADDED_BY_FIELD_NUMBER: _builtins.int
     ANNOUNCED_FIELD_NUMBER: _builtins.int
+    REJECTED_FIELD_NUMBER: _builtins.int
+    REJECTED_AT_FIELD_NUMBER: _builtins.int
+    REJECTION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     secret_id: _builtins.str
@@ -104,6 +107,9 @@ class Notifier(_message.Message):
     error: _builtins.str
     added_by: _builtins.str
     """The user who added it; empty = root on a manager. The notifier does not depend on this user."""
+    rejected: _builtins.int
+    """The number of messages that were dropped because the receiver refused them for good, and the time and reason of the last."""
+    rejection: _builtins.str
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -139,6 +145,8 @@ class Notifier(_message.Message):
     def announced(self) -> _containers.MessageMap[_builtins.str, _timestamp_pb2.Timestamp]:
         """The recent deploys that were announced, by id, and when they finished."""
 
+    @_builtins.property
+    def rejected_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
@@ -160,10 +168,13 @@ class Notifier(_message.Message):
         error: _builtins.str = ...,
         added_by: _builtins.str = ...,
         announced: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
+        rejected: _builtins.int = ...,
+        rejected_at: _timestamp_pb2.Timestamp | None = ...,
+        rejection: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "meta", b"meta", "owner", b"owner", "paid_until", b"paid_until", "sent_at", b"sent_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "meta", b"meta", "owner", b"owner", "paid_until", b"paid_until", "rejected_at", b"rejected_at", "sent_at", b"sent_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_by", b"added_by", "alerts", b"alerts", "announced", b"announced", "dropped", b"dropped", "error", b"error", "failed_at", b"failed_at", "failures", b"failures", "id", b"id", "last_notice", b"last_notice", "meta", b"meta", "name", b"name", "outbox", b"outbox", "owner", b"owner", "paid_until", b"paid_until", "scheme", b"scheme", "secret_id", b"secret_id", "sent_at", b"sent_at", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_by", b"added_by", "alerts", b"alerts", "announced", b"announced", "dropped", b"dropped", "error", b"error", "failed_at", b"failed_at", "failures", b"failures", "id", b"id", "last_notice", b"last_notice", "meta", b"meta", "name", b"name", "outbox", b"outbox", "owner", b"owner", "paid_until", b"paid_until", "rejected", b"rejected", "rejected_at", b"rejected_at", "rejection", b"rejection", "scheme", b"scheme", "secret_id", b"secret_id", "sent_at", b"sent_at", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,6 +20,7 @@ from tests.simulation.orchestration.receiver import DOWN, READY, notified, set_s
 from tests.simulation.orchestration.scheduled import HOURLY, change_cluster
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.scenes import on_virtual_time
+from tests.unit.manager.problems.support import found
 
 pytestmark = pytest.mark.slow
 
@@ -234,3 +235,19 @@ async def test_a_notifier_url_is_a_secret_that_only_admins_can_use():
             await world.do(notifiers.create_notifier, "n2", "", "json://receiver", ())
         await world.do(notifiers.remove_notifier, "json")
         assert not len(world.store.secrets)
+
+
+@on_virtual_time
+async def test_a_message_that_is_refused_for_good_is_a_problem_for_a_day_and_blocks_no_later_one():
+    async with notified("node") as (world, receiver):
+        receiver.error = outbox.Rejection("error=400")
+        await set_state(world, DOWN)
+        await asyncio.sleep(300)
+        assert receiver.attempts == 1
+        receiver.error = ""
+        await set_state(world, READY)
+        await asyncio.sleep(300)
+        assert [line.partition(":")[0] for line in receiver.take()] == ["Resolved"]
+        (problem,) = await found(world.store, world.clock.now(), "notifier-failing")
+        assert problem.text.endswith("has refused a message, which is dropped (1 so far): error=400")
+        assert not await found(world.store, world.clock.now() + 86400, "notifier-failing")

@@ -1,0 +1,117 @@
+"""One message never silences a notifier: real Apprise against a receiver on loopback."""
+
+import json
+import re
+import threading
+from dataclasses import asdict
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+
+from flota.manager.controllers.notifications import delivery, outbox, sender
+from flota.manager.controllers.notifications.shortening import shortened, size_of
+from flota.specs.notifications import status_text
+from flota.v1.notifications_pb2 import Notice, Notifier
+
+# Apprise's fluxer:// has Discord's protocol and limit, and takes a host.
+CHAT = "fluxer://127.0.0.1:{}/1234567890123/abcdefghijklmnopqrstuvwx?mode=private"
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        text = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["content"]
+        status = 400 if size_of(text) > 2000 else self.server.status_for(text)
+        if status == 200:
+            self.server.told.append(text)
+        self.send_response(status)
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def chat(monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+    monkeypatch.setattr("apprise.plugins.fluxer.NotifyFluxer.request_rate_per_sec", 0)
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.told, server.status_for, server.url = [], lambda text: 200, CHAT.format(server.server_port)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+def notifier_with(*notices, scheme="fluxer"):
+    notifier = Notifier(scheme=scheme)
+    for notice in notices:
+        outbox.post(notifier, notice, 0)
+    return notifier
+
+
+def jobs(count, filler="x"):
+    texts = (f"job j{number} failed: {filler * 200}" for number in range(count))
+    return [Notice(key=f"run/{text}", text=text, fix="flota logs", warning=True) for text in texts]
+
+
+def send(url, *notices):
+    return sender.answer({"url": url, **asdict(outbox.message_of(notifier_with(*notices), "swarm"))})
+
+
+@pytest.mark.parametrize(("count", "filler"), [(10, "x"), (10, "🔥"), (50, "x")])
+def test_a_long_message_names_the_most_important_alerts_and_counts_the_others(chat, count, filler):
+    assert send(chat.url, *jobs(count, filler), Notice(key="node/w1", text="node w1 is lost")) == ""
+    (text,) = chat.told
+    assert "node w1 is lost" in text
+    assert text.count("job j") + int(re.search(r"and (\d+) more", text)[1]) == count
+
+
+def test_a_message_that_fits_is_unchanged(chat):
+    assert send(chat.url, *jobs(3)) == ""
+    assert chat.told[0].endswith(outbox.message_of(notifier_with(*jobs(3)), "swarm").body)
+
+
+def test_a_url_can_ask_for_split_messages(chat):
+    assert send(f"{chat.url}&overflow=split", *jobs(10)) == ""
+    assert len(chat.told) > 1
+    assert "more;" not in "".join(chat.told)
+
+
+@pytest.mark.parametrize("limit", [1, 20, 60, 160, 1024])
+@pytest.mark.parametrize("total", [1, 3])
+def test_one_long_alert_is_cut(limit, total):
+    entries = ["word " * 400] * total
+    text = shortened("\n".join(entries), limit, entries, total)
+    assert len(text) <= limit
+    assert limit < 60 or "characters left out" in text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("status", "refuses_all", "is_final"),
+    [
+        (400, True, True),
+        (413, False, True),
+        (403, False, True),
+        (403, True, False),
+        (408, False, False),
+        (503, False, False),
+    ],
+)
+async def test_only_a_refusal_of_the_message_is_final(chat, status, refuses_all, is_final):
+    chat.status_for = lambda text: status if refuses_all or "job" in text else 200
+    error = await delivery.deliver(chat.url, outbox.message_of(notifier_with(*jobs(1)), "swarm"))
+    assert str(status) in error
+    assert isinstance(error, outbox.Rejection) == is_final
+
+
+@pytest.mark.parametrize("scheme", ["fluxer", "pagerduty"])
+def test_a_refused_message_is_dropped_and_counted_but_a_failed_one_stays(scheme):
+    sent = notifier_with(*jobs(1), scheme=scheme)
+    stored = notifier_with(*jobs(2), scheme=scheme)
+    assert status_text(outbox.after_delivery(stored, sent, "error=503", 10)) == "failing: error=503 (2 waiting)"
+    after = outbox.after_delivery(stored, sent, outbox.Rejection("error=400"), 10)
+    assert status_text(after) == "ok (1 waiting) (1 dropped)"
+    assert outbox.send_at(after, 10) <= 10
+    assert not after.HasField("sent_at")
