@@ -5,6 +5,7 @@ The findings of a change go to `warn`, or else to that of the session.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
@@ -44,15 +45,18 @@ async def change(
 ) -> Service:
     """Let `apply` edit a service's spec, and store it unless `apply` returns False. Returns the service.
 
-    After a concurrent change, `apply` is called again with the new spec.
+    After a concurrent change, `apply` is called again with the new spec. A new image is pinned, as by `create`.
     """
     from flota.client.findings import report
     from flota.v1.control_pb2 import UpdateServiceRequest
 
     async def once() -> Service:
         service = await lookup.service(session, wanted)
+        stored = copy.deepcopy(service.spec)
         if apply(service.spec) is False:
             return service
+        if service.spec.task.container.image != stored.task.container.image:
+            await _pin_new_image(session, service.spec, stored, warn or session.warn)
         request = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
         response = await session.control.UpdateService(request)
         report(response, warn or session.warn)
@@ -60,6 +64,18 @@ async def change(
 
     with session.typed_errors():
         return await retry_on_conflict(once)
+
+
+async def _pin_new_image(session: Session, spec: ServiceSpec, stored: ServiceSpec, warn: Callable[[str], None]) -> None:
+    from flota.client.image_pins import pin
+
+    chosen = list(spec.task.placement.platforms)
+    for warning in await pin(session, spec, stored):
+        warn(warning)
+    if chosen != list(stored.task.placement.platforms):
+        # The caller's platforms take precedence over those of the image.
+        del spec.task.placement.platforms[:]
+        spec.task.placement.platforms.extend(chosen)
 
 
 async def send_update(

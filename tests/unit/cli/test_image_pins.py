@@ -1,10 +1,13 @@
 """Image tags are pinned to digests. An unreachable registry causes a warning and keeps the current image."""
 
+import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from flota.client import services
+from flota.client.session import connect
 from flota.rpc.errors import PermissionDenied
 from flota.v1.local_pb2 import Image, ResolveImageResponse
 from flota.v1.types_pb2 import Platform
@@ -156,3 +159,18 @@ def test_resolve_image_never_keeps_the_tags_of_new_services(
     deploy(flota, file, "--resolve-image", "never")
     assert image_of(swarm, "shop_a") == "web"
     assert swarm.agent.resolved == []
+
+
+def test_a_change_from_python_pins_a_new_image_and_follows_a_moved_tag(swarm, flota, registry):
+    def change(apply):
+        async def run():
+            async with connect(swarm.host) as session:
+                await services.change(session, "web", apply)
+
+        asyncio.run(run())
+        return image_of(swarm, "web")
+
+    flota("service", "create", "-d", "--name", "web", "--replicas", "0", "web")
+    registry["web"] = TWO
+    assert change(lambda spec: services.set_replicas(spec, 1)) == f"web:latest@{ONE}"
+    assert change(lambda spec: setattr(spec.task.container, "image", "web")) == f"web:latest@{TWO}"
