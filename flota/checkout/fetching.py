@@ -11,7 +11,7 @@ import stat
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from flota.base.git import Remote
+from flota.base.git import GitError, Remote
 from flota.checkout.ignored_data import data_patterns
 from flota.stacks.errors import ComposeError
 from flota.stacks.project_files import MAX_BYTES, MAX_FILES
@@ -23,6 +23,8 @@ _MAX_PACKS = 50
 _BLOCK = 4096
 # The same limit as Linux has for resolving a path.
 _MAX_LINKS = 40
+# Git's errors, by protocol version, if only one of two repositories has SHA-256 ids.
+_OTHER_OBJECT_FORMAT = re.compile("mismatched algorithms|repository's object format")
 _OUTSIDE = "it leads out of the repository"
 # A Git LFS pointer and its maximum size, as in the Git LFS specification.
 _POINTER = re.compile(rb"version https://git-lfs\.github\.com/spec/v1\r?\n(?:ext-.*\n)*oid sha256:")
@@ -52,9 +54,20 @@ class Checkout:
         """`reference` is the full name of a branch, or a commit's id. Raises GitError, OSError."""
         if len(self._packs("*.pack")) >= _MAX_PACKS:
             shutil.rmtree(self.folder)
+        try:
+            await self._fetch(reference)
+        except GitError as error:
+            if not _OTHER_OBJECT_FORMAT.search(str(error)):
+                raise
+            # A repository's kind of ids is fixed when it is created, and asking first would cost every fetch a request.
+            had_sha256 = (await self._git("rev-parse", "--show-object-format")).strip() == b"sha256"
+            shutil.rmtree(self.folder)
+            await self._fetch(reference, f"--object-format={'sha1' if had_sha256 else 'sha256'}")
+
+    async def _fetch(self, reference: str, *init_options: str) -> None:
         if not self.top.exists():
             self.folder.mkdir(0o700, parents=True, exist_ok=True)
-            await self._git("init", "--quiet", "--bare", "--template=")
+            await self._git("init", "--quiet", "--bare", "--template=", *init_options)
         # The local branch tells the server in the next fetch which objects it can leave out.
         refspec = f"+{reference}:refs/heads/fetched"
         await self._git("fetch", "--quiet", "--depth=1", "--no-tags", "--", self.remote.url, refspec)

@@ -1,13 +1,12 @@
 """The RPCs for stacks that follow a Git repository. controllers/git_sync/ implements them."""
 
 import copy
-import hashlib
-import hmac
 from typing import Any
 
 from flota.base.git import GitError
 from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
+from flota.manager.control.webhook_signatures import is_signed
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.git_sync.repository import queue_of
 from flota.manager.controllers.stacks.planning import check_name
@@ -78,12 +77,7 @@ class GitSync(ControlBase):
         """Raises NotFound."""
         stack = self._store.followed_stacks.by_name(request.name)
         secret = secret_in_effect(self._store, stack.spec.webhook_secret) if stack is not None else None
-        if (
-            stack is None
-            or secret is None
-            or self.followed is None
-            or not _is_signed(request, secret.spec.data.strip())
-        ):
+        if stack is None or secret is None or self.followed is None or not is_signed(request, secret.spec.data.strip()):
             raise NotFound("no such webhook, or a wrong signature")
         self.followed.poll_soon(stack)
         return api.StackWebhookResponse()
@@ -105,9 +99,3 @@ class GitSync(ControlBase):
         if self.followed is not None:
             self.followed.add_preparation(shown)
         return shown
-
-
-def _is_signed(request: api.StackWebhookRequest, key: bytes) -> bool:
-    expected = hmac.new(key, request.body, hashlib.sha256).hexdigest()
-    is_signed = hmac.compare_digest(request.signature.lower().encode(), expected.encode())
-    return bool(key) and (is_signed or hmac.compare_digest(request.token.encode(), key))

@@ -166,3 +166,11 @@ def test_an_older_manager_reads_one_commit_with_two_processes(shop, git_url, tmp
     second = run(str(tmp_path / "no-builder"))
     assert (first.needs_build, first.commit[:10], second.commit[:10]) == (True, commit, commit)
     assert second.error.startswith("the build failed")
+
+
+def test_a_repository_with_sha256_ids_is_checked_out(tmp_path, request):
+    subprocess.run(["git", "init", "-q", "-b", "main", "--object-format=sha256", tmp_path / "shop"], check=True)
+    request.getfixturevalue("shop").commit({"compose.yml": WEB % ""})
+    for _ in ("new tree", "kept tree"):
+        checkout = request.getfixturevalue("check_out")()
+        assert (len(checkout.commit), (checkout.top / "compose.yml").exists()) == (64, True)
