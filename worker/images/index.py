@@ -36,6 +36,8 @@ class LayerRecord:
     tar_size: int = 0
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    # The boot ID under which the layer's sync failed. Its data may be only in the page cache, whatever later syncs say.
+    failed_sync: str = ""
 
     @property
     def has_recipe(self) -> bool:
@@ -165,6 +167,7 @@ class Index:
                     boot=one.get("boot", ""),
                     tar_size=one.get("tar_size", 0),
                     rest=_unknown(one, LayerRecord),
+                    failed_sync=one.get("failed_sync", ""),
                 )
                 for chain_id, one in document["layers"].items()
             }
@@ -222,7 +225,7 @@ class Index:
             used=max(image.used, known.used),
             provenance=known.provenance.merged(image.provenance) if image_id in self.images else image.provenance,
         )
-        return replace(self, images=images, layers={**self.layers, **layers})
+        return replace(self, images=images, layers={**layers, **self.layers})
 
     def with_record(self, image_id: str, image: ImageRecord) -> Index:
         """Return a copy with the image's record replaced."""
@@ -246,6 +249,12 @@ class Index:
     def on_disk(self, chain_ids: Iterable[str]) -> Index:
         """Return a copy with these layers marked as synced to disk, if they are still in the index."""
         found = {chain_id: replace(self.layers[chain_id], boot="") for chain_id in chain_ids if chain_id in self.layers}
+        return replace(self, layers={**self.layers, **found})
+
+    def with_failed_sync(self, chain_ids: Iterable[str], boot: str) -> Index:
+        """Return a copy in which the sync of these layers has failed under this boot ID; an empty one clears that."""
+        known = (chain_id for chain_id in chain_ids if chain_id in self.layers)
+        found = {chain_id: replace(self.layers[chain_id], failed_sync=boot) for chain_id in known}
         return replace(self, layers={**self.layers, **found})
 
     def with_uses(self, used: Mapping[str, float]) -> Index:

@@ -55,6 +55,9 @@ class IndexStore:
         # Image ID → last use (Unix time), for uses that have not been written to the index yet.
         self._used: dict[str, float] = {}
         self._sync_timer: asyncio.TimerHandle | None = None
+        self._boot = ""
+        # The layers whose sync has failed, until the index says so.
+        self._failed: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def stop(self) -> None:
@@ -107,7 +110,7 @@ class IndexStore:
         self._directory.mkdir(parents=True, exist_ok=True)
         # Images contain set-user-ID programs, which this machine's users must not be able to run.
         self._directory.chmod(0o700)
-        boot = _BOOT_ID.read_text().strip()
+        boot = self._boot = _BOOT_ID.read_text().strip()
         index = Index.read(self._path)
         usable = self._usable(index, boot)
         if usable != index:
@@ -133,6 +136,8 @@ class IndexStore:
             else:
                 self.configs[image_id] = ImageConfig.parse(configuration)
         kept = index.without(gone, (key for key, step in index.steps.items() if step.layer in lost))
+        verified = [chain_id for chain_id, layer in kept.layers.items() if layer.failed_sync != boot]
+        kept = kept.with_failed_sync(verified, "")
         return kept.on_disk(chain_id for chain_id, layer in kept.layers.items() if layer.boot != boot)
 
     async def change(self, index: Index, image: FoundImage | None = None) -> None:
@@ -177,13 +182,18 @@ class IndexStore:
         task.add_done_callback(self._tasks.discard)
 
     async def _sync_layers(self) -> None:
-        before = list(self.catalogue.index.layers)
+        unsynced = [chain_id for chain_id, layer in self.catalogue.index.layers.items() if layer.boot]
         try:
             await self._in_thread(_sync, self._directory)
-            async with self.changing:
-                await self.change(self.catalogue.index.on_disk(before))
         except OSError as error:
-            _log.warning("cannot sync layers to the disk", error=str(error))
+            _log.warning("cannot sync layers to the disk: they are verified after the next reboot", error=str(error))
+            self._failed.update(unsynced)
+        try:
+            async with self.changing:
+                await self.change(self.catalogue.index.on_disk(unsynced).with_failed_sync(self._failed, self._boot))
+            self._failed.clear()
+        except OSError as error:
+            _log.warning("cannot write the index of images", reason=str(error))
         self.schedule_sync()
 
     async def _in_thread(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

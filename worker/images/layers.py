@@ -19,6 +19,7 @@ the content of a private layer (one that was built for a stack) even if the stor
 import asyncio
 import hashlib
 import secrets
+import struct
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
@@ -28,6 +29,7 @@ from io import IOBase
 from pathlib import Path
 
 import structlog
+from zlib_ng import zlib_ng
 
 from flota.base.background import TaskGroup, to_the_end
 from flota.base.fairness import FairLimiter
@@ -42,6 +44,7 @@ from flota.worker.images.errors import BadImage, BadLayer, Withdrawn
 from flota.worker.images.incoming_layer import ArrivingLayer
 from flota.worker.images.index import LayerRecord
 from flota.worker.images.metrics import UNPACKED
+from flota.worker.images.tar_split import replay
 from flota.worker.images.unpack import LateLowers, total_size, unpack
 from flota.worker.runtime import processes
 
@@ -124,9 +127,15 @@ class Layers:
     def is_complete(self, record: LayerRecord, boot: str) -> bool:
         """Whether the layer exists and, if the machine went down before it was synced, has its full size. Blocks.
 
-        The size is a valid check because file systems update a file's size only after writing its content.
+        The size is a valid check because file systems update a file's size only after writing its content. That
+        does not hold after a failed sync, so such a layer is compared with its digest.
         """
         directory = self.directory / record.directory
+        if record.failed_sync not in ("", boot) and record.tar_size:
+            try:
+                replay(self.recipes / record.directory, directory, record.diff_id, lambda part: None)
+            except (FlotaError, OSError, ValueError, struct.error, zlib_ng.error):
+                return False
         return directory.is_dir() and (record.boot in ("", boot) or total_size(directory) == record.size)
 
     @contextmanager

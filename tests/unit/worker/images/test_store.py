@@ -10,13 +10,14 @@ import subprocess
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import BinaryIO
+from unittest.mock import Mock
 
 import pytest
 import zstandard
 
 from flota.rpc.errors import InvalidArgument, Unavailable
 from flota.v1.local_pb2 import Image, ImportImageRequest
-from flota.worker.images import layers
+from flota.worker.images import index_store, layers
 from flota.worker.images.compression import Readable
 from flota.worker.images.errors import BadImage, ImageInUse, ImageNotFound
 from flota.worker.images.garbage_collection import no_needs
@@ -250,6 +251,33 @@ async def test_an_image_damaged_by_a_machine_crash_is_dropped(store: ImageStore,
     # Verified layers are marked, so that they are not verified again.
     assert {one["boot"] for one in json.loads((directory / "index.json").read_text())["layers"].values()} == {""}
     await load(store, saved("two:1", image=TWO))
+    await store.stop()
+
+
+@pytest.mark.parametrize("lost", ["", "file", "recipe"])
+async def test_a_layer_whose_sync_has_failed_is_verified_after_a_reboot(store, tmp_path, monkeypatch, lost) -> None:
+    def failed_syncs():
+        return {bool(layer["failed_sync"]) for layer in layers()}
+
+    def layers():
+        return json.loads((directory / "index.json").read_text())["layers"].values()
+
+    directory = store.layers_directory.parent
+    await load(store, saved("two:1", image=TWO))
+    monkeypatch.setattr(index_store, "_sync", Mock(side_effect=[OSError(5, "Input/output error"), None]))
+    for _ in range(2):
+        await store._index._sync_layers()
+        await load(store, saved("two:1", image=TWO))
+    store = await again(store)
+    assert failed_syncs() == {True}
+    top = next(layer["directory"] for layer in layers() if layer["diff_id"] == sha256(TOP))
+    if lost:
+        file = directory / {"file": f"layers/{top}/app", "recipe": f"recipes/{top}"}[lost]
+        file.write_bytes(bytes(file.stat().st_size))
+    (tmp_path / "boot_id").write_text("a later one")
+    monkeypatch.setattr(index_store, "_BOOT_ID", tmp_path / "boot_id")
+    store = await again(store)
+    assert ([image.id for image in store.images()], failed_syncs()) == (([], set()) if lost else ([TWO.id], {False}))
     await store.stop()
 
 
