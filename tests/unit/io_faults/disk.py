@@ -83,7 +83,7 @@ class Disk:
             stack.callback(os.close, self._descriptors)
             for owner, name in ((os, "fsync"), (os, "fdatasync")):
                 self._patch.setattr(owner, name, self._sync)
-            self._patch.setattr(system, "sync_file_system", self.sync_all)
+            self._patch.setattr(system, "sync_file_system", self._sync_all)
             try:
                 yield
             finally:
@@ -108,9 +108,6 @@ class Disk:
         """Have reads return what is on the disk, as after a reboot."""
         for file in self._files.values():
             file.drop_lost()
-
-    def sync_all(self, descriptor=None):
-        self._flush("syncfs", self._files.values())
 
     def _intercept(self):
         patch = self._patch.setattr
@@ -209,7 +206,10 @@ class Disk:
     def _sync(self, descriptor):
         self._flush("fsync", self._cached(descriptor), descriptor)
 
-    def _flush(self, name, files, place="."):
+    def _sync_all(self, descriptor):
+        self._flush("syncfs", self._files.values(), descriptor)
+
+    def _flush(self, name, files, place):
         has_failed = self._strikes(name, place, Fault.FAILED_SYNC)
         for file in list(files):
             file.lost += file.dirty if has_failed else []

@@ -99,7 +99,9 @@ class Pair:
 
     def adopted(self, disk):
         disk.drop_caches()
-        return account(self.other.volumes.mountpoint("data"))
+        data = self.other.volumes.mountpoint("data")
+        assert (data / "inner/sparse").stat().st_blocks * 512 < CHUNK
+        return account(data)
 
 
 async def sync_cycle(place, disk):
@@ -158,9 +160,9 @@ def files(root):
 class Backups:
     """A worker with one backup of its volume, which has changed since. restic is that of the simulations."""
 
-    def __init__(self, place, disk, patch):
+    def __init__(self, place, patch):
         self.volumes = node(place, "data").volumes
-        self.data, self._disk = self.volumes.mountpoint("data"), disk
+        self.data = self.volumes.mountpoint("data")
         self.calls = BackupServicer(place, "w1", self, self._take_state)
         self.restic = Restic(SimpleNamespace(rng=Random(0), clock=SystemClock()))
         patch.setattr(program, "run", self._run_restic)
@@ -185,17 +187,14 @@ class Backups:
             return await self.restic.run(*arguments, **options)
 
     async def _sync(self, command, **options):
+        """Succeed as sync(1) does when another process has already seen the disk's error."""
         assert command[0] == "sync"
-        try:
-            self._disk.sync_all()
-        except OSError as error:
-            return processes.Completed(1, str(error))
         return processes.Completed(0, "")
 
 
 async def backup(place, disk):
     with pytest.MonkeyPatch.context() as patch:
-        worker = Backups(place, disk, patch)
+        worker = Backups(place, patch)
         await worker.prepare()
         with disk.failing(*ERRORS):
             await worker.save()
@@ -214,7 +213,7 @@ async def restore(place, disk):
 
     has_swap_begun = []
     with pytest.MonkeyPatch.context() as patch:
-        worker = Backups(place, disk, patch)
+        worker = Backups(place, patch)
         await worker.prepare()
         with disk.failing(*ERRORS):
             await run()

@@ -11,7 +11,7 @@ from flota.base.restic.repository import Repository
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.worker.runtime import processes
 from flota.worker.volumes import space
-from flota.worker.volumes.transfer import tree
+from flota.worker.volumes.transfer import system, tree
 
 _MIN_SPARSE = 1 << 20
 _TIMEOUT = 3600.0
@@ -57,9 +57,16 @@ async def download(repository: Repository, snapshot: BackupSnapshot, work: Path)
     """Restore into the empty directory `work`, and return the volume's root. Raises ResticError, NoSpace, OSError."""
     await asyncio.to_thread(space.require, work, "the restore", await needed_bytes(repository, snapshot))
     sparse = await repository.restores_holes()
-    async with space.watching(work, "the restore"):
-        await repository.restore(snapshot.id, work, sparse)
-    return await finish(work, dig_holes=not sparse)
+    # syncfs(2) reports a failed write that another process has already seen only to descriptors that were open then.
+    descriptor = await asyncio.to_thread(os.open, work, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        async with space.watching(work, "the restore"):
+            await repository.restore(snapshot.id, work, sparse)
+        data = await finish(work, dig_holes=not sparse)
+        await asyncio.to_thread(system.sync_file_system, descriptor)
+    finally:
+        await in_thread(os.close, descriptor)
+    return data
 
 
 async def finish(work: Path, dig_holes: bool) -> Path:
