@@ -26,6 +26,8 @@ GATE = "flota-gate"
 ALLOW_LISTS = "flota-allow"
 SEGMENT_SIZES = "table bridge flota-mss"
 MARK_REMOVAL = "chain routed"
+# Docker's NAT chains have the priority -100. Of two chains with the same priority, the one that was added last wins.
+_BEFORE_DOCKER = -101
 _MAP = re.compile(r"^\t(map \w+|chain ranges) \{.*?^\t\}", re.MULTILINE | re.DOTALL)
 
 
@@ -35,6 +37,9 @@ def node_rules(port: int = 4789, listening: str = "") -> str:
     `fl-*` matches the uplinks (addresses.uplink_name). The maps `local` and `local6` hold ports that are published on a
     single node address. No published port gets flota's own traffic from the addresses in `nodes`. Packets from
     outside for 127.0.0.0/8 are not translated, so the kernel discards them.
+
+    Published ports are translated before Docker's. A chain's priority cannot change, and earlier releases load
+    `prerouting` and `output` with Docker's priority. So these ports have chains of their own, and `output` is deleted.
 
     VXLAN (UDP `port`) accepts frames from any sender, so frames for flota's networks are accepted only from `peers`.
     The network is matched by `identifiers`, at byte 12 of the UDP packet, because other software such as Docker Swarm
@@ -84,6 +89,8 @@ table inet flota {{
     chain leaks {{ type filter hook output priority filter; policy accept; }}
     chain prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}
     chain output {{ type nat hook output priority -100; policy accept; }}
+    chain ports_prerouting {{ type nat hook prerouting priority {_BEFORE_DOCKER}; policy accept; }}
+    chain ports_output {{ type nat hook output priority {_BEFORE_DOCKER}; policy accept; }}
     chain forward {{ type filter hook forward priority filter; policy accept; }}
     chain postrouting {{ type nat hook postrouting priority srcnat; policy accept; }}
 }}
@@ -96,6 +103,9 @@ flush chain inet flota to_ports
 flush chain inet flota leaks
 flush chain inet flota prerouting
 flush chain inet flota output
+delete chain inet flota output
+flush chain inet flota ports_prerouting
+flush chain inet flota ports_output
 flush chain inet flota forward
 flush chain inet flota postrouting
 table inet flota {{
@@ -139,9 +149,12 @@ table inet flota {{
     chain prerouting {{
         ip daddr 127.0.0.0/8 accept
         {to_servers}
+    }}
+    chain ports_prerouting {{
+        ip daddr 127.0.0.0/8 accept
         iifname != {wan} fib daddr type local goto to_ports
     }}
-    chain output {{
+    chain ports_output {{
         ip daddr {LOCAL_MANAGER_HOST} accept
         fib daddr type local goto to_ports
     }}

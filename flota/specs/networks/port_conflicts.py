@@ -10,6 +10,7 @@ from flota.v1.objects_pb2 import Node, NodeListener
 from flota.v1.types_pb2 import NodeState, PortConfig
 
 _MAX_NAMED = 3
+_DOCKER_PROGRAMS = ("docker-proxy", "dockerd")
 
 
 def ingress_ports(ports: Iterable[PortConfig]) -> list[PortConfig]:
@@ -32,6 +33,16 @@ def port_conflicts(ports: Iterable[PortConfig], nodes: Iterable[Node]) -> Iterat
         port = published[key][0]
         text = ", and ".join(f"{effect} {short_list(programs)}" for effect, programs in sorted(effects.items()))
         yield port, f"published port {port.published_port}/{word(PortConfig.Protocol, port.protocol)} {text}"
+
+
+def is_published_by_docker(port: PortConfig, nodes: Iterable[Node]) -> bool:
+    """Whether Docker holds this published port on one of the nodes."""
+    return any(
+        (listener.protocol, listener.port) == (port.protocol, port.published_port)
+        for node in nodes
+        for listener in node.description.listeners
+        if listener.program in _DOCKER_PROGRAMS
+    )
 
 
 def _effect(port: PortConfig, listener: NodeListener, node: Node) -> str:

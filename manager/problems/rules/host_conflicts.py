@@ -1,7 +1,7 @@
 """What flota overrides or collides with on its machines: their listeners, firewalls and subnets."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
 
 from flota.manager.problems.model import (
     ADVICE,
@@ -18,7 +18,7 @@ from flota.manager.problems.model import (
 from flota.manager.store import Store, tasks_of
 from flota.specs.enum_names import word
 from flota.specs.networks.bypassed_firewalls import bypasses, has_firewall
-from flota.specs.networks.port_conflicts import ingress_ports, port_conflicts, short_list
+from flota.specs.networks.port_conflicts import ingress_ports, is_published_by_docker, port_conflicts, short_list
 from flota.specs.networks.subnets import bridges_of, collisions, overlap, subnets_of
 from flota.specs.node_names import node_name
 from flota.specs.problems import FIREWALL_BYPASSED_CODE, SUBNET_CONFLICT_CODE
@@ -39,7 +39,7 @@ CONFLICT = Code(
     WARNING,
     meaning="A program of a node listens on a port that a service publishes there, or that the reverse proxy had "
     "first. The port hides that program from its clients. [SSH keeps its port](networks.md#ports-that-a-node-needs), "
-    "so that the service is unreachable there.",
+    "so that the service is unreachable there. flota also serves a port that Docker publishes too.",
     remedy="Publish another port, or only on another address, or stop the program.",
 )
 FIREWALL_BYPASSED = Code(
@@ -98,11 +98,14 @@ def _with_host_ports(store: Store, service: Service, nodes: Mapping[str, Node]) 
     return [nodes[node_id] for node_id in node_ids & nodes.keys()]
 
 
-def _conflicts(service: Service, ports: Iterable[PortConfig], nodes: Iterable[Node]) -> Iterator[Problem]:
+def _conflicts(service: Service, ports: Iterable[PortConfig], nodes: Collection[Node]) -> Iterator[Problem]:
     name = service.spec.annotations.name
     for port, text in port_conflicts(ports, nodes):
         protocol = word(PortConfig.Protocol, port.protocol)
         fix = f"flota service update --publish-rm {port.target_port}/{protocol} {name}"
+        if is_published_by_docker(port, nodes):
+            # Removing the port here would hand it back to a container that may have outdated data.
+            fix = f"stop Docker's container or service for good: docker ps --filter publish={port.published_port}"
         yield CONFLICT.problem(service, f"service {name}: {text}", fix, part=f"{port.published_port}/{protocol}")
 
 

@@ -620,3 +620,12 @@ async def test_a_service_that_keeps_completing_is_listed_however_long_it_runs(sw
         current, f'replaces: "t0" restarts {{ after_success: true }} running_since {{ seconds: {started} }}'
     )
     assert ['restart: "no"' in line for line in await swarm.said("service-repeating")] == [True] * is_listed
+
+
+@pytest.mark.parametrize(("program", "fix"), [("docker-proxy", "--filter publish=80"), ("nginx", "--publish-rm")])
+async def test_the_fix_of_a_port_conflict_does_not_hand_the_port_back_to_docker(swarm, program, fix):
+    await swarm.add()
+    await swarm.change(swarm.node("m1"), f'description {{ listeners {{ port: 80 program: "{program}" }} }}')
+    await swarm.change(swarm.service("web"), "endpoint { ports { published_port: 80 } }")
+    [line] = await swarm.said("port-conflict")
+    assert fix in line

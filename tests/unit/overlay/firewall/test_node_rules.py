@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from flota.base import conditions
 from flota.overlay.firewall import foreign_firewalls, nat_hooks, router
 from flota.overlay.firewall.dropping_chains import dropping_chains
+from flota.overlay.firewall.rules import node_rules
 from flota.overlay.kernel import libnftables
 from flota.v1.node_reach import tunnel_address_of
 from tests.unit.overlay.testbed import (
@@ -197,3 +198,20 @@ async def test_connections_stay_translated_after_a_flush_of_the_ruleset(testbed)
         connection.client.send(b"x")
         assert connection.accepted.recv(1) == b"x"
     owner.close()
+
+
+@in_testbed
+async def test_published_ports_are_translated_before_those_of_a_docker_that_starts_later(testbed):
+    node = await testbed.machine()
+    node.listen()
+    node.ip("address add 198.51.100.1/32 dev lo")
+    earlier_release = "table inet flota { chain output { type nat hook output priority -100; }; }"
+    for loaded in (earlier_release, node_rules(), node_rules()):
+        node.nft(loaded)
+    node.nft("add element inet flota local { tcp . 8080 . 198.51.100.1 : 198.51.100.1 . 80 }")
+    docker = "type nat hook output priority -100; tcp dport 8080 redirect to :1; tcp dport 8081 redirect to :80"
+    node.nft(f"table ip docker {{ chain output {{ {docker}; }}; }}")
+    assert node.connect("198.51.100.1", 8080).accepted
+    assert node.connect("198.51.100.1", 8081).accepted
+    # A downgrade can load its chains again.
+    node.nft(earlier_release)
