@@ -19,6 +19,7 @@ from flota.client.errors import Missing, Refused
 from flota.client.findings import findings_of
 from flota.client.image_pins import keep_mounts_pinned, pin_all
 from flota.client.registry_auth import credentials_for
+from flota.client.stacks.docker_volumes import left_in_docker
 from flota.client.stacks.git_sync import deploy_warning, followed
 from flota.client.stacks.inventory import inventory, leader_deploys, services_of
 from flota.client.stacks.progress import RunWatcher
@@ -46,7 +47,7 @@ _ON_FAILURE = {"": api.ON_FAILURE_UNSPECIFIED, "rollback": api.ON_FAILURE_ROLLBA
 async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[DeployPlan, list[str]]:
     """Return the plan for deploying `stack`, and its findings."""
     stack, warnings = await _with_digests(session, stack, options)
-    warnings[:0] = await _of_files(session, stack)
+    warnings[:0] = [*await _of_files(session, stack), *await left_in_docker(session, stack)]
     if stack.is_too_large_for_leader:
         warnings.append("could not check the effects on data and placement: the stack is too large for the leader")
     if stack.is_too_large_for_leader or not await leader_deploys(session):
@@ -70,7 +71,7 @@ async def deploy(
 ) -> None:
     """Deploy `stack`, and wait until it has converged unless detached."""
     reporter = reporter or SessionReporter(session)
-    for finding in await _of_files(session, stack):
+    for finding in (*await _of_files(session, stack), *await left_in_docker(session, stack)):
         reporter.warn_once(finding)
     await _check_external(session, stack, "is declared as external")
     if options.on_failure:

@@ -278,6 +278,8 @@ class NodeVolumes(volumes_pb2_grpc.NodeVolumesServicer):
         self.silent: set[str] = set()
         # The volumes of nodes, by the node's id.
         self.there: dict[str, list[Volume]] = {}
+        # The names of the volumes that the nodes' Docker has.
+        self.in_docker: dict[str, set[str]] = {}
         self._agent = agent
 
     def _note(self, request: Any) -> Any:
@@ -292,7 +294,10 @@ class NodeVolumes(volumes_pb2_grpc.NodeVolumesServicer):
     async def ListVolumes(self, request: Any, context: Any) -> local_pb2.ListVolumesResponse:
         asked = self._note(request)
         return local_pb2.ListVolumesResponse(
-            volumes=[one for one in self.there.get(request.node_id, ()) if not asked.names or one.name in asked.names]
+            volumes=[one for one in self.there.get(request.node_id, ()) if not asked.names or one.name in asked.names],
+            held_by_docker=self.in_docker.get(request.node_id, set()).intersection(asked.names)
+            if asked.asks_docker
+            else (),
         )
 
     async def RemoveVolume(self, request: Any, context: Any) -> local_pb2.RemoveVolumeResponse:

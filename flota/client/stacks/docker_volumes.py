@@ -1,0 +1,62 @@
+"""Warns before a deploy starts on an empty volume while a node's Docker has a volume of that name."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import grpc
+
+from flota.specs.findings import Finding
+from flota.specs.node_names import node_name
+from flota.specs.volumes.writers import lasting_volumes
+from flota.v1.control_pb2 import ListNodesRequest
+from flota.v1.local_pb2 import ListVolumesRequest
+from flota.v1.types_pb2 import NodeState
+from flota.v1.volumes_pb2 import ListNodeVolumesRequest
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+    from flota.stacks.model import Stack
+    from flota.v1.objects_pb2 import Node
+
+# Seconds for all nodes together. Each node gives its Docker two.
+_TIMEOUT = 4.0
+_MAX_CONCURRENT = 32
+
+
+async def left_in_docker(session: Session, stack: Stack) -> list[Finding]:
+    """Return a warning for each new volume of the stack that Docker has. Nodes that do not answer are skipped."""
+    mounts = (mount for spec in stack.services for mount in lasting_volumes(spec.task.container.mounts))
+    names = {mount.source for mount in mounts if not mount.volume_driver.options and "{{" not in mount.source}
+    if not names:
+        return []
+    holders: dict[str, list[str]] = {}
+    limit = asyncio.Semaphore(_MAX_CONCURRENT)
+
+    async def ask(node: Node) -> None:
+        request = ListVolumesRequest(names=sorted(names), asks_docker=True)
+        with suppress(grpc.aio.AioRpcError):
+            async with limit:
+                answer = await session.volumes.ListVolumes(ListNodeVolumesRequest(node_id=node.id, request=request))
+            # A volume that has just been imported may still be missing from its node's description.
+            names.difference_update(volume.name for volume in answer.volumes)
+            for name in answer.held_by_docker:
+                holders.setdefault(name, []).append(node_name(node))
+
+    with suppress(TimeoutError, grpc.aio.AioRpcError):
+        async with asyncio.timeout(_TIMEOUT):
+            nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+            names -= {volume.name for node in nodes for volume in node.description.volumes}
+            ready = [node for node in nodes if node.status.state == NodeState.NODE_STATE_READY]
+            await asyncio.gather(*map(ask, ready if names else ()))
+    return [_warning(name, min(holders[name])) for name in sorted(names & holders.keys())]
+
+
+def _warning(volume: str, node: str) -> Finding:
+    return Finding(
+        f"volume {volume} starts empty, but Docker on {node} has a volume of that name",
+        remedy="to keep its data, run flota stack deploy --take-over on that node, or use flota volume import",
+        key="volumes",
+    )

@@ -1,0 +1,25 @@
+"""A deploy warns of a volume that would start empty while Docker has one of that name."""
+
+import pytest
+
+from flota.v1.types_pb2 import Volume
+
+FILE = "services:\n  db: {image: busybox, volumes: ['data:/data']}\nvolumes: {data: {}}\n"
+
+
+@pytest.mark.parametrize(
+    ("in_docker", "state", "warns"),
+    [("shop_data", "", True), ("blog_data", "", False), ("shop_data", "imported", False), ("shop_data", "down", False)],
+)
+@pytest.mark.parametrize(("flag", "status"), [("--detach", 0), ("--dry-run", 2)])
+def test_a_deploy_names_the_take_over(working, flota, tmp_path, in_docker, state, warns, flag, status):
+    (tmp_path / "compose.yml").write_text(FILE)
+    for node in working.cluster.store.nodes:
+        working.node_volumes.in_docker[node.id] = {in_docker}
+        if state == "imported":
+            working.node_volumes.there[node.id] = [Volume(name="shop_data")]
+        if state == "down":
+            working.node_volumes.silent.add(node.id)
+    done = flota("stack", "deploy", "--resolve-image", "never", "-c", f"{tmp_path}/compose.yml", flag, "shop")
+    assert done.status == status
+    assert ("volume shop_data starts empty, but Docker on" in done.err, "--take-over" in done.err) == (warns, warns)

@@ -1,0 +1,50 @@
+"""Finds out whether a Docker on this node has volumes of certain names. It only reads, and never fails."""
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import quote
+
+_TIMEOUT = 2.0
+
+
+async def held_by_docker(names: Iterable[str], root: Path = Path("/")) -> list[str]:
+    """Return those of the names that Docker has. A Docker that hangs delays the answer by at most two seconds."""
+    wanted = sorted(set(names))
+    found: set[str] = set()
+    with suppress(OSError, ValueError):
+        async with asyncio.timeout(_TIMEOUT):
+            found |= await asyncio.to_thread(_in_default_directory, wanted, root)
+            socket = await asyncio.to_thread(_socket_of_running_docker, root)
+            for name in wanted:
+                if socket and name not in found and await _exists(socket, name):
+                    found.add(name)
+    return sorted(found)
+
+
+def _in_default_directory(names: list[str], root: Path) -> set[str]:
+    """Look at Docker's files, which also works while its daemon is stopped."""
+    with suppress(OSError):
+        return {entry.name for entry in (root / "var/lib/docker/volumes").iterdir()}.intersection(names)
+    return set()
+
+
+def _socket_of_running_docker(root: Path) -> Path | None:
+    socket = root / "run/docker.sock"
+    if not socket.is_socket() or socket.resolve().with_name("flota.sock").exists():
+        # The second case is the link of `flota daemon --docker-socket`.
+        return None
+    # systemd holds the socket of a stopped Docker. A connection would start the daemon, and with it old containers.
+    is_stopped = (root / "run/systemd/system").is_dir() and not (root / "run/docker.pid").exists()
+    return None if is_stopped else socket
+
+
+async def _exists(socket: Path, name: str) -> bool:
+    """Ask Docker for one volume. The status line suffices, which spares the worker the memory of an HTTP client."""
+    reader, writer = await asyncio.open_unix_connection(socket)
+    try:
+        writer.write(f"GET /volumes/{quote(name, safe='')} HTTP/1.0\r\nHost: docker\r\n\r\n".encode())
+        return (await reader.readline()).split()[1:2] == [b"200"]
+    finally:
+        writer.transport.abort()
