@@ -8,6 +8,8 @@ from posixpath import normpath
 from typing import NamedTuple
 
 from flota.specs.image_ownership import files_repository
+from flota.v1.following_pb2 import DeployedStorage
+from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_labels import DATA_FOLDER
@@ -48,9 +50,18 @@ def orphaned_data(
                     yield OrphanedData(f"service {owner}: {found.change}", "" if owner in never_ran else found.remedy)
 
 
+def deployed_storage(stack: str, services: Iterable[Service], nodes: Iterable[Node]) -> DeployedStorage:
+    """Describe the mounts of a stack's `services`, and the volumes that may replace its folders."""
+    names = {volume.name for node in nodes for volume in node.description.volumes}
+    storage = DeployedStorage(volumes=sorted(name for name in names if name.startswith(f"{stack}_")))
+    for service in services:
+        storage.services[service.spec.annotations.name].mounts.extend(service.spec.task.container.mounts)
+    return storage
+
+
 def how_to_fill(volume: str) -> str:
     """The remedy for a volume that would start empty."""
-    return f"copy the data into that volume first, or start without it: {_how_to_create(volume)}"
+    return f"copy the data into that volume first (flota volume import), or start without it: {_how_to_create(volume)}"
 
 
 def _how_to_create(volume: str) -> str:

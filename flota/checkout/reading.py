@@ -185,7 +185,7 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
                 warnings += hide_variables(project.tree, request.name)
             elif any(encrypted_variables(project.tree)):
                 warnings.append(_PLAIN_VARIABLES)
-            stack = translate_with_files(project, request.name, folder, checkout, building=True)
+            stack = translate_with_files(project, request.name, folder, checkout, request.storage, building=True)
         except ComposeError as error:
             if os.path.basename(error.file) not in encrypted:
                 message = output.redacted(error.message.encode(errors="replace"))

@@ -1,7 +1,7 @@
 """Replaces a project's relative bind mounts: its files become image mounts, and its data folders named volumes.
 
-See docs/reference/project-files.md. The result depends only on the project; stacks/orphaned_data.py compares it with
-the deployed stack.
+See docs/reference/project-files.md. The result depends on the project, and for a new service on the existing volumes.
+stacks/orphaned_data.py compares it with the deployed stack.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from posixpath import normpath
 
 from flota.specs.findings import Finding, Severity
 from flota.specs.rules.templates import escaped
@@ -33,7 +34,9 @@ from flota.stacks.project_files import (
 from flota.stacks.translation.additions import additions_for
 from flota.stacks.translation.names import scoped
 from flota.stacks.translation.stack import translate
-from flota.v1.volume_labels import DATA_FOLDER, SUBFOLDERS
+from flota.v1.following_pb2 import DeployedStorage
+from flota.v1.types_pb2 import Mount
+from flota.v1.volume_labels import DATA_FOLDER, REPLACES_FILES, SUBFOLDERS
 
 # Names that look like files. If such a path is missing, a volume must not replace it, because a volume is a directory.
 _FILE_NAME = re.compile(
@@ -62,9 +65,22 @@ class _Bind:
         self.entry.drop("bind")
         self.entry.update({"type": kind, "source": source, kind: map_of(self.location.place, **options)})
 
+    def become_volume(self, key: str, top: Path) -> None:
+        """Mount the volume that replaces the folder `top`, or the part of it that this path names."""
+        # A subpath mount needs `nocopy`. Otherwise the image's files would be copied to the volume's root.
+        part: dict[str, object] = {"subpath": str(self.path.relative_to(top)), "nocopy": True}
+        self.become("volume", key, part if top != self.path else {})
+
 
 def translate_with_files(
-    project: Project, name: str, folder: str, origin: Origin, *, building: bool = False, preview: bool = False
+    project: Project,
+    name: str,
+    folder: str,
+    origin: Origin,
+    storage: DeployedStorage | None = None,
+    *,
+    building: bool = False,
+    preview: bool = False,
 ) -> Stack:
     """Like `translate`, but with the relative bind mounts replaced. `folder` is the project's. Raises ComposeError."""
     tree = copy(project.tree)
@@ -72,11 +88,11 @@ def translate_with_files(
     data, filled = _data_folders(binds, origin)
     # Folders within another data folder share its volume, so that all services see the same files.
     keys = _volume_keys({path: one for path, one in data.items() if data.keys().isdisjoint(path.parents)}, tree, name)
-    warnings: list[str] = []
+    binds, warnings = _mount_existing_volumes(binds, data, keys, tree, name, storage or DeployedStorage())
+    keys = {path: key for path, key in keys.items() if any(bind.path.is_relative_to(path) for bind in binds)}
     for path, key in keys.items():
         shown, place = data[path].shown, data[path].location.place
-        volumes = tree.setdefault("volumes", Map(place))
-        volumes.put(key, map_of(place, labels=map_of(place, **{DATA_FOLDER: shown})), place)
+        _declare(tree, key, data[path], {})
         severity = Severity.NOTE
         effect = "data from a folder of that name is not copied into it"
         if not any(one.writes and one.path.is_relative_to(path) for one in binds):
@@ -90,9 +106,7 @@ def translate_with_files(
     for bind in binds:
         if bind.path in data:
             top = next(path for path in keys if bind.path.is_relative_to(path))
-            # A subpath mount needs `nocopy`. Otherwise the image's files would be copied to the volume's root.
-            part: dict[str, object] = {"subpath": str(bind.path.relative_to(top)), "nocopy": True}
-            bind.become("volume", keys[top], part if top != bind.path else {})
+            bind.become_volume(keys[top], top)
             continue
         if bind.path not in shipments:
             with _blaming(bind.location, bind.shown):
@@ -110,6 +124,69 @@ def translate_with_files(
         with _blaming(data[path].location, data[path].shown):
             _add_subfolders(stack, path, binds)
     return stack
+
+
+def _declare(tree: Map, key: str, folder: _Bind, labels: dict[str, str]) -> None:
+    """Add the volume that replaces a folder to the project."""
+    place = folder.location.place
+    volumes = tree.setdefault("volumes", Map(place))
+    volumes.put(key, map_of(place, labels=map_of(place, **{DATA_FOLDER: folder.shown}, **labels)), place)
+
+
+def _mount_existing_volumes(
+    binds: list[_Bind], data: dict[Path, _Bind], keys: dict[Path, str], tree: Map, stack: str, storage: DeployedStorage
+) -> tuple[list[_Bind], list[str]]:
+    """Mount folders with files from their existing volumes. Return the other mounts, and the findings.
+
+    Only a new service begins to use such a volume. The label REPLACES_FILES makes later deploys repeat the choice.
+    """
+    deployed = {
+        (service, normpath(mount.target)): mount
+        for service, entry in storage.services.items()
+        for mount in entry.mounts
+    }
+    # The folders that such volumes replace, with the volumes' keys.
+    replaced: dict[Path, tuple[str, _Bind]] = {}
+    folders = {bind.path: bind for bind in binds if bind.path not in data and bind.path.is_dir()}
+    new_keys = _volume_keys({path: data[path] for path in keys} | folders, tree, stack)
+    marked = (mount for mount in deployed.values() if REPLACES_FILES in mount.volume_labels)
+    in_use = {mount.volume_labels.get(DATA_FOLDER): mount.source for mount in marked}
+    for bind in sorted(binds, key=lambda one: (one.path, one.shown)):
+        is_new = scoped(stack, bind.service) not in storage.services
+        if bind.shown in in_use:
+            replaced[bind.path] = in_use[bind.shown].removeprefix(scoped(stack, "")), bind
+        elif is_new and bind.path in folders and scoped(stack, new_keys[bind.path]) in storage.volumes:
+            replaced.setdefault(bind.path, (new_keys[bind.path], bind))
+    others: list[_Bind] = []
+    findings: dict[Path, str] = {}
+    for bind in binds:
+        top = next((path for path in (bind.path, *bind.path.parents) if path in replaced), None)
+        before = deployed.get((scoped(stack, bind.service), normpath(bind.entry["target"])))
+        has_own_volume = bind.path in keys and scoped(stack, keys[bind.path]) in storage.volumes
+        if top is None or not _follows(bind, top, before, has_own_volume=has_own_volume):
+            others.append(bind)
+            continue
+        key, folder = replaced[top]
+        _declare(tree, key, folder, {REPLACES_FILES: "true"})
+        bind.become_volume(key, top)
+        if before is None:
+            findings[top] = _uses_volume(folder, scoped(stack, key))
+    return others, list(findings.values())
+
+
+def _follows(bind: _Bind, top: Path, before: Mount | None, *, has_own_volume: bool) -> bool:
+    """Whether a mount at or below the folder `top` uses the existing volume of that folder."""
+    if before is not None:
+        return REPLACES_FILES in before.volume_labels
+    # A file within the folder, such as a configuration, is still shipped.
+    return bind.path == top or not (has_own_volume or bind.path.is_file())
+
+
+def _uses_volume(folder: _Bind, volume: str) -> Finding:
+    place = folder.location.place
+    text = f"{folder.shown} is mounted from the existing volume {volume}, so the folder's own files are not shipped"
+    remedy = "to ship them instead, remove the service and that volume"
+    return Finding(text, remedy=remedy, file=place.file, line=place.line)
 
 
 def _ignored_data(bind: _Bind, data: dict[Path, _Bind], origin: Origin) -> str:

@@ -75,15 +75,17 @@ async def deploy(
     """
     from flota.cli.stack.planning import show_plan, warn_of_files
     from flota.cli.stack.reporting import printing
+    from flota.cli.stack.shipping import read_storage, ship_files
     from flota.client.stacks import actions
     from flota.client.stacks.reporting import Options
     from flota.specs.findings import Severity, at_least
 
-    stack = load_stack(files, env_files, profiles, name, building=building, preview=plan, shipping=shipping)
+    storage_of = await read_storage(session) if shipping else None
+    stack = load_stack(
+        files, env_files, profiles, name, building=building, preview=plan, shipping=shipping, storage_of=storage_of
+    )
     shown = warn_of_files(stack.warnings)
     if shipping:
-        from flota.cli.stack.shipping import ship_files
-
         await ship_files(session, stack, preview=plan)
     source = ", ".join(files)
     options = Options(

@@ -39,13 +39,13 @@ async def diff(
     The exit status is 0 without changes, 2 with changes, 1 when the command fails.
     """
     from flota.cli.stack.planning import show_plan, warn_of_files
+    from flota.cli.stack.shipping import read_storage, ship_files
     from flota.client.stacks.actions import plan
     from flota.client.stacks.reporting import Options
 
-    stack = load_stack(files, env_files, profiles, name, preview=True, shipping=shipping)
+    storage_of = await read_storage(session) if shipping else None
+    stack = load_stack(files, env_files, profiles, name, preview=True, shipping=shipping, storage_of=storage_of)
     shown = warn_of_files(stack.warnings)
     if shipping:
-        from flota.cli.stack.shipping import ship_files
-
         await ship_files(session, stack, preview=True)
     show_plan(*await plan(session, stack, Options(prune=prune)), form, shown)

@@ -17,6 +17,7 @@ from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES, SUFFIXES
 if TYPE_CHECKING:
     from flota.stacks.compose.loading import Project, Source
     from flota.stacks.model import Stack
+    from flota.v1.following_pb2 import DeployedStorage
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -114,8 +115,12 @@ def load_stack(
     building: bool = False,
     preview: bool = False,
     shipping: bool = False,
+    storage_of: Callable[[str], DeployedStorage] | None = None,
 ) -> Stack:
-    """The stack that the files describe, with its builds if images are to be built. Raises CommandFailed."""
+    """The stack that the files describe, with its builds if images are to be built. Raises CommandFailed.
+
+    With `shipping`, `storage_of` returns what a stack of that name has in the swarm.
+    """
     from flota.specs.errors import BadValue
     from flota.stacks.compose.loading import project_folder
     from flota.stacks.errors import ComposeError
@@ -140,8 +145,9 @@ def load_stack(
 
             # Do not store the Compose source: the dashboard's editor would resolve its relative paths on a node.
             folder = project_folder(paths[0])
+            storage = storage_of(own) if storage_of else None
             return translate_with_files(
-                project, check_stack_name(own), folder, LocalFolder(folder), building=building, preview=preview
+                project, check_stack_name(own), folder, LocalFolder(folder), storage, building=building, preview=preview
             )
         stack = translate(project, check_stack_name(own), building=building, preview=preview)
         # Do not store text from a pipe as the source: it may be decrypted, or have its variables substituted.

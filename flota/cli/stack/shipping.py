@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,16 +16,18 @@ from flota.cli.failures import CommandFailed
 from flota.cli.output.screen import echo
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.shipping import ship, use_shipped
+from flota.specs.ownership import STACK
 from flota.specs.services.task_images import images_of
-from flota.stacks.orphaned_data import how_to_fill
+from flota.stacks.orphaned_data import deployed_storage, how_to_fill
 from flota.stacks.project_files import entries, has_content, is_placeholder
 from flota.v1 import features
-from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
+from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest, ListServicesRequest
 from flota.v1.local_pb2 import ResolveImageRequest
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
     from flota.stacks.model import Stack
+    from flota.v1.following_pb2 import DeployedStorage
 
 _TIMEOUT = 30.0
 
@@ -73,6 +76,18 @@ def _ls_files(folder: Path, *options: str) -> list[str]:
             f"git tells files from data, but refuses another user's repository: {listed.last_error.strip()}"
         )
     return listed.output.split("\0")[:-1]
+
+
+async def read_storage(session: Session) -> Callable[[str], DeployedStorage]:
+    """Return a function that describes a stack's volumes and mounts. The stack's name may still be in its files."""
+    nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+    services = (await session.control.ListServices(ListServicesRequest())).services
+
+    def storage_of(stack: str) -> DeployedStorage:
+        members = (service for service in services if service.spec.annotations.labels.get(STACK) == stack)
+        return deployed_storage(stack, members, nodes)
+
+    return storage_of
 
 
 async def ship_files(session: Session, stack: Stack, *, preview: bool) -> None:

@@ -35,6 +35,7 @@ from flota.specs.versions import (
     full_name,
 )
 from flota.stacks.difference import Baseline
+from flota.stacks.orphaned_data import deployed_storage
 from flota.v1 import features
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest, ReadCommitResponse
 from flota.v1.platforms import is_mixed
@@ -223,10 +224,12 @@ class StackSyncer:
             tx.cluster, self._store.nodes, self._store.secrets.by("stack", stack.name)
         )
         request.allowed_unset.extend(status.unset_variables)
+        services = self._store.services.by("stack", stack.name)
+        request.storage.CopyFrom(deployed_storage(stack.name, services, self._store.nodes))
         if is_mixed(self._store.nodes):
             request.nodes.extend(self._store.nodes)
             request.has_variants = features.supports(tx.cluster, features.IMAGE_VARIANTS)
-            for service in self._store.services.by("stack", stack.name):
+            for service in services:
                 request.placements[service.spec.annotations.name].CopyFrom(service.spec.task.placement)
         if self._stored(stack).status.suspended:
             raise _Superseded

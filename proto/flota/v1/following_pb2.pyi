@@ -773,18 +773,11 @@ class StackWebhookRequest(_message.Message):
     BODY_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
-    WEBHOOK_ID_FIELD_NUMBER: _builtins.int
-    WEBHOOK_TIMESTAMP_FIELD_NUMBER: _builtins.int
-    WEBHOOK_SIGNATURE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     body: _builtins.bytes
     signature: _builtins.str
     """Hex HMAC-SHA256 of the body; or, from GitLab, the secret itself."""
     token: _builtins.str
-    webhook_id: _builtins.str
-    """The headers of these names, from GitLab with a signing token."""
-    webhook_timestamp: _builtins.str
-    webhook_signature: _builtins.str
     def __init__(
         self,
         *,
@@ -792,13 +785,10 @@ class StackWebhookRequest(_message.Message):
         body: _builtins.bytes = ...,
         signature: _builtins.str = ...,
         token: _builtins.str = ...,
-        webhook_id: _builtins.str = ...,
-        webhook_timestamp: _builtins.str = ...,
-        webhook_signature: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "name", b"name", "signature", b"signature", "token", b"token", "webhook_id", b"webhook_id", "webhook_signature", b"webhook_signature", "webhook_timestamp", b"webhook_timestamp"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "name", b"name", "signature", b"signature", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -903,6 +893,7 @@ class ReadCommitRequest(_message.Message):
     ALLOWED_UNSET_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
     KEEPS_PLAIN_VARIABLES_FIELD_NUMBER: _builtins.int
+    STORAGE_FIELD_NUMBER: _builtins.int
     PULLS_FIELD_NUMBER: _builtins.int
     ENV_FILE_VALUES_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
@@ -946,6 +937,10 @@ class ReadCommitRequest(_message.Message):
     @_builtins.property
     def allowed_unset(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
+    def storage(self) -> Global___DeployedStorage:
+        """What decides whether a relative folder is mounted from an existing volume."""
+
+    @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Node]:
         """Set only if the nodes differ in architecture: all nodes, the placements of the stack's services by name, and
         whether all managers support ContainerSpec.image_variants.
@@ -973,15 +968,16 @@ class ReadCommitRequest(_message.Message):
         allowed_unset: _abc.Iterable[_builtins.str] | None = ...,
         commit: _builtins.str = ...,
         keeps_plain_variables: _builtins.bool = ...,
+        storage: Global___DeployedStorage | None = ...,
         pulls: _builtins.bool = ...,
         env_file_values: Global___EnvFileValues.ValueType = ...,
         nodes: _abc.Iterable[_objects_pb2.Node] | None = ...,
         placements: _abc.Mapping[_builtins.str, _types_pb2.Placement] | None = ...,
         has_variants: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "storage", b"storage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "env_file_values", b"env_file_values", "folder", b"folder", "git_credentials", b"git_credentials", "has_variants", b"has_variants", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "keeps_plain_variables", b"keeps_plain_variables", "name", b"name", "nodes", b"nodes", "placements", b"placements", "private_folder", b"private_folder", "pulls", b"pulls", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "env_file_values", b"env_file_values", "folder", b"folder", "git_credentials", b"git_credentials", "has_variants", b"has_variants", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "keeps_plain_variables", b"keeps_plain_variables", "name", b"name", "nodes", b"nodes", "placements", b"placements", "private_folder", b"private_folder", "pulls", b"pulls", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "storage", b"storage", "variables_file", b"variables_file"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1091,3 +1087,72 @@ class ReadCommitResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReadCommitResponse: _TypeAlias = ReadCommitResponse  # noqa: Y015
+
+@_typing.final
+class DeployedStorage(_message.Message):
+    """The volumes and mounts that a stack has before a deploy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Mounts(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        MOUNTS_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def mounts(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Mount]: ...
+        def __init__(
+            self,
+            *,
+            mounts: _abc.Iterable[_types_pb2.Mount] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["mounts", b"mounts"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class ServicesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___DeployedStorage.Mounts: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___DeployedStorage.Mounts | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes that any node has, and whose names begin with the stack's."""
+
+    @_builtins.property
+    def services(self) -> _containers.MessageMap[_builtins.str, Global___DeployedStorage.Mounts]:
+        """By the name of each service of the stack."""
+
+    def __init__(
+        self,
+        *,
+        volumes: _abc.Iterable[_builtins.str] | None = ...,
+        services: _abc.Mapping[_builtins.str, Global___DeployedStorage.Mounts] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["services", b"services", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeployedStorage: _TypeAlias = DeployedStorage  # noqa: Y015

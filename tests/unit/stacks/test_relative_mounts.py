@@ -10,8 +10,9 @@ from flota.cli.failures import CommandFailed
 from flota.cli.stack.project import load_stack
 from flota.specs.services.worker_features import needed_feature
 from flota.stacks.model import Stack
-from flota.stacks.orphaned_data import orphaned_data
+from flota.stacks.orphaned_data import deployed_storage, orphaned_data
 from flota.v1 import features
+from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import Mount
 
 
@@ -31,6 +32,24 @@ def write(*names: str) -> None:
 def stack_with(volumes: str, more: str = "", *, shipping: bool = True, service: str = "db") -> Stack:
     Path("compose.yml").write_text(f"services:\n  {service}: {{image: busybox, volumes: [{volumes}]}}\n{more}")
     return load_stack(["compose.yml"], (), (), "shop", shipping=shipping)
+
+
+def deployed_over(volumes: str, existing: list[str], before: Stack | None = None, more: str = "") -> Stack:
+    """The stack in a swarm that has the `existing` volumes, and the services of `before`."""
+    stack_with(volumes, more)
+    services = [Service(spec=spec) for spec in (before.services if before else ())]
+    node = Node(description={"volumes": [{"name": name} for name in existing]})
+    storage = deployed_storage("shop", services, [node])
+    return load_stack(["compose.yml"], (), (), "shop", shipping=True, storage_of=lambda _: storage)
+
+
+def sources(stack: Stack) -> list[str]:
+    """Each mount's volume and subpath, or "copy"."""
+    return [
+        "copy" if mount.type == Mount.TYPE_IMAGE else f"{mount.source}/{mount.volume_subpath}".rstrip("/")
+        for spec in sorted(stack.services, key=lambda spec: spec.annotations.name)
+        for mount in spec.task.container.mounts
+    ]
 
 
 def mounts(volumes: str, more: str = "") -> list[Mount]:
@@ -198,3 +217,42 @@ def test_a_gitkeep_marks_a_path_with_a_file_extension_as_a_data_folder() -> None
         stack_with("./graph.db:/a")
     write("graph.db/.gitkeep")
     assert mounts("./graph.db:/a")[0].source == "shop_graph-db"
+
+
+@pytest.mark.parametrize(
+    ("volumes", "existing", "expected"),
+    [
+        ("./data:/a", ["shop_data"], ["shop_data"]),
+        ("./data:/a:ro", ["shop_data"], ["shop_data"]),
+        ("./data:/a", ["other_data", "shop_conf"], ["copy"]),
+        # Folders within it share the volume, unless they have their own. A file is still shipped.
+        ("./data:/a, ./data/sub:/b, ./data/rows:/c", ["shop_data"], ["shop_data", "shop_data/sub", "copy"]),
+        ("./data:/a, ./data/new:/b", ["shop_data"], ["shop_data", "shop_data/new"]),
+        ("./data:/a, ./data/new:/b", ["shop_data", "shop_data-new"], ["shop_data", "shop_data-new"]),
+    ],
+)
+def test_a_new_service_mounts_a_folder_from_its_existing_volume(volumes, existing, expected) -> None:
+    write("data/rows", "data/sub/rows")
+    first = deployed_over(volumes, existing)
+    assert sources(first) == expected
+    assert any("existing volume shop_data" in text for text in first.warnings) == (expected != ["copy"])
+    second = deployed_over(volumes, existing, first)
+    assert second.services == first.services
+    assert not any("existing volume" in text for text in second.warnings)
+
+
+def test_a_declared_volume_of_the_same_name_does_not_replace_a_folder() -> None:
+    write("data/rows")
+    stack = deployed_over("./data:/a, data:/b", ["shop_data"], more="volumes: {data: {}}")
+    assert sources(stack) == ["copy", "shop_data"]
+
+
+def test_a_deployed_mount_keeps_its_meaning() -> None:
+    write("data/rows")
+    copying = deployed_over("./data:/a", [])
+    assert deployed_over("./data:/a", ["shop_data"], copying).services == copying.services
+    web = "  web: {image: busybox, volumes: [./data:/a]}"
+    assert sources(deployed_over("./data:/a", ["shop_data"], copying, web)) == ["copy", "shop_data"]
+    on_volume = deployed_over("./data:/a", ["shop_data"])
+    # The volume stays while its node is gone, and at another target.
+    assert sources(deployed_over("./data:/b", [], on_volume)) == ["shop_data"]
