@@ -7,12 +7,16 @@ copied and the user supplies the secrets.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import shlex
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 from typing import Any
 
+from flota.docker_api.docker_swarm import DockerSwarm, Json
+from flota.docker_api.migration_data import NO_NODE, Hold, hold_of
+from flota.docker_api.migration_differences import differences
 from flota.docker_api.translation import requests
 from flota.docker_api.translation.fields import Fields
 from flota.rpc.errors import FlotaError
@@ -20,26 +24,29 @@ from flota.specs.errors import SpecError
 from flota.specs.ineffective import clean_overlay, clean_service
 from flota.specs.rules.images import check_insecure_registry, check_mirror
 from flota.specs.syntax.traefik import follow_labels, web_port
+from flota.specs.volumes.missing_source import has_docker_socket
 from flota.v1.reverse_proxy import place_of
 from flota.v1.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import Mount
 
-Json = dict[str, Any]
+# An object's kind and name.
+Key = tuple[str, str]
 _DRIVERS = ("overlay", "macvlan", "ipvlan")
 MIRROR, INSECURE = "registry mirror", "insecure registry"
-KINDS = ("network", "config", "secret", "service")
 
 
 @dataclass(frozen=True)
-class DockerSwarm:
-    """Docker's API responses that describe a swarm: GET /networks, /configs, /secrets, /services, /nodes, /info."""
+class ThisSwarm:
+    """What exists in this swarm before the migration."""
 
-    networks: list[Json] = field(default_factory=list)
-    configs: list[Json] = field(default_factory=list)
-    secrets: list[Json] = field(default_factory=list)
-    services: list[Json] = field(default_factory=list)
-    nodes: list[Json] = field(default_factory=list)
-    info: Json = field(default_factory=dict)
+    # By kind, which also includes "volume".
+    names: Mapping[str, Collection[str]] = field(default_factory=dict)
+    services: Mapping[str, ServiceSpec] = field(default_factory=dict)
+    # By id.
+    network_names: Mapping[str, str] = field(default_factory=dict)
+
+    def has(self, kind: str, name: str) -> bool:
+        return name in self.names.get(kind, ())
 
 
 @dataclass(frozen=True)
@@ -57,6 +64,16 @@ class Step:
     notes: tuple[str, ...] = ()
     # The migration can proceed without this step.
     optional: bool = False
+    # The object is left out on purpose.
+    is_skipped: bool = False
+    # The settings in which the existing service differs from Docker's.
+    differences: tuple[str, ...] = ()
+    # For a stopped service: the commands that finish its move, in order.
+    commands: tuple[str, ...] = ()
+
+    @property
+    def key(self) -> Key:
+        return self.kind, self.name
 
 
 @dataclass(frozen=True)
@@ -72,19 +89,37 @@ class MigrationPlan:
         return [step for step in self.steps if step.spec is None and not step.exists and not step.optional]
 
 
-def plan(source: DockerSwarm, here: Mapping[str, set[str]], secrets: Mapping[str, bytes]) -> MigrationPlan:
+def plan(
+    source: DockerSwarm,
+    here: ThisSwarm,
+    secrets: Mapping[str, bytes],
+    skipped: Collection[Key] = (),
+    refused: Mapping[Key, str] | None = None,
+) -> MigrationPlan:
     """Plan the migration.
 
-    `here` holds the names that already exist in this swarm, by kind. `secrets` is the data that the user supplied.
+    `secrets` is the data that the user supplied, and `skipped` what the user leaves out. `refused` has the leader's
+    reasons against objects of an earlier plan.
     """
+
+    def decided(step: Step) -> Step:
+        if step.key in skipped and not step.exists:
+            return Step(step.kind, step.name, None, optional=True, is_skipped=True)
+        if refused and step.key in refused:
+            return Step(step.kind, step.name, None, refused[step.key])
+        return step
+
     names = {each.get("Id", ""): each.get("Name", "") for each in source.networks}
     configurations = {each.get("Name", ""): each for each in source.networks if each.get("ConfigOnly")}
+    services = [decided(_service(each, source, here, names)) for each in source.services]
+    needed = {key for step in services for key in _needs(step)}
     steps = _registries(source.info.get("RegistryConfig") or {}, here)
     steps += [_network(each, here, configurations) for each in source.networks if _is_ours(each)]
     steps += [_config(each, here) for each in source.configs]
-    steps += [_secret(each, here, secrets) for each in source.secrets]
-    missing = {(step.kind, step.name) for step in steps if step.spec is None and not step.exists}
-    steps += [_service(each, here, names, missing) for each in source.services]
+    steps += [_secret(each, here, secrets, needed) for each in source.secrets]
+    steps = list(map(decided, steps))
+    missing = {step.key for step in steps if step.spec is None and not step.exists}
+    steps += [_unless_lacking(step, missing) for step in services]
     specs = [step.spec for step in steps if isinstance(step.spec, ServiceSpec)]
     proxy = next((spec.annotations.name for spec in specs if web_port(spec)), "")
     return MigrationPlan([_with_routes(step, proxy) for step in steps], _labels(source.nodes))
@@ -100,7 +135,7 @@ def _with_routes(step: Step, proxy: str) -> Step:
     return replace(step, notes=(*step.notes, *routes, *warnings))
 
 
-def _registries(config: Json, here: Mapping[str, set[str]]) -> list[Step]:
+def _registries(config: Json, here: ThisSwarm) -> list[Step]:
     """Convert the source daemon's `registry-mirrors` and `insecure-registries` to swarm-wide settings."""
     insecure = [name for name, one in (config.get("IndexConfigs") or {}).items() if one.get("Secure") is False]
     insecure += [one for one in config.get("InsecureRegistryCIDRs") or () if not _is_loopback(one)]
@@ -115,7 +150,7 @@ def _registries(config: Json, here: Mapping[str, set[str]]) -> list[Step]:
                 steps.append(Step(kind, name.rpartition("@")[2], None, str(error), optional=True))
                 continue
             spec = ClusterSpec(registry_mirrors=[name]) if kind == MIRROR else ClusterSpec(insecure_registries=[name])
-            exists = name in here.get(kind, ())
+            exists = here.has(kind, name)
             steps.append(Step(kind, name, None if exists else spec, exists=exists))
     return steps
 
@@ -131,10 +166,12 @@ def _is_ours(network: Json) -> bool:
     return network.get("Scope") == "swarm" and network.get("Driver") in _DRIVERS and not network.get("Ingress")
 
 
-def _network(given: Json, here: Mapping[str, set[str]], configurations: Mapping[str, Json]) -> Step:
+def _network(given: Json, here: ThisSwarm, configurations: Mapping[str, Json]) -> Step:
     name = given.get("Name", "")
-    if name in here["network"]:
+    if here.has("network", name):
         return Step("network", name, None, exists=True)
+    # Every network of a swarm has IPv4, but Docker 28.0 to 28.2 report otherwise.
+    given = given | {"EnableIPv4": None}
     if given["Driver"] != "overlay":
         # In a Docker swarm, each node keeps a macvlan or ipvlan network's settings in a config-only network. Use the
         # settings of the queried node.
@@ -146,26 +183,30 @@ def _network(given: Json, here: Mapping[str, set[str]], configurations: Mapping[
         return _step("network", name, lambda: requests.network_spec(Fields(given | lan)), notes)
     notes = []
     options = {key: value for key, value in (given.get("Options") or {}).items() if "vxlanid" not in key}
-    if (given.get("IPAM") or {}).get("Config"):
-        notes.append("it gets a new subnet")
+    if subnets := [each["Subnet"] for each in (given.get("IPAM") or {}).get("Config") or () if each.get("Subnet")]:
+        # Docker's API does not tell a declared subnet from one that Docker has chosen.
+        notes.append(f"it gets a new subnet; to keep {' and '.join(subnets)}, create it first with --subnet")
     overlay = Fields(given | {"Options": options, "IPAM": None})
     step = _step("network", name, lambda: requests.network_spec(overlay), notes)
     return replace(step, notes=(*notes, *clean_overlay(step.spec))) if isinstance(step.spec, NetworkSpec) else step
 
 
-def _config(given: Json, here: Mapping[str, set[str]]) -> Step:
+def _config(given: Json, here: ThisSwarm) -> Step:
     spec = given.get("Spec") or {}
     name = spec.get("Name", "")
-    if name in here["config"]:
+    if here.has("config", name):
         return Step("config", name, None, exists=True)
     return _step("config", name, lambda: requests.config_spec(Fields(spec)), [])
 
 
-def _secret(given: Json, here: Mapping[str, set[str]], secrets: Mapping[str, bytes]) -> Step:
+def _secret(given: Json, here: ThisSwarm, secrets: Mapping[str, bytes], needed: Collection[Key]) -> Step:
     spec = given.get("Spec") or {}
     name = spec.get("Name", "")
-    if name in here["secret"]:
+    if here.has("secret", name):
         return Step("secret", name, None, exists=True)
+    if name not in secrets and ("secret", name) not in needed:
+        why = f"no service to create uses it; to copy it: --secret {name}=FILE"
+        return Step("secret", name, None, why, optional=True, is_skipped=True)
     if name not in secrets:
         return Step("secret", name, None, f"Docker does not give its data away: --secret {name}=FILE")
 
@@ -177,16 +218,12 @@ def _secret(given: Json, here: Mapping[str, set[str]], secrets: Mapping[str, byt
     return _step("secret", name, made, [])
 
 
-def _service(
-    given: Json, here: Mapping[str, set[str]], networks: Mapping[str, str], missing: set[tuple[str, str]]
-) -> Step:
+def _service(given: Json, source: DockerSwarm, here: ThisSwarm, networks: Mapping[str, str]) -> Step:
     spec = given.get("Spec") or {}
     name = spec.get("Name", "")
-    if name in here["service"]:
-        return Step("service", name, None, exists=True)
     step = _step("service", name, lambda: requests.service_spec(Fields(spec)), [])
     if not isinstance(step.spec, ServiceSpec):
-        return step
+        return Step("service", name, None, exists=True) if here.has("service", name) else step
     service = step.spec
     task = service.task
     for attachment in task.networks:
@@ -195,29 +232,73 @@ def _service(
         secret.secret_id = ""
     for config in task.container.configs:
         config.config_id = ""
+    if NO_NODE in task.placement.constraints:
+        task.placement.constraints.remove(NO_NODE)
+    notes = [*clean_service(service), *_service_notes(service, source, here)]
+    hold = hold_of(service, given.get("ID", ""), source, here.names.get("volume", ()))
+    if here.has("service", name):
+        return _existing_service(service, hold, here)
+    if not hold.reasons:
+        return Step("service", name, service, notes=tuple(notes))
+    service.stopped = True
+    notes.insert(0, f"it is created stopped: {'; '.join(dict.fromkeys(hold.reasons))}")
+    return Step("service", name, service, notes=tuple(notes), commands=hold.commands(name))
+
+
+def _existing_service(in_docker: ServiceSpec, hold: Hold, here: ThisSwarm) -> Step:
+    """The step of a service that stays as it is. While it is stopped, the step has the commands that remain."""
+    name = in_docker.annotations.name
+    step = Step("service", name, None, exists=True)
+    if (existing := here.services.get(name)) is None:
+        return step
+    commands = hold.commands(name) if existing.stopped else ()
+    return replace(step, differences=tuple(differences(in_docker, existing, here.network_names)), commands=commands)
+
+
+def _needs(step: Step) -> list[Key]:
+    """The objects that a service to create refers to."""
+    if not isinstance(step.spec, ServiceSpec):
+        return []
+    task = step.spec.task
     needed = [("network", each.target) for each in task.networks]
     needed += [("secret", each.secret_name) for each in task.container.secrets]
-    needed += [("config", each.config_name) for each in task.container.configs]
-    lacking = [f"{kind} {wanted}" for kind, wanted in needed if (kind, wanted) in missing]
-    if lacking:
-        return Step("service", name, None, f"it needs {', '.join(lacking)}, which cannot be made")
-    return Step("service", name, service, notes=(*clean_service(service), *_service_notes(service)))
+    return needed + [("config", each.config_name) for each in task.container.configs]
 
 
-def _service_notes(service: ServiceSpec) -> list[str]:
+def _unless_lacking(step: Step, missing: Collection[Key]) -> Step:
+    if lacking := [" ".join(key) for key in _needs(step) if key in missing]:
+        return Step("service", step.name, None, f"it needs {', '.join(lacking)}, which cannot be made")
+    return step
+
+
+def _service_notes(service: ServiceSpec, source: DockerSwarm, here: ThisSwarm) -> list[str]:
     notes = []
-    kinds = {Mount.TYPE_BIND: "path", Mount.TYPE_VOLUME: "volume"}
-    notes += [
-        f"the data of {kinds[mount.type]} {mount.source} stays on Docker's nodes"
-        for mount in service.task.container.mounts
-        if mount.type in kinds and mount.source
-    ]
+    for mount in service.task.container.mounts:
+        if mount.type == Mount.TYPE_BIND and not has_docker_socket(mount.source):
+            notes.append(f"the data of path {mount.source} stays on Docker's nodes")
+        elif mount.type == Mount.TYPE_VOLUME and here.has("volume", mount.source):
+            notes.append(f"volume {mount.source} is here already")
+        elif mount.type == Mount.TYPE_VOLUME and mount.source:
+            notes.append(f"the data of volume {mount.source} stays on Docker's nodes")
     notes += [
         f"constraint {each!r} refers to nodes of the Docker swarm"
         for each in service.task.placement.constraints
         if each.strip().lower().startswith(("node.id", "node.hostname", "node.ip"))
     ]
+    if _is_local_image(image := service.task.container.image, source):
+        notes.append(
+            f"its image may be only in Docker; to copy it: docker save {shlex.quote(image)} | flota image load"
+        )
     return notes
+
+
+def _is_local_image(image: str, source: DockerSwarm) -> bool:
+    """Whether Docker has the image, and no sign that it is in a registry."""
+    tag = image if ":" in image.rpartition("/")[2] else f"{image}:latest"
+    # containerd's image store also gives a digest to an image that was never pushed.
+    has_own_digests = "io.containerd.snapshotter" in str(source.info.get("DriverStatus"))
+    held = (each for each in source.images if tag in (each.get("RepoTags") or ()))
+    return any(has_own_digests or not each.get("RepoDigests") for each in held)
 
 
 def _labels(nodes: list[Json]) -> list[str]:
@@ -227,8 +308,8 @@ def _labels(nodes: list[Json]) -> list[str]:
         labels = (node.get("Spec") or {}).get("Labels") or {}
         hostname = (node.get("Description") or {}).get("Hostname", "")
         if labels:
-            flags = " ".join(f"--label-add {key}={value}" for key, value in sorted(labels.items()))
-            found.append(f"flota node update {flags} {hostname}")
+            flags = (word for key, value in sorted(labels.items()) for word in ("--label-add", f"{key}={value}"))
+            found.append(shlex.join(["flota", "node", "update", *flags, hostname]))
     return found
 
 

@@ -16,11 +16,20 @@ from flota.client.retry import retry_on_conflict
 from flota.client.session import failure_of
 
 if TYPE_CHECKING:
-    from flota.docker_api.migration import MigrationPlan, Step
+    from flota.docker_api.docker_swarm import DockerSwarm
+    from flota.docker_api.migration import Key, MigrationPlan, Step, ThisSwarm
     from flota.v1.specs_pb2 import ClusterSpec
 
 # SwarmKit's limit.
 _TOO_LARGE = 500 << 10
+# The mark of each action in the plan, and what follows the object's name.
+_SHOWN = {
+    "create": ("+", ""),
+    "refuse": ("!", ""),
+    "skip": ("-", ": is left out"),
+    "same": ("=", ": is here already"),
+    "differs": ("~", ": is here already and stays, but Docker's differs in "),
+}
 
 
 @click.command(
@@ -28,10 +37,11 @@ _TOO_LARGE = 500 << 10
     examples=[
         "flota migrate --from unix:///var/run/docker.sock",
         "flota migrate --from unix:///var/run/docker.sock --secret db-password=./password --apply",
+        "flota migrate --from ssh://root@old --skip service/portainer --apply",
     ],
 )
 @click.option(
-    "--from", "source", required=True, metavar="HOST", help="Docker manager to read from: unix:///… or tcp://…"
+    "--from", "source", required=True, metavar="HOST", help="Docker manager to read from: unix:///…, ssh://… or tcp://…"
 )
 @click.option(
     "--secret",
@@ -39,25 +49,28 @@ _TOO_LARGE = 500 << 10
     metavar="NAME=FILE",
     help="File with a secret's data, which Docker does not expose (can be repeated).",
 )
+@click.option("--skip", multiple=True, metavar="[KIND/]NAME", help="Leave this object out (can be repeated).")
 @click.option("--apply", is_flag=True, help="Create what the plan shows. Without it nothing is changed.")
 @click.option("--dry-run", is_flag=True, help="Only show the plan, which is the default.")
 @data_format_option
 @with_session
 async def migrate(
-    session: Session, source: str, secret: tuple[str, ...], apply: bool, dry_run: bool, form: str | None
+    session: Session,
+    source: str,
+    secret: tuple[str, ...],
+    skip: tuple[str, ...],
+    apply: bool,
+    dry_run: bool,
+    form: str | None,
 ) -> None:
     """Copy networks, configs, secrets, services and registry settings from a Docker swarm.
 
     Shows the plan for each object. The Docker swarm is not changed, and names that exist here already are skipped.
-    Objects that cannot be copied are listed with the reason; --apply then creates nothing.
+    Objects that cannot be copied are listed with the reason; --apply then creates nothing. A service whose data is
+    still in Docker, or that has run to its end there, is created stopped. The commands that start it are printed.
     """
     from flota.cli.arguments.content import read_content
     from flota.cli.output.objects import print_data
-    from flota.client.compat.routes import fit_to_managers
-    from flota.docker_api.migration import plan
-    from flota.docker_api.swarm_reader import read_swarm
-    from flota.rpc.errors import FlotaError
-    from flota.v1.specs_pb2 import ServiceSpec
 
     if apply and (dry_run or form):
         raise BadFlag("--apply cannot be combined with --dry-run or --format")
@@ -67,28 +80,116 @@ async def migrate(
         if not (name and equals and file):
             raise BadFlag(f"invalid --secret {text!r}: NAME=FILE is needed")
         data[name] = read_content(file, "secret", _TOO_LARGE)
-    try:
-        source_swarm = await read_swarm(source)
-    except FlotaError as failure:
-        raise CommandFailed(str(failure)) from None
-    made = plan(source_swarm, await _names(session), data)
-    for step in made.steps:
-        if isinstance(step.spec, ServiceSpec):
-            await fit_to_managers(session.control, step.spec)
+    source_swarm = await _read(source)
+    made = await _checked_plan(session, source_swarm, data, skip)
     if form:
         print_data({"steps": list(map(_step_data, made.steps)), "notes": list(made.notes)}, form)
     else:
         echo(multiline(_lines(made)))
-    if not apply:
-        return
-    if made.blocked:
-        raise CommandFailed(f"nothing was created: {len(made.blocked)} of {len(made.steps)} objects cannot be copied")
-    await _make(session, made)
+    if apply and made.blocked:
+        count = f"{len(made.blocked)} of {len(made.steps)}"
+        raise CommandFailed(f"nothing was created: {count} objects cannot be copied; leave one out with --skip NAME")
+    if apply:
+        await _make(session, made)
+    if not form:
+        _print_commands(made)
 
 
-async def _names(session: Session) -> dict[str, set[str]]:
-    """Names that exist in this swarm."""
-    from flota.docker_api.migration import INSECURE, MIRROR
+async def _read(source: str) -> DockerSwarm:
+    from flota.client.docker_over_ssh import docker_relay
+    from flota.docker_api.swarm_reader import read_swarm
+    from flota.rpc.errors import FlotaError
+
+    if not source.startswith("ssh://"):
+        try:
+            return await read_swarm(source)
+        except FlotaError as failure:
+            raise CommandFailed(str(failure)) from None
+    async with docker_relay(source.removeprefix("ssh://")) as relay:
+        try:
+            return await read_swarm(source, relay.path)
+        except FlotaError as failure:
+            of_ssh = relay.last_error and f"Docker at {source} does not answer: {relay.last_error}"
+            raise CommandFailed(of_ssh or str(failure)) from None
+
+
+async def _checked_plan(
+    session: Session, source: DockerSwarm, secrets: dict[str, bytes], skip: tuple[str, ...]
+) -> MigrationPlan:
+    """Plan until the leader accepts all that remains. It names only the first object that it refuses."""
+    from flota.docker_api.migration import plan
+
+    here = await _this_swarm(session)
+    skipped = _skipped(skip, plan(source, here, secrets))
+    refused: dict[Key, str] = {}
+    while True:
+        made = plan(source, here, secrets, skipped, refused)
+        refusal = await _first_refusal(session, made)
+        if refusal is None:
+            return made
+        step, why = refusal
+        refused[step.key] = why
+
+
+def _skipped(skip: tuple[str, ...], whole: MigrationPlan) -> set[Key]:
+    """The objects that --skip names."""
+    from flota.client.formatting import suggestion
+
+    skipped = set()
+    for text in skip:
+        keys = {step.key for step in whole.steps if text in (step.name, f"{step.kind}/{step.name}")}
+        if not keys:
+            similar = suggestion(text, [step.name for step in whole.steps])
+            raise BadFlag(f"invalid --skip {text!r}: Docker has no such object{similar}")
+        if len(keys) > 1:
+            raise BadFlag(f"invalid --skip {text!r}: {' or '.join(sorted(map('/'.join, keys)))} is needed")
+        skipped |= keys
+    return skipped
+
+
+async def _first_refusal(session: Session, plan: MigrationPlan) -> tuple[Step, str] | None:
+    """Have the leader try the whole plan. If it would succeed, print the leader's warnings."""
+    import grpc
+
+    from flota.client.compat.routes import fit_to_managers
+    from flota.client.errors import Refused
+    from flota.client.findings import report
+    from flota.specs.errors import SpecError
+    from flota.specs.rules.files import check_file_spec
+    from flota.v1 import specs_pb2 as specs
+    from flota.v1.control_pb2 import CheckChangesRequest
+
+    request = CheckChangesRequest()
+    steps = [step for step in plan.steps if step.spec is not None and not isinstance(step.spec, specs.ClusterSpec)]
+    for step in steps:
+        call = getattr(request.changes.add(), f"create_{step.kind}")
+        try:
+            if isinstance(step.spec, specs.ServiceSpec):
+                await fit_to_managers(session.control, step.spec)
+            call.spec.CopyFrom(step.spec)
+            if isinstance(step.spec, specs.SecretSpec | specs.ConfigSpec):
+                # The leader's trial ignores the data, which may be large or confidential.
+                check_file_spec(step.kind, step.spec)
+                call.spec.ClearField("data")
+        except (Refused, SpecError) as error:
+            return step, str(error)
+    if not steps:
+        return None
+    try:
+        report(await session.control.CheckChanges(request), session.warn)
+    except grpc.aio.AioRpcError as error:
+        details = error.details() or ""
+        for step in steps if error.code() != grpc.StatusCode.UNAVAILABLE else ():
+            if details.startswith(prefix := f"{step.kind} {step.name}: "):
+                return step, details.removeprefix(prefix)
+        if error.code() not in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNIMPLEMENTED):
+            raise
+        session.warn(f"the leader has not checked the plan: {details}")
+    return None
+
+
+async def _this_swarm(session: Session) -> ThisSwarm:
+    from flota.docker_api.migration import INSECURE, MIRROR, ThisSwarm
     from flota.v1 import control_pb2 as control
 
     swarm = (await session.control.GetCluster(control.GetClusterRequest())).cluster.spec
@@ -96,7 +197,9 @@ async def _names(session: Session) -> dict[str, set[str]]:
     configs = (await session.control.ListConfigs(control.ListConfigsRequest())).configs
     secrets = (await session.control.ListSecrets(control.ListSecretsRequest())).secrets
     services = (await session.control.ListServices(control.ListServicesRequest())).services
-    return {
+    nodes = (await session.control.ListNodes(control.ListNodesRequest())).nodes
+    names = {
+        "volume": {volume.name for node in nodes for volume in node.description.volumes},
         MIRROR: {each.rstrip("/") for each in swarm.registry_mirrors},
         INSECURE: set(swarm.insecure_registries),
         "network": {each.spec.annotations.name for each in networks},
@@ -104,22 +207,46 @@ async def _names(session: Session) -> dict[str, set[str]]:
         "secret": {each.spec.annotations.name for each in secrets},
         "service": {each.spec.annotations.name for each in services},
     }
+    specs = {each.spec.annotations.name: each.spec for each in services}
+    return ThisSwarm(names, specs, {each.id: each.spec.annotations.name for each in networks})
+
+
+def _action(step: Step) -> str:
+    if step.exists:
+        return "differs" if step.differences else "same"
+    if step.is_skipped:
+        return "skip"
+    return "refuse" if step.spec is None else "create"
 
 
 def _step_data(step: Step) -> dict[str, object]:
-    action = "same" if step.exists else "refuse" if step.spec is None else "create"
-    return {"kind": step.kind, "name": step.name, "action": action, "reason": step.why, "notes": list(step.notes)}
+    return {
+        "kind": step.kind,
+        "name": step.name,
+        "action": _action(step),
+        "reason": step.why,
+        "notes": list(step.notes),
+        "differences": list(step.differences),
+        "commands": list(step.commands),
+    }
 
 
 def _lines(plan: MigrationPlan) -> list[str]:
     lines = []
     for step in plan.steps:
-        mark = "=" if step.exists else "!" if step.spec is None else "+"
-        lines.append(f"{mark} {step.kind} {step.name}{': is here already' if step.exists else ''}")
+        mark, remark = _SHOWN[_action(step)]
+        lines.append(f"{mark} {step.kind} {step.name}{remark}{', '.join(step.differences)}")
         lines += [f"    {text}" for text in (*([step.why] if step.why else []), *step.notes)]
     if plan.notes:
         lines += ["Labels of nodes, which services may be placed by:", *(f"    {note}" for note in plan.notes)]
     return lines or ["there is nothing to copy"]
+
+
+def _print_commands(plan: MigrationPlan) -> None:
+    for step in plan.steps:
+        if step.commands:
+            head = f"To start service {step.name}, run in this order:"
+            echo(multiline([head, *(f"    {command}" for command in step.commands)]))
 
 
 async def _make(session: Session, plan: MigrationPlan) -> None:
@@ -132,7 +259,7 @@ async def _make(session: Session, plan: MigrationPlan) -> None:
             await _create(session, step)
         except grpc.aio.AioRpcError as error:
             raise CommandFailed(f"{step.kind} {step.name}: {failure_of(error, session.host)}") from None
-        echo(f"Created {step.kind} {step.name}")
+        echo(f"Created {step.kind} {step.name}{' (stopped)' if step.commands else ''}")
     await _name_closed_routes(session, plan)
 
 

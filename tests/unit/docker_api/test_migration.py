@@ -3,7 +3,8 @@
 import base64
 from typing import Any
 
-from flota.docker_api.migration import KINDS, DockerSwarm, MigrationPlan, plan
+from flota.docker_api.docker_swarm import DockerSwarm
+from flota.docker_api.migration import MigrationPlan, ThisSwarm, plan
 from flota.v1.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 
 NETWORK: dict[str, Any] = {
@@ -39,7 +40,7 @@ NODE = {"Spec": {"Labels": {"zone": "east"}}, "Description": {"Hostname": "old"}
 
 def planned(secrets: dict[str, bytes] | None = None, **here: set[str]) -> MigrationPlan:
     source = DockerSwarm([NETWORK, *OTHERS], [CONFIG], [SECRET], [SERVICE], [NODE])
-    return plan(source, {kind: here.get(kind, set()) for kind in KINDS}, secrets or {})
+    return plan(source, ThisSwarm(here), secrets or {})
 
 
 def test_objects_are_planned_in_order_and_referenced_by_name() -> None:
@@ -69,7 +70,7 @@ def test_traefik_labels_become_routes_unless_traefik_is_migrated_too() -> None:
     app = service("app", Labels={"traefik.http.routers.r.rule": "Host(`a.b`)"})
     traefik = service("traefik", EndpointSpec={"Ports": [{"TargetPort": 80, "PublishedPort": 80}]})
     for others, hosts, note in (([], ["a.b"], "become routes: a.b"), ([traefik], [], "left to service traefik")):
-        step = plan(DockerSwarm(services=[app, *others]), {kind: set() for kind in KINDS}, {}).steps[0]
+        step = plan(DockerSwarm(services=[app, *others]), ThisSwarm(), {}).steps[0]
         assert [route.host for route in step.spec.routes] == hosts
         assert note in step.notes[0]
 
@@ -96,7 +97,7 @@ def test_existing_objects_are_left_unchanged() -> None:
 
 def test_unsupported_fields_block_a_service_by_name() -> None:
     service = {"Spec": {"Name": "odd", "TaskTemplate": {"ContainerSpec": {"Isolation": "hyperv"}}}}
-    made = plan(DockerSwarm(services=[service]), {kind: set() for kind in KINDS}, {})
+    made = plan(DockerSwarm(services=[service]), ThisSwarm(), {})
     assert "Isolation" in made.blocked[0].why
 
 
@@ -110,7 +111,7 @@ def test_a_macvlan_network_takes_its_settings_from_the_local_config_only_network
         "Name": "lan-here", "Scope": "local", "Driver": "null", "ConfigOnly": True, "Options": {"parent": "eth0.20"},
         "IPAM": ipam,
     }  # fmt: skip
-    [step] = plan(DockerSwarm([lan, here]), {kind: set() for kind in KINDS}, {}).steps
+    [step] = plan(DockerSwarm([lan, here]), ThisSwarm(), {}).steps
     assert isinstance(step.spec, NetworkSpec)
     assert (step.spec.driver.name, dict(step.spec.driver.options)) == ("macvlan", {"parent": "eth0.20"})
     assert [(one.subnet, one.range) for one in step.spec.ipam] == [("192.168.1.0/24", "192.168.1.64/28")]
@@ -123,7 +124,9 @@ def test_mirrors_and_insecure_registries_become_swarm_settings() -> None:
         "InsecureRegistryCIDRs": ["::1/128", "127.0.0.0/8", "10.0.0.0/8"],
         "IndexConfigs": {"docker.io": {"Secure": True}, "plain.test:5000": {"Secure": False}},
     }
-    made = plan(DockerSwarm(info={"RegistryConfig": config}), {"registry mirror": {"http://known.test:5000"}}, {})
+    made = plan(
+        DockerSwarm(info={"RegistryConfig": config}), ThisSwarm({"registry mirror": {"http://known.test:5000"}}), {}
+    )
     assert [(step.name, step.spec, step.exists) for step in made.steps] == [
         ("https://mirror.test", ClusterSpec(registry_mirrors=["https://mirror.test"]), False),
         ("http://known.test:5000", None, True),

@@ -27,7 +27,7 @@ async def test_an_api_version_that_both_sides_support_is_used(
         return web.Response(text="OK", headers={"Api-Version": newest} if newest else {})
 
     app = web.Application()
-    app.add_routes([web.get("/_ping", ping), web.get("/v{version}/{kind}", answer)])
+    app.add_routes([web.get("/_ping", ping), web.get("/v{version}/{kind:.+}", answer)])
     runner = web.AppRunner(app)
     await runner.setup()
     try:

@@ -1,0 +1,177 @@
+"""Decides which services `flota migrate` creates stopped, and lists the commands that finish their move. Pure.
+
+A service is stopped if its data is still in Docker, if Docker writes to its directory, or if it has run to its end.
+Docker's API lists the volumes and containers of one node only, so other nodes are assumed to have a service's volumes.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+import shlex
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from flota.docker_api.docker_swarm import DockerSwarm, Json
+from flota.specs.schedules import asks_for_runs
+from flota.specs.services.service_tasks import has_job_mode
+from flota.specs.volumes.writers import data_binds, lasting_volumes
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount, RestartPolicy
+
+# Docker cannot scale a global service. A constraint that no node meets stops it, and can be removed again.
+NO_NODE = "node.id==moved"
+_SERVICE_LABEL = "com.docker.swarm.service.name"
+_ENDED = ("complete", "failed")
+_GONE = (*_ENDED, "shutdown", "rejected", "orphaned", "remove")
+_TEMPLATE = re.compile(r"\{\{.*?\}\}")
+_PASSWORD = re.compile(r"\b(pass(?:word)?2?|secret)=[^,]*")
+
+
+@dataclass
+class Hold:
+    """Why a service has to be created stopped, and the commands to run before its start. No reason means no hold."""
+
+    reasons: list[str] = field(default_factory=list)
+    stops: list[str] = field(default_factory=list)
+    imports: list[str] = field(default_factory=list)
+
+    def commands(self, service: str) -> tuple[str, ...]:
+        """All commands, in order: stop in Docker, import, start."""
+        start = shlex.join(["flota", "service", "start", service])
+        if not (self.stops or self.imports):
+            start += "  # only to run it again"
+        return tuple(dict.fromkeys([*self.stops, *self.imports, start])) if self.reasons else ()
+
+
+def hold_of(spec: ServiceSpec, service_id: str, source: DockerSwarm, volumes_here: Collection[str]) -> Hold:
+    """Decide whether the copy of a Docker service may start."""
+    hold = Hold()
+    mounts = spec.task.container.mounts
+    for mount in data_binds(mounts):
+        _hold_for_directory(hold, mount, mount.source, source)
+    for mount in lasting_volumes(mounts):
+        if not mount.volume_driver.options:
+            _hold_for_volume(hold, mount, source, volumes_here)
+        elif not mount.read_only:
+            _hold_for_directory(hold, mount, f"the storage of volume {mount.source}", source)
+    if _has_ended(spec, source.tasks_of(service_id)):
+        hold.reasons.append("it has already run to its end")
+    return hold
+
+
+def _hold_for_directory(hold: Hold, mount: Mount, shown: str, source: DockerSwarm) -> None:
+    """Keep a second writer off storage that both swarms can reach. Lock files do not work across containers."""
+    if stops := list(_stop_writers(mount, source)):
+        hold.reasons.append(f"Docker writes to {shown}")
+        hold.stops += stops
+
+
+def _hold_for_volume(hold: Hold, mount: Mount, source: DockerSwarm, volumes_here: Collection[str]) -> None:
+    pattern = ".+".join(map(re.escape, _TEMPLATE.split(mount.source)))
+    known = {volume["Name"]: volume for volume in source.volumes if re.fullmatch(pattern, volume.get("Name", ""))}
+    has_other_nodes = len(source.nodes) > 1
+    if has_other_nodes and mount.source not in known:
+        known[mount.source] = {}
+    stops = list(_stop_writers(mount, source))
+    for name, volume in sorted(known.items()):
+        options = volume.get("Options") or {}
+        if options.get("type") == "tmpfs" or (name in volumes_here and not stops):
+            continue
+        hold.stops += stops
+        if name in volumes_here and options:
+            hold.reasons.append(f"Docker writes to the storage of volume {name}")
+            continue
+        hold.reasons.append(f"the data of volume {name} is still in Docker")
+        if options:
+            hold.imports.append(_create_command(name, options))
+            continue
+        default = posixpath.join(source.info.get("DockerRootDir") or "/var/lib/docker", "volumes", name, "_data")
+        replace = ["--replace"] if name in volumes_here else []
+        command = shlex.join(["flota", "volume", "import", *replace, name, volume.get("Mountpoint") or default])
+        where = "for each such volume, on its node" if "{{" in name else "on the node that has the data"
+        hold.imports.append(f"{command}  # {where}" if has_other_nodes else command)
+
+
+def _create_command(name: str, options: Mapping[str, str]) -> str:
+    """The command for a volume that only names other storage, such as an NFS export. Passwords are left out."""
+    shown = (_PASSWORD.sub(r"\1=PASSWORD", f"{key}={value}") for key, value in sorted(options.items()))
+    return shlex.join(["flota", "volume", "create", *(word for option in shown for word in ("--opt", option)), name])
+
+
+def _stop_writers(mount: Mount, source: DockerSwarm) -> Iterator[str]:
+    """Yield the commands that stop Docker's services and containers that write to the mount's source."""
+    for service in source.services:
+        spec = service.get("Spec") or {}
+        mounts = ((spec.get("TaskTemplate") or {}).get("ContainerSpec") or {}).get("Mounts") or ()
+        writable = (other for other in mounts if not other.get("ReadOnly"))
+        if not any(_is_within(other.get("Type") or "bind", other.get("Source", ""), mount) for other in writable):
+            continue
+        if _may_run(service, source):
+            yield from _stop_service(spec)
+    for container in source.containers:
+        if _SERVICE_LABEL in (container.get("Labels") or {}):
+            continue
+        writable = (other for other in container.get("Mounts") or () if other.get("RW"))
+        if any(
+            _is_within(other.get("Type", ""), other.get("Name") or other.get("Source", ""), mount) for other in writable
+        ):
+            name = shlex.quote((container.get("Names") or [container.get("Id", "")])[0].lstrip("/"))
+            yield f"docker update --restart no {name} && docker stop {name}"
+
+
+def _is_within(kind: str, name: str, mount: Mount) -> bool:
+    """Whether a mount in Docker has the same volume, the same path, or a path below it."""
+    if mount.type == Mount.TYPE_VOLUME:
+        return kind == "volume" and name == mount.source
+    return kind == "bind" and f"{posixpath.normpath(name)}/".startswith(f"{posixpath.normpath(mount.source)}/")
+
+
+def _may_run(service: Json, source: DockerSwarm) -> bool:
+    """Whether Docker has a task of the service, or is about to start one."""
+    tasks = source.tasks_of(service.get("ID", ""))
+    if any(map(_is_alive, tasks)):
+        return True
+    spec = service.get("Spec") or {}
+    template = spec.get("TaskTemplate") or {}
+    replicas = ((spec.get("Mode") or {}).get("Replicated") or {}).get("Replicas")
+    if replicas == 0 or NO_NODE in ((template.get("Placement") or {}).get("Constraints") or ()):
+        return False
+    return not any(_state(task) in _ENDED for task in tasks) or _restarts(spec)
+
+
+def _restarts(spec: Json) -> bool:
+    is_job = any(mode.endswith("Job") for mode in spec.get("Mode") or ())
+    policy = (spec.get("TaskTemplate") or {}).get("RestartPolicy") or {}
+    return not is_job and policy.get("Condition", "any") == "any"
+
+
+def _stop_service(spec: Json) -> Iterator[str]:
+    name = spec.get("Name", "")
+    mode = spec.get("Mode") or {}
+    if "Global" in mode or "GlobalJob" in mode:
+        yield shlex.join(["docker", "service", "update", "--detach", "--constraint-add", NO_NODE, name])
+    else:
+        yield shlex.join(["docker", "service", "scale", "--detach", f"{name}=0"])
+    # Neither command waits for a container's exit, before which a database still writes.
+    label = shlex.quote(f"label={_SERVICE_LABEL}={name}")
+    yield f"docker ps -q --filter {label} | xargs -r docker wait"
+
+
+def _state(task: Json) -> str:
+    return str((task.get("Status") or {}).get("State", ""))
+
+
+def _is_alive(task: Json) -> bool:
+    """Whether a task runs or will run."""
+    if task.get("DesiredState") in ("shutdown", "remove"):
+        return _state(task) == "running"
+    return _state(task) not in _GONE
+
+
+def _has_ended(spec: ServiceSpec, tasks: list[Json]) -> bool:
+    """Whether Docker has run a job or a one-shot service, and will not run it again."""
+    may_end = has_job_mode(spec) or spec.task.restart.condition != RestartPolicy.CONDITION_ANY
+    if not may_end or asks_for_runs(spec):
+        return False
+    return any(_state(task) in _ENDED for task in tasks) and not any(map(_is_alive, tasks))

@@ -1,0 +1,121 @@
+"""`flota migrate` between a stand-in for Docker's API and a real leader."""
+
+import json
+import os
+import re
+import sys
+
+import pytest
+
+from tests.unit.worker.images.odd_registry import odd_registry
+
+# Stands in for `ssh HOST docker system dial-stdio`.
+SSH = """#!{python}
+import os, socket, sys, threading
+if sys.argv[-2:] != ["old", "docker system dial-stdio"]:
+    sys.exit("ssh: Could not resolve hostname")
+docker = socket.create_connection(("127.0.0.1", {port}))
+def send():
+    while data := os.read(0, 65536):
+        docker.sendall(data)
+threading.Thread(target=send, daemon=True).start()
+while data := docker.recv(65536):
+    os.write(1, data)
+"""
+
+
+def service(name, networks=(), resources=None, **container):
+    task = {"ContainerSpec": {"Image": "busybox", **container}, "Networks": [{"Target": id} for id in networks]}
+    return {"ID": name, "Spec": {"Name": name, "TaskTemplate": task | {"Resources": resources}}}
+
+
+@pytest.fixture
+def docker():
+    """Docker's answers by path. `address` is where they are served."""
+    answers = {"info": {}}
+
+    def answer(request):
+        path = re.sub(r"^/v[\d.]+/", "", request.path)
+        if path.startswith("networks/") and path not in answers:
+            return request.reply(404, b"{}")
+        return request.reply(200, json.dumps(answers.get(path, [])).encode())
+
+    with odd_registry() as server:
+        server.before = answer
+        answers["address"] = server.address
+        yield answers
+
+
+@pytest.fixture
+def migrate(swarm, flota, docker):
+    return lambda *more: flota("migrate", "--from", f"tcp://{docker['address']}", *more)
+
+
+def stored(swarm):
+    return {service.spec.annotations.name: service.spec for service in swarm.cluster.store.services}
+
+
+def test_what_the_leader_refuses_is_in_the_plan_and_can_be_left_out(swarm, docker, migrate):
+    plugin = {"Type": "volume", "Source": "a", "Target": "/a", "VolumeOptions": {"DriverConfig": {"Name": "gluster"}}}
+    docker["services"] = [service("web"), service("files", Mounts=[plugin]), service("lost", ["unknown"])]
+    docker["secrets"] = [{"Spec": {"Name": "files"}}]
+    done = migrate("--apply")
+    marks = [line.partition(":")[0] for line in done.lines if not line.startswith(" ")]
+    assert marks == ["- secret files", "+ service web", "! service files", "! service lost"]
+    assert (done.status, "gluster" in done.out, stored(swarm)) == (1, True, {})
+    assert "secret/files or service/files is needed" in migrate("--skip", "files").err
+    assert "did you mean" in migrate("--skip", "lsot").err
+    assert migrate("--apply", "--skip", "service/files", "--skip", "lost").status == 0
+    assert list(stored(swarm)) == ["web"]
+
+
+def test_an_empty_secret_is_refused_before_anything_is_created(swarm, docker, migrate, tmp_path):
+    docker["configs"] = [{"Spec": {"Name": "page", "Data": "eA=="}}]
+    docker["secrets"] = [{"Spec": {"Name": "key"}}]
+    (tmp_path / "key").touch()
+    assert migrate("--apply", "--secret", f"key={tmp_path}/key").status != 0
+    assert not list(swarm.cluster.store.configs)
+
+
+def test_dockers_api_is_read_as_docker_means_it(swarm, docker, migrate):
+    docker["networks"] = [{"Id": "n1", "Name": "back", "Scope": "swarm", "Driver": "overlay", "EnableIPv4": False}]
+    docker["networks/n2"] = {"Id": "local", "Name": "host"}
+    docker["networks/n3"] = {"Id": "n3", "Name": "bridge"}
+    swap = {"Limits": {"MemoryBytes": 64 << 20}, "SwapBytes": 16 << 20}
+    docker["services"] = [service("web", ["n1"], swap), service("exporter", ["n2"]), service("plain", ["n3"])]
+    done = migrate("--apply")
+    assert done.status == 0, done.out
+    assert stored(swarm)["exporter"].task.networks[0].target == "host"
+    assert stored(swarm)["web"].task.resources.memory_swap_bytes == 80 << 20
+
+
+def test_a_second_run_names_changes_and_the_remaining_steps(swarm, docker, migrate):
+    docker["services"] = [service("web"), service("db", Mounts=[{"Type": "volume", "Source": "data", "Target": "/a"}])]
+    docker["volumes"] = {"Volumes": [{"Name": "data"}]}
+    first = migrate("--apply")
+    assert (stored(swarm)["web"].stopped, stored(swarm)["db"].stopped) == (False, True)
+    assert migrate().lines == ["= service web: is here already", "= service db: is here already", *first.lines[-5:]]
+    docker["services"][0] = service("web", Env=["A=1"], Image="nginx")
+    docker["services"][1]["Spec"]["Mode"] = {"Replicated": {"Replicas": 0}}
+    assert migrate().lines[:2] == [
+        "~ service web: is here already and stays, but Docker's differs in image, env",
+        "= service db: is here already",
+    ]
+
+
+def test_the_plan_names_local_images_and_quotes_labels(docker, migrate):
+    docker["services"] = [service("web"), service("app", Image="shop/app")]
+    docker["images/json"] = [{"RepoTags": ["shop/app:latest"]}, {"RepoTags": ["busybox:latest"], "RepoDigests": ["x"]}]
+    docker["nodes"] = [{"Spec": {"Labels": {"rack": "a b;c"}}, "Description": {"Hostname": "old"}}]
+    done = migrate()
+    assert re.findall("docker save.*", done.out) == ["docker save shop/app | flota image load"]
+    assert done.lines[-1] == "    flota node update --label-add 'rack=a b;c' old"
+
+
+def test_docker_is_read_through_ssh(swarm, flota, docker, tmp_path, monkeypatch):
+    docker["services"] = [service("web")]
+    (tmp_path / "ssh").write_text(SSH.format(python=sys.executable, port=docker["address"].rpartition(":")[2]))
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    assert flota("migrate", "--from", "ssh://admin@old:2222").lines == ["+ service web"]
+    assert "does not answer: ssh: Could not resolve hostname" in flota("migrate", "--from", "ssh://typo").err

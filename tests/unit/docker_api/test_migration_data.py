@@ -1,0 +1,108 @@
+"""Which migrated services are created stopped, and the commands that start them."""
+
+import pytest
+
+from flota.docker_api.docker_swarm import DockerSwarm
+from flota.docker_api.migration import ThisSwarm, plan
+
+VOLUME = {"Type": "volume", "Source": "data", "Target": "/data"}
+BIND = {"Type": "bind", "Source": "/srv/pg", "Target": "/data"}
+NFS = {"type": "nfs", "device": ":/export", "o": "addr=192.0.2.1,password=hidden"}
+DATA = {"Name": "data", "Mountpoint": "/docker/data/_data"}
+STOP = (
+    "docker service scale --detach db=0",
+    "docker ps -q --filter label=com.docker.swarm.service.name=db | xargs -r docker wait",
+)
+IMPORT, START = "flota volume import data /docker/data/_data", "flota service start db"
+
+
+def service(*mounts, name="db", mode=None, restart="any", labels=None):
+    task = {"ContainerSpec": {"Image": "postgres", "Mounts": list(mounts)}, "RestartPolicy": {"Condition": restart}}
+    spec = {"Name": name, "Labels": labels, "TaskTemplate": task, "Mode": mode or {"Replicated": {"Replicas": 1}}}
+    return {"ID": name, "Spec": spec}
+
+
+def idle(*mounts):
+    return service(*mounts, mode={"Replicated": {"Replicas": 0}})
+
+
+def commands(*services, here=(), **source):
+    step = plan(DockerSwarm(services=list(services), **source), ThisSwarm({"volume": here}), {}).steps[0]
+    assert step.spec.stopped == bool(step.commands)
+    return step.commands
+
+
+def test_a_volume_that_is_still_in_docker_is_imported_after_its_writers_stop():
+    assert commands(service(VOLUME), volumes=[DATA]) == (*STOP, IMPORT, START)
+    assert commands(idle(VOLUME), volumes=[DATA]) == (IMPORT, START)
+    reader = service(VOLUME | {"ReadOnly": True})
+    assert commands(reader, volumes=[DATA]) == (IMPORT, START)
+    container = {"Names": ["/sync"], "Mounts": [{"Type": "volume", "Name": "data", "RW": True}]}
+    found = commands(reader, service(VOLUME, name="all", mode={"Global": {}}), volumes=[DATA], containers=[container])
+    assert (found[0], found[2]) == (
+        "docker service update --detach --constraint-add node.id==moved all",
+        "docker update --restart no sync && docker stop sync",
+    )
+
+
+def test_a_volume_that_is_here_is_replaced_only_while_docker_writes():
+    assert commands(idle(VOLUME), volumes=[DATA], here={"data"}) == ()
+    assert "import --replace data" in commands(service(VOLUME), volumes=[DATA], here={"data"})[2]
+
+
+def test_a_volume_that_the_manager_lacks_may_be_on_another_node():
+    assert commands(service(VOLUME), nodes=[{}]) == ()
+    assert "/var/lib/docker/volumes/data/_data  # on the node" in commands(service(VOLUME), nodes=[{}, {}])[2]
+
+
+def test_each_volume_of_a_template_is_imported():
+    volumes = [{"Name": name} for name in ("data-1", "data-2", "other")]
+    found = commands(service(VOLUME | {"Source": "data-{{.Task.Slot}}"}), volumes=volumes)
+    assert [command.split()[3] for command in found[2:-1]] == ["data-1", "data-2"]
+
+
+def test_a_network_share_is_not_imported():
+    mount = VOLUME | {"VolumeOptions": {"DriverConfig": {"Name": "local", "Options": NFS}}}
+    assert commands(service(mount)) == (*STOP, START)
+    assert commands(service(mount | {"ReadOnly": True})) == ()
+    create = "flota volume create --opt device=:/export --opt o=addr=192.0.2.1,password=PASSWORD --opt type=nfs data"
+    assert commands(service(VOLUME), volumes=[DATA | {"Options": NFS}]) == (*STOP, create, START)
+
+
+@pytest.mark.parametrize(
+    ("mount", "expected"),
+    [
+        (BIND, (*STOP, START)),
+        (BIND | {"ReadOnly": True}, ()),
+        (BIND | {"Source": "/var/run/docker.sock"}, ()),
+        (BIND | {"Source": "/etc/localtime"}, ()),
+        ({"Type": "tmpfs", "Target": "/data"}, ()),
+        ({"Type": "volume", "Target": "/data"}, ()),
+    ],
+)
+def test_a_directory_gets_no_second_writer(mount, expected):
+    assert commands(service(mount)) == expected
+    assert commands(idle(mount)) == ()
+
+
+@pytest.mark.parametrize(
+    ("given", "states", "is_stopped"),
+    [
+        (service(mode={"ReplicatedJob": {}}), ["complete"], True),
+        (service(restart="none"), ["failed"], True),
+        (service(restart="on-failure"), ["failed", "complete"], True),
+        (service(restart="on-failure"), ["failed", "ready"], False),
+        (service(mode={"ReplicatedJob": {}}), ["complete", "running"], False),
+        (service(restart="none"), [], False),
+        # Docker restarts this one, and a scheduled job has further runs.
+        (service(), ["complete"], False),
+        (
+            service(restart="none", labels={"swarm.cronjob.enable": "true", "swarm.cronjob.schedule": "0 * * * *"}),
+            ["complete"],
+            False,
+        ),
+    ],
+)
+def test_what_has_run_to_its_end_does_not_run_again(given, states, is_stopped):
+    tasks = [{"ServiceID": "db", "Status": {"State": state}} for state in states]
+    assert bool(commands(given, tasks=tasks)) == is_stopped
