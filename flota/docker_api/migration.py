@@ -22,6 +22,7 @@ from flota.docker_api.translation.fields import Fields
 from flota.rpc.errors import FlotaError
 from flota.specs.errors import SpecError
 from flota.specs.ineffective import clean_overlay, clean_service
+from flota.specs.networks.port_conflicts import ingress_ports
 from flota.specs.rules.images import check_insecure_registry, check_mirror
 from flota.specs.syntax.traefik import follow_labels, web_port
 from flota.specs.volumes.missing_source import has_docker_socket
@@ -242,6 +243,8 @@ def _service(given: Json, source: DockerSwarm, here: ThisSwarm, networks: Mappin
         return Step("service", name, service, notes=tuple(notes))
     service.stopped = True
     notes.insert(0, f"it is created stopped: {'; '.join(dict.fromkeys(hold.reasons))}")
+    if ingress_ports(service.endpoint.ports):
+        notes.append("until it starts, its published ports are closed on this swarm's nodes, also for Docker")
     return Step("service", name, service, notes=tuple(notes), commands=hold.commands(name))
 
 
@@ -278,8 +281,6 @@ def _service_notes(service: ServiceSpec, source: DockerSwarm, here: ThisSwarm) -
             notes.append(f"the data of path {mount.source} stays on Docker's nodes")
         elif mount.type == Mount.TYPE_VOLUME and here.has("volume", mount.source):
             notes.append(f"volume {mount.source} is here already")
-        elif mount.type == Mount.TYPE_VOLUME and mount.source:
-            notes.append(f"the data of volume {mount.source} stays on Docker's nodes")
     notes += [
         f"constraint {each!r} refers to nodes of the Docker swarm"
         for each in service.task.placement.constraints

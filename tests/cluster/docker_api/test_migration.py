@@ -52,10 +52,16 @@ def test_a_docker_swarm_is_migrated(make_lab: Callable[..., Lab], tmp_path: Path
         assert "    flota node update --label-add zone=east m1" in asked.stdout.splitlines()
         assert node.flota("service", "ls", "-q") == ""
 
+        wait_until(lambda: machines.run("m1", "docker volume ls -q") == ["data"], "Docker's volume", 60, 0.2)
         made = migrate(node, source, "--secret", f"password={tmp_path}/password", "--apply")
         assert made.returncode == 0, made.stdout + made.stderr
+        assert "Created service db (stopped)" in made.stdout.splitlines()
+        assert "= service db: is here already" in migrate(node, source).stdout.splitlines()
         # The source swarm is unchanged.
         assert machines.run("m1", "docker service ls -q | wc -l") == ["3"]
+
+    assert node.flota("service", "ps", "-q", "db") == ""
+    node.flota("service", "start", "--detach", "db")
 
     def replicas() -> list[str]:
         return sorted(node.flota("service", "ls", "--format", "{{.Name}} {{.Replicas}}").splitlines())

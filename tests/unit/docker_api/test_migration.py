@@ -39,7 +39,7 @@ NODE = {"Spec": {"Labels": {"zone": "east"}}, "Description": {"Hostname": "old"}
 
 
 def planned(secrets: dict[str, bytes] | None = None, **here: set[str]) -> MigrationPlan:
-    source = DockerSwarm([NETWORK, *OTHERS], [CONFIG], [SECRET], [SERVICE], [NODE])
+    source = DockerSwarm([NETWORK, *OTHERS], [CONFIG], [SECRET], [SERVICE], [NODE], volumes=[{"Name": "data"}])
     return plan(source, ThisSwarm(here), secrets or {})
 
 
@@ -77,7 +77,7 @@ def test_traefik_labels_become_routes_unless_traefik_is_migrated_too() -> None:
 
 def test_notes_mention_volumes_constraints_and_node_labels() -> None:
     made = planned({"password": b"hidden"})
-    assert any("data" in note for note in made.steps[-1].notes)
+    assert any("volume data is still in Docker" in note for note in made.steps[-1].notes)
     assert any("node.hostname==old" in note for note in made.steps[-1].notes)
     assert made.notes == ["flota node update --label-add zone=east old"]
 
