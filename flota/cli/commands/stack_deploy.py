@@ -77,6 +77,7 @@ async def deploy(
     from flota.cli.stack.reporting import printing
     from flota.cli.stack.shipping import read_storage, ship_files
     from flota.client.stacks import actions
+    from flota.client.stacks.docker_volumes import left_in_docker
     from flota.client.stacks.reporting import Options
     from flota.specs.findings import Severity, at_least
 
@@ -92,7 +93,8 @@ async def deploy(
         prune, resolve_image, with_registry_auth, detach, stall_timeout, source, on_failure=on_failure or ""
     )
     if plan:
-        show_plan(*await actions.plan(session, stack, options), form, shown)
+        made, findings = await actions.plan(session, stack, options)
+        show_plan(made, [*findings, *await left_in_docker(session, stack)], form, shown)
         return
     if form is not None:
         raise BadFlag("--format goes with --plan")

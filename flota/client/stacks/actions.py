@@ -47,7 +47,7 @@ _ON_FAILURE = {"": api.ON_FAILURE_UNSPECIFIED, "rollback": api.ON_FAILURE_ROLLBA
 async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[DeployPlan, list[str]]:
     """Return the plan for deploying `stack`, and its findings."""
     stack, warnings = await _with_digests(session, stack, options)
-    warnings[:0] = [*await _of_files(session, stack), *await left_in_docker(session, stack)]
+    warnings[:0] = await _of_files(session, stack)
     if stack.is_too_large_for_leader:
         warnings.append("could not check the effects on data and placement: the stack is too large for the leader")
     if stack.is_too_large_for_leader or not await leader_deploys(session):

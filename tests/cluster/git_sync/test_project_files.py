@@ -87,3 +87,9 @@ def test_a_project_keeps_its_files_and_data(make_lab, tmp_path: Path) -> None:
         assert "app/model is in Git LFS" in shop.fails(commit(files))
         shop.runs(last := commit({"app/.dockerignore": "model"}))
         assert shop.flota("exec", "shop_built", "sh", "-c", "echo $ID").startswith(last)
+
+        shop.flota("volume", "import", "shop_seed", str(folder / "site"))
+        seeded = built + "\n  seeded: {<<: *all, deploy: *quick, volumes: [./seed:/seed]}"
+        for content in ("first", "second"):
+            shop.runs(commit({"compose.yml": seeded, "seed/page": content}))
+            assert shop.flota("exec", "shop_seeded", "cat", "/seed/page") == "three"
