@@ -773,11 +773,18 @@ class StackWebhookRequest(_message.Message):
     BODY_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
+    WEBHOOK_ID_FIELD_NUMBER: _builtins.int
+    WEBHOOK_TIMESTAMP_FIELD_NUMBER: _builtins.int
+    WEBHOOK_SIGNATURE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     body: _builtins.bytes
     signature: _builtins.str
     """Hex HMAC-SHA256 of the body; or, from GitLab, the secret itself."""
     token: _builtins.str
+    webhook_id: _builtins.str
+    """The headers of these names, from GitLab with a signing token."""
+    webhook_timestamp: _builtins.str
+    webhook_signature: _builtins.str
     def __init__(
         self,
         *,
@@ -785,10 +792,13 @@ class StackWebhookRequest(_message.Message):
         body: _builtins.bytes = ...,
         signature: _builtins.str = ...,
         token: _builtins.str = ...,
+        webhook_id: _builtins.str = ...,
+        webhook_timestamp: _builtins.str = ...,
+        webhook_signature: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "name", b"name", "signature", b"signature", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "name", b"name", "signature", b"signature", "token", b"token", "webhook_id", b"webhook_id", "webhook_signature", b"webhook_signature", "webhook_timestamp", b"webhook_timestamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
