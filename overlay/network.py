@@ -303,6 +303,11 @@ class Network:
         """Like `listening_ports`, for the sockets on loopback."""
         return await self._ports_of(task, pids, on_loopback=True)
 
+    async def inner_connections(self, task: Task) -> set[int]:
+        """The ports of the open and recently closed TCP connections within a task's network namespace."""
+        namespace = None if is_on_host(task) else task_namespace(self._run_directory, task.id)
+        return await self._threads.inside(namespace, sock_diag.inner_connections)
+
     async def _ports_of(self, task: Task, pids: Collection[int], *, on_loopback: bool) -> set[int]:
         # An unpublished UDP socket may be a client's.
         published = self._udp_ports[task.id].value(task) if task.id in self._tasks else _server_udp_ports(task)

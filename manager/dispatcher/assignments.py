@@ -556,6 +556,7 @@ def _differs(old: Task | None, new: Task | None) -> bool:
         or old.must_listen != new.must_listen
         or old.declares_ports != new.declares_ports
         or old.awaited_ports != new.awaited_ports
+        or old.front_port_lead != new.front_port_lead
         or old.predecessor_ports != new.predecessor_ports
         # Any change resends an open confirmation request: a newer status may have replaced the worker's queued answer.
         or is_asked(old)

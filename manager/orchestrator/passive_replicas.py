@@ -7,6 +7,7 @@ import copy
 from collections.abc import Collection, Iterator
 
 from flota.manager.orchestrator.decisions import Decision, World
+from flota.manager.orchestrator.lapsed_ports import PortHistory, withdrawn_ports
 from flota.specs.rollout import serving
 from flota.specs.rollout.lifecycle import (
     Phase,
@@ -24,7 +25,7 @@ from flota.v1.objects_pb2 import Service, Task
 
 def amendments(service: Service, tasks: Collection[Task], world: World, decision: Decision) -> Iterator[Task]:
     """Yield a changed copy of each task that has turned out to be passive or not, or whose wait may now time out."""
-    yield from _replacing_late_servers(tasks, world)
+    yield from _following_predecessors(service, tasks, world)
     for task in _beside_serving_replicas(tasks, world):
         if not serving.awaits_served_ports(task) or _has_had_its_time(service, task, world, decision):
             changed = copy.deepcopy(task)
@@ -50,31 +51,44 @@ def undecided(service: Service, world: World) -> set[str]:
 
 
 def is_news(old: Task, new: Task) -> bool:
-    """Whether a task's change may show that a replica is passive, or that a version serves."""
+    """Whether a task's change may show that a replica is passive, or whether a version serves."""
     if old.passive != new.passive or is_slow_to_listen(old) != is_slow_to_listen(new):
+        return True
+    if old.status.container.stopped_listening != new.status.container.stopped_listening:
+        return True
+    if reported_ports(new.status.container) < reported_ports(old.status.container):
         return True
     if reported_ports(old.status.container) == reported_ports(new.status.container):
         return False
     return serving.has_served(new) and (is_started_and_healthy(old) or not serving.awaits_served_ports(new))
 
 
-def _replacing_late_servers(tasks: Collection[Task], world: World) -> Iterator[Task]:
-    """Give a replacement the ports that its predecessor has begun to serve since the replacement was created."""
+def _following_predecessors(service: Service, tasks: Collection[Task], world: World) -> Iterator[Task]:
+    """Correct each replacement by what its predecessor has reported since the replacement was created."""
+    histories: dict[int, PortHistory] = {}
+
+    def history_for(task: Task) -> PortHistory:
+        if task.spec_version.index not in histories:
+            histories[task.spec_version.index] = PortHistory(service, task, list(tasks))
+        return histories[task.spec_version.index]
+
     for task in tasks:
-        if (
-            task.served_ports
-            or task.passive
-            or not task.replaces
-            or not task.target_ports
-            or not runs_or_will_run(task)
-        ):
+        old = world.tables.tasks.get(task.replaces) if task.target_ports and runs_or_will_run(task) else None
+        if old is None:
             continue
-        old = world.tables.tasks.get(task.replaces)
-        if old is None or not serving.is_serving(old):
-            continue
-        if ports := retargeted(serving.served_ports(old), exposed_ports(old), exposed_ports(task)):
-            changed = copy.deepcopy(task)
-            changed.served_ports[:] = sorted(ports)
+        changed = task
+        if task.served_ports:
+            if not serving.has_served(task) and withdrawn_ports(task, old):
+                changed = history_for(task).without_lapsed_ports(task)
+        elif not task.passive and serving.is_serving(old):
+            served = serving.served_ports(history_for(task).without_lapsed_ports(old))
+            if ports := retargeted(served, exposed_ports(old), exposed_ports(task)):
+                changed = copy.deepcopy(task)
+                changed.served_ports[:] = sorted(ports)
+        if not task.HasField("running_since") and old.status.container.front_port_lead > task.front_port_lead:
+            changed = copy.deepcopy(changed)
+            changed.front_port_lead = old.status.container.front_port_lead
+        if changed is not task:
             yield changed
 
 

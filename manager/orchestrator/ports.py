@@ -8,6 +8,7 @@ can fail an update (specs/rollout/serving.py).
 import copy
 from collections.abc import Sequence
 
+from flota.manager.orchestrator.lapsed_ports import PortHistory
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout import serving
@@ -53,11 +54,14 @@ class _VersionPorts:
     def __init__(self, service: Service, task: Task, tables: ReadTables) -> None:
         stored = tables.services.get(service.id) or service
         tasks = sorted(tasks_of(tables, service.id, (Task.KIND_REPLICA, Task.KIND_CANARY)), key=slot_order)
-        own = [other for other in tasks if other.spec == task.spec]
         is_current = task.spec == stored.spec.task
         if not is_current:
             # An earlier version keeps its own target ports.
-            task = next((other for other in reversed(own) if other.target_ports), task)
+            task = next((other for other in reversed(tasks) if other.spec == task.spec and other.target_ports), task)
+        history = PortHistory(stored, task, tasks)
+        tasks = list(map(history.without_lapsed_ports, tasks))
+        own = [other for other in tasks if other.spec == task.spec]
+        self._inherited = history.inherited
         self._common = _common_ports(task, tasks, tables)
         self._targets = exposed_ports(self._common)
         self._deadline = max(stored.spec.update.deadline.seconds, stored.spec.rollback.deadline.seconds, 0)
@@ -76,6 +80,7 @@ class _VersionPorts:
             choice.passive = self._is_served and self._is_passive(predecessor)
             served = set() if choice.passive else self._served_ports(predecessor) or awaited
         choice.served_ports[:] = sorted(served)
+        choice.own_version_ports[:] = sorted((served | awaited) - self._inherited)
         if served or awaited:
             choice.listen_deadline = self._deadline
         # A start-first task that needs a lock has to start without it. The updater then waits for the version to serve.

@@ -58,4 +58,5 @@ def _declare(task: Task, ports: set[int], service: Service, world: World) -> Tas
 def _without_ports(task: Task) -> Task:
     for field in ("declares_ports", "awaited_ports", "must_listen", "predecessor_ports", "served_ports", "passive"):
         task.ClearField(field)
+    task.ClearField("own_version_ports")
     return task

@@ -124,7 +124,7 @@ def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task |
     if targets is not None:
         changed.target_ports.clear()
         changed.target_ports.update(targets)
-        for ports in (changed.awaited_ports, changed.served_ports):
+        for ports in (changed.awaited_ports, changed.served_ports, changed.own_version_ports):
             ports[:] = sorted(retargeted(set(ports), exposed_ports(task), exposed_ports(changed)))
     if not is_updated:
         return changed

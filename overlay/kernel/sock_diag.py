@@ -20,6 +20,10 @@ _TCP_CLOSE, _TCP_LISTEN, _INET_DIAG_SKV6ONLY = 7, 10, 11
 # inet_diag_msg.
 _HEADER, _REQUEST, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=BB2xI48x"), struct.Struct("=HH")
 _SOCKET = struct.Struct("!4xH2x16s48x")
+# The local and the remote port, then the two addresses.
+_CONNECTION = struct.Struct("!4xHH16s16s")
+# The states ESTABLISHED, FIN_WAIT1, FIN_WAIT2, TIME_WAIT and CLOSE_WAIT.
+_CONNECTED = sum(1 << state for state in (1, 4, 5, 6, 8))
 # For a listener: the connections that wait for accept(2), and its backlog.
 _QUEUE = struct.Struct("=56xII")
 _INODE = struct.Struct("=68xI")
@@ -65,6 +69,21 @@ def listening_sockets(on_loopback: bool = False) -> dict[int, int]:
                 port, address = _SOCKET.unpack_from(message)
                 if _is_loopback(family, address) == on_loopback:
                     found[_INODE.unpack_from(message)[0]] = port
+    return found
+
+
+def inner_connections() -> set[int]:
+    """Return the ports at both ends of the TCP connections that stay within the namespace. Raises OSError.
+
+    A closed connection is listed for a minute, at the end that closed it first. This scans all of the machine's.
+    """
+    found: set[int] = set()
+    with _open() as netlink:
+        for family in (socket.AF_INET, socket.AF_INET6):
+            for message in _dump(netlink, family, _CONNECTED):
+                port, peer_port, address, peer = _CONNECTION.unpack_from(message)
+                if address == peer or _is_loopback(family, peer):
+                    found |= {port, peer_port}
     return found
 
 
@@ -137,9 +156,9 @@ def _open() -> socket.socket:
     return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, _NETLINK_SOCK_DIAG)
 
 
-def _dump(netlink: socket.socket, family: int) -> Iterator[bytes]:
+def _dump(netlink: socket.socket, family: int, states: int = 1 << _TCP_LISTEN) -> Iterator[bytes]:
     header = _HEADER.pack(_HEADER.size + _REQUEST.size, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, 0, 0)
-    netlink.send(header + _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_LISTEN))
+    netlink.send(header + _REQUEST.pack(family, socket.IPPROTO_TCP, states))
     while True:
         data = netlink.recv(1 << 15)
         while data:

@@ -319,6 +319,8 @@ class Controller:
                 self.clients.close()
         if self._crash is not None:
             return self._crash
+        if not self._teardown.skip_grace_period:
+            await self._readiness.poll_before_stop()
         exit = await self._stop()
         if self._teardown.had_ended and exit is not None and exit.code == 0 and self.task.HasField("job_iteration"):
             # Reporting SHUTDOWN would make the job run again.
@@ -371,6 +373,7 @@ class Controller:
                 await self._changed.wait()
             outcome = await self._attempt(step)
             if outcome is not None:
+                self._readiness.listening.note_exit()
                 is_evicted = self.eviction and outcome.state == FAILED
                 return replace(outcome, error=self.eviction, cause=None) if is_evicted else outcome
             stage = step.leads_to
@@ -390,6 +393,7 @@ class Controller:
             try:
                 return await self._perform(step.work)
             except Unhealthy as error:
+                self._readiness.listening.note_exit()
                 self._observe(self.status.state, _state_name(self.status.state), str(error), unhealthy=True)
                 return failed(str(error), await self._stop())
             except _FAULTS as error:

@@ -59,6 +59,8 @@ _FIRST_POLL, _MIN_RUNNING_PAUSE = 0.5, 1.0
 _SERVER_PAUSE = 0.1
 # The longest pause for a passive replica, because an update may wait for it to take over.
 _PASSIVE_PAUSE = 10.0
+# The longest pause while a late port is unused. The kernel remembers a closed connection for 60 seconds (TIME_WAIT).
+_CONNECTION_PAUSE = 40.0
 _MAX_PORTS, _MAX_NAMED_PORTS = 100, 4
 _ERRORS = (OverlayError, ContainerError, OSError)
 
@@ -100,12 +102,14 @@ class PortMonitor:
         self._parts = parts
         # A task may have thousands of ports.
         self._exposed, self._proxy_ports = MessageCache(exposed_ports), MessageCache(_proxy_ports)
-        # The last non-empty list of listening ports. Empty results are ignored, because a program closes its sockets
-        # when it crashes or stops.
+        # The last non-empty list of listening ports. A program also closes its sockets when it crashes or stops.
         self.ports = sorted(reported_ports(known))
+        # When the first port opened, and since when none has been open. An earlier worker's times are unknown.
+        self._listens_since = -math.inf if self.ports and not known.stopped_listening else math.inf
+        self._closed_at = -math.inf if known.stopped_listening else None
         self.timed_out = known.listen_timed_out and known.HasField("running_at")
         self._is_waiting = known.awaits_ports
-        self._front = FrontPort(known, task().front_port_lead)
+        self._front = FrontPort(known)
         self._defers_traffic = known.defers_traffic
         self._has_new_ports = asyncio.Event()
         self._held_until = -math.inf
@@ -123,6 +127,8 @@ class PortMonitor:
         container.awaits_ports = self._is_waiting
         container.defers_traffic = self._is_waiting and self._defers_traffic
         container.front_port_lead = self._front.lead
+        container.late_ports.update({str(port): lead for port, lead in self._front.late_ports.items()})
+        container.stopped_listening = self._closed_at is not None
 
     def has_changed(self, reported: ContainerStatus) -> bool:
         """Whether a waiting task's status lacks something that the managers decide by."""
@@ -134,6 +140,20 @@ class PortMonitor:
         task = self._task()
         if (old.declares_ports, old.awaited_ports) != (task.declares_ports, task.awaited_ports):
             self._has_new_ports.set()
+
+    def note_exit(self) -> None:
+        """Keep the ports of a program that has ended, unless it ran longer without them than with them."""
+        if self._closed_at is None:
+            return
+        if asyncio.get_running_loop().time() - self._closed_at <= self._closed_at - self._listens_since:
+            self._closed_at = None
+
+    async def poll_before_stop(self) -> None:
+        """Bring the ports up to date, because the last poll may be old, and the task's replacement depends on them."""
+        if self.ports and not self._task().declares_ports:
+            await self._poll()
+            if not self._parts.containers.is_alive(self._task().id):
+                self.note_exit()
 
     @asynccontextmanager
     async def starting(self) -> AsyncIterator[None]:
@@ -193,7 +213,7 @@ class PortMonitor:
             may_accept_clients = not listening.isdisjoint(exposed.union(task.awaited_ports))
             return may_accept_clients and (task.must_listen or self._holds_connections())
         may_defer = not missing <= exposed and self._holds_connections()
-        self._front.decide(asyncio.get_running_loop().time(), may_defer=may_defer)
+        self._front.decide(asyncio.get_running_loop().time(), task.front_port_lead, may_defer=may_defer)
         return self._front.defers_traffic
 
     def _holds_connections(self) -> bool:
@@ -224,9 +244,9 @@ class PortMonitor:
                 async with asyncio.timeout(pause):
                     await self._has_new_ports.wait()
             self._has_new_ports.clear()
-            before = self.ports, self.are_served_closed
+            before = self._findings()
             await self._poll()
-            if (self.ports, self.are_served_closed) != before:
+            if self._findings() != before:
                 on_change()
             is_closed = has_targets and not self.ports
             pause = max(age / 4, _SERVER_PAUSE if is_closed else _MIN_RUNNING_PAUSE)
@@ -237,9 +257,14 @@ class PortMonitor:
                 pause = min(pause, _MIN_RUNNING_PAUSE)
             elif self._task().passive and self._exposed.value(self._task()).isdisjoint(self.ports):
                 pause = min(pause, _PASSIVE_PAUSE)
+            if self._needs_connections():
+                pause = min(pause, _CONNECTION_PAUSE)
             if pause >= 2 * _MIN_RUNNING_PAUSE:
                 pause = aligned(pause)
             age += pause
+
+    def _findings(self) -> tuple[object, ...]:
+        return self.ports, self.are_served_closed, self._closed_at, self._front.lead
 
     async def _poll(self) -> set[int] | None:
         """Return the listening ports that count for the task's readiness, or None if they cannot be read."""
@@ -251,7 +276,15 @@ class PortMonitor:
             _log.debug("cannot list the listening ports of a task", task=task.id, reason=str(error))
             return None
         listening = listening - self._proxy_ports.value(task)
-        self._front.observe(asyncio.get_running_loop().time(), listening, self._exposed.value(task))
+        now = asyncio.get_running_loop().time()
+        self._front.observe(now, listening, self._exposed.value(task), task.front_port_lead)
+        if self._needs_connections():
+            self._front.observe_connections(await self._inner_connections())
+        if listening:
+            self._listens_since = min(self._listens_since, now)
+            self._closed_at = None
+        elif self.ports and self._closed_at is None:
+            self._closed_at = now
         counted = listening
         if unseen := ports_on_any_address(task) - listening:
             counted = listening | (unseen & await self._loopback_ports())
@@ -262,6 +295,17 @@ class PortMonitor:
         uses_tcp = bool(tcp_ports(ports | self._exposed.value(task)))
         self.ports = (tcp_ports(ports) if uses_tcp else sorted(ports))[:_MAX_PORTS] or self.ports
         return counted
+
+    def _needs_connections(self) -> bool:
+        return bool(self._front.unused_ports) and not self._task().declares_ports
+
+    async def _inner_connections(self) -> set[int]:
+        """Return the ports to which the task has connected itself, or all late ports if that is unknown."""
+        assert self._parts.listeners is not None
+        try:
+            return await self._parts.listeners.inner_connections(self._task())
+        except _ERRORS:
+            return self._front.unused_ports
 
     async def _loopback_ports(self) -> set[int]:
         assert self._parts.listeners is not None

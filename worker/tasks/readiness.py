@@ -75,6 +75,11 @@ class ReadinessMonitor:
         finally:
             await cancel(following)
 
+    async def poll_before_stop(self) -> None:
+        """Read a running task's ports for the last time."""
+        if self._reads_ports and self._status().state == RUNNING:
+            await self.listening.poll_before_stop()
+
     async def until_healthy(self, check: Check) -> Exit | None:
         """Wait for the first successful check; return the exit if the program exits first. Raises Unhealthy."""
         self.health = Health(check, self._execute)

@@ -1797,6 +1797,7 @@ class Task(_message.Message):
     LISTEN_DEADLINE_FIELD_NUMBER: _builtins.int
     FRONT_PORT_LEAD_FIELD_NUMBER: _builtins.int
     SERVED_PORTS_FIELD_NUMBER: _builtins.int
+    OWN_VERSION_PORTS_FIELD_NUMBER: _builtins.int
     PASSIVE_FIELD_NUMBER: _builtins.int
     RUNS_SERVICE_STEPS_FIELD_NUMBER: _builtins.int
     RUNS_ONLY_STEPS_FIELD_NUMBER: _builtins.int
@@ -2017,6 +2018,10 @@ class Task(_message.Message):
         """The published or routed ports that its slot has served. An update waits until its version has opened one."""
 
     @_builtins.property
+    def own_version_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ports among `served_ports` and `awaited_ports` that no other version had when the task was created."""
+
+    @_builtins.property
     def one_off(self) -> Global___OneOff:
         """Set for the tasks of `flota run` and `flota debug`. Feature level 5."""
 
@@ -2090,6 +2095,7 @@ class Task(_message.Message):
         listen_deadline: _builtins.int = ...,
         front_port_lead: _builtins.float = ...,
         served_ports: _abc.Iterable[_builtins.int] | None = ...,
+        own_version_ports: _abc.Iterable[_builtins.int] | None = ...,
         passive: _builtins.bool = ...,
         runs_service_steps: _builtins.bool = ...,
         runs_only_steps: _builtins.bool = ...,
@@ -2108,7 +2114,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "recovered_at", b"recovered_at", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "own_version_ports", b"own_version_ports", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3010,9 +3016,7 @@ class VolumeHome(_message.Message):
     chosen_epoch: _builtins.int
     """The epoch that the last promotion or restore in place began. It gave up the writes that only earlier epochs have."""
     abandoned_epoch: _builtins.int
-    """While this equals `epoch`, the home counts as lost, because a user has chosen a later state, or a copy in place of
-    unreadable files.
-    """
+    """While this equals `epoch`, the home counts as lost, because a user has chosen a later state."""
     has_newest_state: _builtins.bool
     """The home went back in time, but no node has writes that it lacks."""
     are_copies_gone: _builtins.bool

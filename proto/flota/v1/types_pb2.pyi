@@ -1281,7 +1281,6 @@ class Volume(_message.Message):
     LAST_REFUSAL_FIELD_NUMBER: _builtins.int
     IS_READ_ONLY_FIELD_NUMBER: _builtins.int
     ONLY_SYSTEM_DISK_FAILED_FIELD_NUMBER: _builtins.int
-    UNREADABLE_FILES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     """"local" """
@@ -1328,10 +1327,6 @@ class Volume(_message.Message):
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The services whose specs name the volume, with or without a task. Set only in the node's own responses."""
 
-    @_builtins.property
-    def unreadable_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Some paths below `mountpoint` whose reads fail with an I/O error, cut after 400 bytes. From 0.8.0 on."""
-
     def __init__(
         self,
         *,
@@ -1355,11 +1350,10 @@ class Volume(_message.Message):
         last_refusal: _builtins.str = ...,
         is_read_only: _builtins.bool = ...,
         only_system_disk_failed: _builtins.bool = ...,
-        unreadable_files: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "epoch", b"epoch", "generation", b"generation", "is_copy", b"is_copy", "is_empty", b"is_empty", "is_read_only", b"is_read_only", "is_requested", b"is_requested", "labels", b"labels", "last_refusal", b"last_refusal", "mountpoint", b"mountpoint", "name", b"name", "only_system_disk_failed", b"only_system_disk_failed", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "storage_fault", b"storage_fault", "task_ids", b"task_ids", "trouble", b"trouble", "unreadable_files", b"unreadable_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "epoch", b"epoch", "generation", b"generation", "is_copy", b"is_copy", "is_empty", b"is_empty", "is_read_only", b"is_read_only", "is_requested", b"is_requested", "labels", b"labels", "last_refusal", b"last_refusal", "mountpoint", b"mountpoint", "name", b"name", "only_system_disk_failed", b"only_system_disk_failed", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "storage_fault", b"storage_fault", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2118,6 +2112,26 @@ class ContainerStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
+    class LatePortsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class NodeVolumeNamesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -2156,6 +2170,8 @@ class ContainerStatus(_message.Message):
     AWAITS_PORTS_FIELD_NUMBER: _builtins.int
     DEFERS_TRAFFIC_FIELD_NUMBER: _builtins.int
     FRONT_PORT_LEAD_FIELD_NUMBER: _builtins.int
+    LATE_PORTS_FIELD_NUMBER: _builtins.int
+    STOPPED_LISTENING_FIELD_NUMBER: _builtins.int
     LISTENING_UDP_PORTS_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
@@ -2183,7 +2199,9 @@ class ContainerStatus(_message.Message):
     defers_traffic: _builtins.bool
     """With `awaits_ports`: connections keep waiting, because the open ports may depend on the closed ones. Since 0.7.0."""
     front_port_lead: _builtins.float
-    """Seconds from the first published or routed port to the last unpublished one (front_ports.py). Since 0.7.0."""
+    """The greatest of `late_ports` to which the task itself has connected (front_ports.py). In 0.7.0, of all of them."""
+    stopped_listening: _builtins.bool
+    """The program has closed all its listening ports, and has gone on running. Since 0.8.0."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp:
         """When the container's main process was started."""
@@ -2207,6 +2225,10 @@ class ContainerStatus(_message.Message):
     @_builtins.property
     def listening_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The TCP ports on which a replica last listened, except those on loopback only. Workers before 0.4.0 report none."""
+
+    @_builtins.property
+    def late_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """By unpublished port: the seconds after the first published or routed port at which it opened. Since 0.8.0."""
 
     @_builtins.property
     def listening_udp_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -2252,6 +2274,8 @@ class ContainerStatus(_message.Message):
         awaits_ports: _builtins.bool = ...,
         defers_traffic: _builtins.bool = ...,
         front_port_lead: _builtins.float = ...,
+        late_ports: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        stopped_listening: _builtins.bool = ...,
         listening_udp_ports: _abc.Iterable[_builtins.int] | None = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
@@ -2260,7 +2284,7 @@ class ContainerStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "defers_traffic", b"defers_traffic", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "front_port_lead", b"front_port_lead", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "written_paths", b"written_paths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "defers_traffic", b"defers_traffic", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "front_port_lead", b"front_port_lead", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "late_ports", b"late_ports", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "stopped_listening", b"stopped_listening", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "written_paths", b"written_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

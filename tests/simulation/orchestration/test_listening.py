@@ -1,11 +1,14 @@
 """With default settings no node sends traffic to a replacement task before it listens. The workers are real."""
 
 import asyncio
+import copy
 import math
 
 import pytest
 
+from flota.manager.control.servicer import Control
 from flota.specs.rollout.status import evaluate
+from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import NodeAvailability, UpdateConfig, UpdateStatus
 from flota.worker.runtime.processes import Completed
@@ -139,6 +142,9 @@ class FrontedKernel(SlowKernel):
     async def listening_ports(self, task, pids):
         return {80, 9000} if self.listens(task.id) else {80}
 
+    async def inner_connections(self, task):
+        return {9000}
+
 
 @virtual
 async def test_a_single_replica_gets_no_traffic_before_the_application_behind_its_front_port_listens(monkeypatch):
@@ -156,3 +162,67 @@ async def test_a_single_replica_gets_no_traffic_before_the_application_behind_it
                 assert world.machines[0].balanced <= world.listening()
             (program,) = world.programs(web)
             assert (program.task.spec.container.image, world.machines[0].balanced) == (image, {program.task.id})
+
+
+class DebuggedKernel(SlowKernel):
+    """`app` opens the published port only while `opened` has its task, `server` always, and `crasher` for 3 s."""
+
+    opened = frozenset()
+
+    async def listening_ports(self, task, pids):
+        image = task.spec.container.image
+        if image == "crasher" and self._world.clock.now() > self.programs[task.id].started + 3:
+            self.end(task.id, 1)
+        return {80} if task.id in self.opened or image in ("server", "crasher") else set()
+
+
+async def result_of_update(world, web, image):
+    service = copy.deepcopy(world.store.services.get(web))
+    service.spec.task.container.image = image
+    request = UpdateServiceRequest(service_id=web, version=service.meta.version, spec=service.spec)
+    await Control(world.store, world.clock, world.rng, list).UpdateService(request, None)
+    await asyncio.sleep(1)
+    ends = (UpdateStatus.STATE_COMPLETED, UpdateStatus.STATE_PAUSED)
+    await world.until(lambda: world.store.services.get(web).update_status.state in ends, 400)
+    return "completed" if world.store.services.get(web).update_status.state == ends[0] else "paused"
+
+
+async def deploy_debugged(world, image, replicas, order):
+    spec = world.spec("web", replicas)
+    spec.endpoint.ports.add(target_port=80, published_port=8080)
+    spec.task.container.image = image
+    spec.update.order, spec.update.parallelism, spec.update.deadline.seconds = order, 1, 30
+    web = await world.deploy(spec)
+    await asyncio.sleep(6)
+    return web
+
+
+ORDERS = [UpdateConfig.ORDER_STOP_FIRST, UpdateConfig.ORDER_START_FIRST]
+
+
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize(("replicas", "pause"), [(1, 0), (2, 0), (2, 30)])
+@virtual
+async def test_a_port_that_was_open_for_a_moment_obliges_no_later_version(monkeypatch, order, replicas, pause):
+    monkeypatch.setattr(SlowMachine, "kernel_kind", DebuggedKernel)
+    async with SlowWeather(1).alive(nodes=1) as world:
+        web = await deploy_debugged(world, "app:1", replicas, order)
+        world.machines[0].kernel.opened = {world.up(web)[0].id}
+        await asyncio.sleep(8)
+        world.machines[0].kernel.opened = set()
+        await asyncio.sleep(pause)
+        assert [await result_of_update(world, web, image) for image in ("app:2", "app:3")] == ["completed"] * 2
+
+
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize(("first", "result"), [("app:1", "completed"), ("server", "paused")])
+@virtual
+async def test_a_failed_version_neither_adds_nor_removes_a_served_port(monkeypatch, order, replicas, first, result):
+    monkeypatch.setattr(SlowMachine, "kernel_kind", DebuggedKernel)
+    async with SlowWeather(1).alive(nodes=1) as world:
+        web = await deploy_debugged(world, first, replicas, order)
+        assert await result_of_update(world, web, "crasher") == "paused"
+        # The failed version's restarts displace the first version from the slot's history.
+        await asyncio.sleep(150)
+        assert await result_of_update(world, web, "app:2") == result

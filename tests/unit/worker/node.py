@@ -124,6 +124,9 @@ class Node:
     async def loopback_ports(self, task: Task, pids: Collection[int]) -> set[int]:
         return set(self.on_loopback)
 
+    async def inner_connections(self, task: Task) -> set[int]:
+        return set()
+
     def holds_connections(self, task: Task) -> bool:
         return False
 

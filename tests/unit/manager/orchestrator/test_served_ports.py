@@ -42,9 +42,12 @@ def test_a_version_must_listen_until_it_has_served_in_this_update_or_rollback():
     table = """
         # A restored version must listen before it starts, even if it served in a task that predates the rollback and
         # has stopped.
-        web=publishes-80,rolling-back task=old,serves-80 | should serve, must listen to start
+        web=publishes-80,rolling-back task=old,serves-80,slot-served-80 | should serve, must listen to start
         web=publishes-80,rolling-back task=stopped,serves-80,created-300s-ago task2=old,serves-80
             | should serve, must listen to start
+
+        # It need not open a port that only the abandoned version has served.
+        web=publishes-80,rolling-back task=old,serves-80 | nothing
 
         # A task may start without its port if its version serves now, or has served during this update.
         web=publishes-80,rolling-back task=old,serves-80 task2=serves-80,slot2,created-300s-ago | should serve

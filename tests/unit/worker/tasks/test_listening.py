@@ -98,7 +98,7 @@ async def test_a_crash_ends_the_wait() -> None:
 
 
 @virtual
-async def test_ports_are_reported_once_and_outlast_the_program() -> None:
+async def test_ports_are_reported_when_they_open_or_close_and_outlast_the_program() -> None:
     node = Node()
     one = Life(node, task())
     await one.until("RUNNING")
@@ -111,7 +111,7 @@ async def test_ports_are_reported_once_and_outlast_the_program() -> None:
     await asyncio.sleep(3600)
     polls = node.polls
     await asyncio.sleep(3600)
-    assert (len(one.seen), node.polls - polls < 5) == (reports + 1, True)
+    assert (len(one.seen), node.polls - polls < 5) == (reports + 2, True)
     node.end(one.controller.id, 1)
     await one.until("FAILED")
     assert one.controller.status.container.listening_ports == [80]

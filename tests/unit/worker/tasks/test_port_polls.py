@@ -175,9 +175,61 @@ async def test_a_front_port_gets_traffic_after_twice_its_usual_lead_at_the_lates
 @virtual
 async def test_a_task_reports_the_lead_of_its_front_port(first, seconds, lead):
     node = Node(listening={first})
-    node.holds_connections = lambda task: True
+    node.holds_connections, node.inner_connections = lambda task: True, AsyncMock(return_value={9000})
     life = Life(node, task_with(**SERVER | {"awaited_ports": [80, 9000], "front_port_lead": 5}))
     await asyncio.sleep(seconds)
     node.listening = {80, 9000}
     await asyncio.sleep(1)
     assert life.controller.status.container.front_port_lead == pytest.approx(lead, abs=0.6)
+
+
+@pytest.mark.parametrize(("connections", "lead"), [([set()], 0), ([{9000}], 3), ([{9000, 9100}], 9), ([OSError()], 9)])
+@pytest.mark.parametrize("is_stopped", [False, True])
+@virtual
+async def test_only_a_late_port_to_which_the_task_connects_has_a_lead(connections, lead, is_stopped):
+    node = Node(listening={80})
+    life = Life(node, task_with(**SERVER | {"awaited_ports": [80, 9000, 9100]}))
+    for seconds, port in ((3, 9000), (6, 9100)):
+        await asyncio.sleep(seconds)
+        node.listening.add(port)
+    await asyncio.sleep(3600)
+    node.inner_connections = AsyncMock(side_effect=connections * 9)
+    if is_stopped:
+        life.controller.end()
+    await asyncio.sleep(1 if is_stopped else 59)
+    assert life.controller.status.container.front_port_lead == pytest.approx(lead, abs=0.6)
+
+
+@pytest.mark.parametrize(
+    ("closed_for", "end", "has_stopped"), [(0, "stop", True), (10, "", True), (10, "crash", False), (60, "crash", True)]
+)
+@virtual
+async def test_a_program_has_stopped_listening_unless_it_closed_its_ports_to_exit(closed_for, end, has_stopped):
+    node = Node(listening={80})
+    life = Life(node, task_with())
+    await asyncio.sleep(20)
+    node.listening = set()
+    await asyncio.sleep(closed_for)
+    if end == "stop":
+        life.controller.end()
+    elif end == "crash":
+        node.end(life.controller.id, 1)
+    await asyncio.sleep(1)
+    container = life.controller.status.container
+    assert (container.listening_ports, container.stopped_listening) == ([80], has_stopped)
+
+
+@pytest.mark.parametrize(("published", "state"), [({}, RUNNING), ({"tcp 8080": 80}, STARTING)])
+@virtual
+async def test_a_declared_port_on_loopback_counts_unless_it_is_published(published, state):
+    life = Life(Node(on_loopback={80}), task_with(**SERVER | {"target_ports": published, "declares_ports": True}))
+    await asyncio.sleep(1000)
+    assert life.controller.status.state == state
+
+
+@pytest.mark.parametrize(("listening", "defers"), [({80}, True), ({9000}, True), ({7000}, False)])
+@virtual
+async def test_a_task_that_lacks_a_declared_port_gets_no_clients(listening, defers):
+    life = Life(Node(listening=listening), task_with(**SERVER | {"awaited_ports": [80, 9000], "declares_ports": True}))
+    await asyncio.sleep(100)
+    assert life.controller.status.container.defers_traffic is defers

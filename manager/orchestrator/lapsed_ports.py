@@ -1,0 +1,89 @@
+"""Finds the ports that tasks have opened, but that oblige no later version. Pure.
+
+A port has *lapsed* if every task that opened it has closed it again and gone on running, or is of a version that has
+failed. A port that such a task was already expected to serve has not lapsed, so a bad version cannot get rid of one.
+"""
+
+import copy
+from collections.abc import Collection, Iterator, Sequence
+
+from flota.specs.rollout import serving
+from flota.specs.rollout.monitoring import Result, monitor
+from flota.specs.rollout.updates import is_rolling_back
+from flota.specs.services.service_tasks import is_another
+from flota.v1.listening_ports import exposed_ports, reported_ports, retargeted, set_reported_ports
+from flota.v1.objects_pb2 import Service, Task
+
+
+class PortHistory:
+    """The ports that a service's stored tasks oblige the version of `task` to open, in that version's numbers."""
+
+    def __init__(self, service: Service, task: Task, tasks: Sequence[Task]) -> None:
+        self._targets = exposed_ports(task)
+        self._valid: set[int] = set()
+        # The valid ports that the version of `task` has not introduced itself.
+        self.inherited: set[int] = set()
+        by_id = {other.id: other for other in tasks}
+        failed = {other.id for other in _of_failed_versions(service, task, tasks)}
+        for other in tasks:
+            expected = _expected(other) - withdrawn_ports(other, by_id.get(other.replaces))
+            inherited = expected.difference(other.own_version_ports)
+            if other.status.container.stopped_listening:
+                valid = inherited
+            elif other.id in failed:
+                # Unpublished ports only pace an update.
+                valid = inherited | (reported_ports(other.status.container) - exposed_ports(other))
+            else:
+                valid = expected | reported_ports(other.status.container)
+            self._valid |= self._renumbered(valid, other)
+            self.inherited |= self._renumbered(inherited if other.spec == task.spec else valid, other)
+
+    def without_lapsed_ports(self, task: Task) -> Task:
+        """Return the task, or a copy that has neither opened nor waited for any lapsed port."""
+        reported = reported_ports(task.status.container)
+        unknown = reported.union(task.served_ports, task.awaited_ports) - self._valid
+        lapsed = {port for port in unknown if self._renumbered({port}, task).isdisjoint(self._valid)}
+        if not task.status.container.stopped_listening:
+            lapsed &= exposed_ports(task)
+        if not lapsed:
+            return task
+        changed = copy.deepcopy(task)
+        set_reported_ports(changed.status.container, reported - lapsed)
+        for ports in (changed.served_ports, changed.awaited_ports, changed.predecessor_ports):
+            ports[:] = sorted(set(ports) - lapsed)
+        changed.must_listen &= bool(_expected(changed))
+        return changed
+
+    def _renumbered(self, ports: set[int], task: Task) -> set[int]:
+        return ports | retargeted(ports, exposed_ports(task), self._targets) if ports else ports
+
+
+def withdrawn_ports(task: Task, predecessor: Task | None) -> set[int]:
+    """Return the ports expected of a task that its predecessor has turned out not to serve."""
+    if predecessor is None or not task.served_ports:
+        return set()
+    kept = _expected(predecessor)
+    if not predecessor.status.container.stopped_listening:
+        kept |= reported_ports(predecessor.status.container)
+    if kept.issuperset(task.served_ports):
+        return set()
+    return set(task.served_ports) - retargeted(kept, exposed_ports(predecessor), exposed_ports(task))
+
+
+def _expected(task: Task) -> set[int]:
+    awaited = exposed_ports(task).intersection(task.awaited_ports) if task.must_listen else set()
+    return awaited.union(task.served_ports)
+
+
+def _of_failed_versions(service: Service, task: Task, tasks: Collection[Task]) -> Iterator[Task]:
+    """Yield the tasks of the versions that were given up before their update had completed, for a fault."""
+    completed = {other.id for other in serving.of_completed_version(service, tasks)}
+    versions: dict[bytes, list[Task]] = {}
+    for other in tasks:
+        if other.id not in completed and other.spec != task.spec and is_another(other.spec, service.spec.task):
+            versions.setdefault(other.spec.SerializeToString(deterministic=True), []).append(other)
+    for version in versions.values():
+        has_fault = any(monitor(other, 0.0, now=0.0, strict=True).result is Result.FAILED for other in version)
+        has_started = any(other.HasField("running_since") for other in version)
+        if has_fault or not has_started or is_rolling_back(service):
+            yield from version
