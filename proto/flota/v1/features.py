@@ -130,6 +130,7 @@ RENAMED_COPIES = Feature(9, "renaming a copy whose state was given up")
 PLACEMENT_CAUSES = Feature(8, "the codes of a pending task's error")
 BACKUP_KEYS = Feature(9, "changing the password of its backups")
 CURRENT_VERSIONS = Feature(9, "rotating a secret that a Traefik label or a followed stack names")
+DECLARED_PORTS = Feature(10, "waiting for the ports of --wait-for-ports")
 DEPLOY_QUEUES = Feature(10, "a queue of waiting deploys")
 VOLUME_IMPORTS = Feature(10, "importing or exporting a volume")
 

@@ -3016,7 +3016,9 @@ class VolumeHome(_message.Message):
     chosen_epoch: _builtins.int
     """The epoch that the last promotion or restore in place began. It gave up the writes that only earlier epochs have."""
     abandoned_epoch: _builtins.int
-    """While this equals `epoch`, the home counts as lost, because a user has chosen a later state."""
+    """While this equals `epoch`, the home counts as lost, because a user has chosen a later state, or a copy in place of
+    unreadable files.
+    """
     has_newest_state: _builtins.bool
     """The home went back in time, but no node has writes that it lacks."""
     are_copies_gone: _builtins.bool

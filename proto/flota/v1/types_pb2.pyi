@@ -1281,6 +1281,7 @@ class Volume(_message.Message):
     LAST_REFUSAL_FIELD_NUMBER: _builtins.int
     IS_READ_ONLY_FIELD_NUMBER: _builtins.int
     ONLY_SYSTEM_DISK_FAILED_FIELD_NUMBER: _builtins.int
+    UNREADABLE_FILES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     """"local" """
@@ -1327,6 +1328,10 @@ class Volume(_message.Message):
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The services whose specs name the volume, with or without a task. Set only in the node's own responses."""
 
+    @_builtins.property
+    def unreadable_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Some paths below `mountpoint` whose reads fail with an I/O error, cut after 400 bytes. From 0.8.0 on."""
+
     def __init__(
         self,
         *,
@@ -1350,10 +1355,11 @@ class Volume(_message.Message):
         last_refusal: _builtins.str = ...,
         is_read_only: _builtins.bool = ...,
         only_system_disk_failed: _builtins.bool = ...,
+        unreadable_files: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "epoch", b"epoch", "generation", b"generation", "is_copy", b"is_copy", "is_empty", b"is_empty", "is_read_only", b"is_read_only", "is_requested", b"is_requested", "labels", b"labels", "last_refusal", b"last_refusal", "mountpoint", b"mountpoint", "name", b"name", "only_system_disk_failed", b"only_system_disk_failed", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "storage_fault", b"storage_fault", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "epoch", b"epoch", "generation", b"generation", "is_copy", b"is_copy", "is_empty", b"is_empty", "is_read_only", b"is_read_only", "is_requested", b"is_requested", "labels", b"labels", "last_refusal", b"last_refusal", "mountpoint", b"mountpoint", "name", b"name", "only_system_disk_failed", b"only_system_disk_failed", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "storage_fault", b"storage_fault", "task_ids", b"task_ids", "trouble", b"trouble", "unreadable_files", b"unreadable_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

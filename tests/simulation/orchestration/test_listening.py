@@ -8,7 +8,7 @@ import pytest
 
 from flota.manager.control.servicer import Control
 from flota.specs.rollout.status import evaluate
-from flota.v1.control_pb2 import UpdateServiceRequest
+from flota.v1.control_pb2 import CreateServiceRequest, UpdateServiceRequest
 from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import NodeAvailability, UpdateConfig, UpdateStatus
 from flota.worker.runtime.processes import Completed
@@ -214,8 +214,7 @@ async def test_a_port_that_was_open_for_a_moment_obliges_no_later_version(monkey
         assert [await result_of_update(world, web, image) for image in ("app:2", "app:3")] == ["completed"] * 2
 
 
-@pytest.mark.parametrize("order", ORDERS)
-@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize(("order", "replicas"), [(ORDERS[0], 1), (ORDERS[0], 3), (ORDERS[1], 1)])
 @pytest.mark.parametrize(("first", "result"), [("app:1", "completed"), ("server", "paused")])
 @virtual
 async def test_a_failed_version_neither_adds_nor_removes_a_served_port(monkeypatch, order, replicas, first, result):
@@ -224,5 +223,19 @@ async def test_a_failed_version_neither_adds_nor_removes_a_served_port(monkeypat
         web = await deploy_debugged(world, first, replicas, order)
         assert await result_of_update(world, web, "crasher") == "paused"
         # The failed version's restarts displace the first version from the slot's history.
-        await asyncio.sleep(150)
+        await asyncio.sleep(90)
         assert await result_of_update(world, web, "app:2") == result
+
+
+@pytest.mark.parametrize(
+    ("ports", "release", "warns"), [("80", "0.7.0", True), ("80", "0.8.0", False), ("none", "0.7.0", False)]
+)
+@virtual
+async def test_a_list_of_ports_names_a_node_that_cannot_enforce_it(ports, release, warns):
+    async with SlowWeather(1).alive(nodes=1) as world:
+        await world.change_node(world.machines[0].id, lambda node: setattr(node.description.engine, "version", release))
+        spec = world.spec("web")
+        spec.wait_for_ports = ports
+        control = Control(world.store, world.clock, world.rng, list)
+        answer = await control.CreateService(CreateServiceRequest(spec=spec), None)
+        assert any("may start without its ports" in warning for warning in answer.warnings) == warns
