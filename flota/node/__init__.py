@@ -9,5 +9,5 @@ Its modules, by subject:
     cluster_sync, certificate, kept_logs         role changes and certificate renewal
     autolock, unlock                             the encrypted key of a manager's certificate
     serving, docker_socket, dashboard            flota's socket, that of Docker's API, and the dashboard's process
-    addresses, address_changes                   the advertised address
+    addresses, address_changes, address_advice   the advertised address
 """

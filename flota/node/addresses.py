@@ -137,7 +137,7 @@ async def _set_advertised(record: NodeRecord, text: str, toward: str, interfaces
     if existing is None or any(one.name == name for one in existing):
         record.advertise_address, record.advertise_name = await advertise_address(text, listen, toward, interfaces), ""
         return
-    if not (found := await _look_up(name)):
+    if not (found := await look_up(name)):
         known = ", ".join(one.name for one in existing) or "none"
         raise InvalidArgument.of(
             "advertise address",
@@ -145,7 +145,7 @@ async def _set_advertised(record: NodeRecord, text: str, toward: str, interfaces
             f"an IP address, a DNS name that resolves or an interface of this machine is needed (interfaces that are "
             f"up: {known})",
         )
-    named = [host for host in found if not _is_loopback(host)]
+    named = [host for host in found if not is_loopback(host)]
     own = [host for host in named if any(host in one.addresses for one in existing)]
     # Debian resolves a machine's own name to a loopback address, which is useless to other nodes.
     host = (own or named or [_host(await advertise_address("", listen, toward, interfaces))])[0]
@@ -325,8 +325,8 @@ async def followed(record: NodeRecord, interfaces: Interfaces, managers: Sequenc
                 _replace(record, old, new)
     if record.advertise_name and not record.advertise_interface:
         # Stay in the same address family, because one of the A and AAAA queries may have failed.
-        same = [host for host in await _look_up(record.advertise_name) if (":" in host) == (":" in before[0])]
-        named = [host for host in same if not _is_loopback(host)]
+        same = [host for host in await look_up(record.advertise_name) if (":" in host) == (":" in before[0])]
+        named = [host for host in same if not is_loopback(host)]
         if named and before[0] not in named:
             _replace(record, before[0], named[0])
     return hosts(record) != before
@@ -362,7 +362,7 @@ async def own_toward(managers: Sequence[str]) -> str:
     return ""
 
 
-async def _look_up(name: str) -> list[str]:
+async def look_up(name: str) -> list[str]:
     """Resolve a DNS name, with IPv4 addresses first. Return an empty list on failure."""
     try:
         found = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_DGRAM)
@@ -371,7 +371,8 @@ async def _look_up(name: str) -> list[str]:
     return sorted({str(entry[4][0]).partition("%")[0] for entry in found}, key=lambda host: (":" in host, host))
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
+    """Whether `host`, an IP address, is a loopback address."""
     return ipaddress.ip_address(host).is_loopback
 
 

@@ -21,6 +21,7 @@ from flota.manager.operations.rules import check_cluster_spec, check_pools
 from flota.manager.raft.storage import Storage
 from flota.node import addresses
 from flota.node import record as records
+from flota.node.address_advice import init_warnings, join_advice
 from flota.node.address_changes import take_addresses
 from flota.node.child_config import BootstrapOptions
 from flota.node.forced_settings import apply_settings
@@ -32,6 +33,7 @@ from flota.rpc.errors import (
     FailedPrecondition,
     FlotaError,
     InvalidArgument,
+    Unavailable,
     error_from,
 )
 from flota.v1.address_ranges import reported
@@ -86,7 +88,7 @@ async def init(node: Node, request: InitRequest) -> InitResponse:
         if request.spec.encryption.auto_lock_managers:
             await node.until_keys_locked()
         answer = await join_instructions(node)
-        answer.warnings.extend(pool_warnings(request))
+        answer.warnings.extend([*init_warnings(record), *pool_warnings(request)])
         await node.save_record()
         node.bootstrap = None
     _log.info("initialized a swarm", node_id=answer.node_id, address=answer.address)
@@ -151,9 +153,13 @@ async def _address_ranges(node: Node, record: NodeRecord) -> list[str]:
 async def _enrol(node: Node, request: JoinRequest, record: NodeRecord) -> IssuedIdentity:
     """Request and store a node certificate, which makes this machine a member. Raises a FlotaError."""
     managers = [peer.address for peer in record.managers]
-    issued = await request_certificate(
-        request.token, managers, request.availability, await _address_ranges(node, record)
-    )
+    ranges = await _address_ranges(node, record)
+    try:
+        issued = await request_certificate(request.token, managers, request.availability, ranges)
+    except Unavailable as error:
+        if advice := await join_advice(managers, addresses.machine_interfaces):
+            raise Unavailable(f"{error}. {advice}") from None
+        raise
     record.data_path_port = issued.data_path_port
     # Store the record before this node's manager can become a Raft voter. Otherwise a power failure could leave a voter
     # that counts toward the quorum but has forgotten its membership.

@@ -238,7 +238,7 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
     async def look_up(name: str) -> list[str]:
         return names.get(name, [])
 
-    monkeypatch.setattr(addresses, "_look_up", look_up)
+    monkeypatch.setattr(addresses, "look_up", look_up)
     return names
 
 
