@@ -66,7 +66,7 @@ async def forward_unary(
     method: Method, channel: grpc.aio.Channel, request: bytes, context: Any, caller: Caller
 ) -> bytes:
     """Forward one unary call to the leader as `caller`. Raises LeaderLost, and AioRpcError with the leader's error."""
-    kept = (REQUEST_ID_KEY, IDEMPOTENCY_KEY, WORKLOAD_KEY)
+    kept = (REQUEST_ID_KEY, CONSISTENCY_KEY, IDEMPOTENCY_KEY, WORKLOAD_KEY)
     metadata = [(key, value) for key, value in context.invocation_metadata() if key in kept]
     metadata.append((CALLER_KEY, caller.to_metadata()))
     ask: Any = channel.unary_unary(method.path)

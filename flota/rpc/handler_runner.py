@@ -22,10 +22,18 @@ from flota.rpc.auth.callers import Caller, current_caller, set_caller
 from flota.rpc.auth.rights import RECORDED, check_call
 from flota.rpc.channels import MAX_MESSAGE_BYTES
 from flota.rpc.contract import Method
-from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied, ResourceExhausted, TurnedAway, Undecided
+from flota.rpc.errors import (
+    FlotaError,
+    InvalidArgument,
+    NoLeader,
+    PermissionDenied,
+    ResourceExhausted,
+    TurnedAway,
+    Undecided,
+)
 from flota.rpc.forward import REQUEST_ID_KEY, Handler, kind_of, rpc_handler
 from flota.rpc.idempotency import IDEMPOTENCY_KEY, set_idempotency_key
-from flota.rpc.staleness import begin_answer, stale_metadata
+from flota.rpc.staleness import CONSISTENCY_KEY, NEVER_STALE, begin_answer, stale_metadata
 from flota.rpc.trailers import trailers_of
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ids import new_id
@@ -114,7 +122,7 @@ def guarded(
     """Wrap `handler` with authentication, a request id, logging and error statuses.
 
     `stale` is why the response may be out of date. With `retried`, TurnedAway and Undecided are raised for the caller
-    to retry.
+    to retry, and so is NoLeader for a read that must not be stale.
     """
     behaviour = getattr(handler, kind_of(method))
 
@@ -161,7 +169,7 @@ def guarded(
 
     async def answer_one(request: Any, context: Any) -> Any:
         start = time.monotonic()
-        made = begin_answer(stale)
+        made = begin_answer(stale, may_be_stale=metadata.get(CONSISTENCY_KEY) != NEVER_STALE)
         try:
             enter(context)
             record = _Record(audit, method)
@@ -177,7 +185,9 @@ def guarded(
             if retried:
                 raise
             return await _fail(context, method, error)
-        except Exception as error:  # noqa: BLE001 - every error must become a status
+        except Exception as error:
+            if retried and isinstance(error, NoLeader) and method.only_reads and not made.may_be_stale:
+                raise
             return await _fail(context, method, error)
         if made.stale:
             context.set_trailing_metadata(stale_metadata(made.stale))

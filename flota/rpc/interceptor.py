@@ -34,7 +34,7 @@ from flota.rpc.handler_runner import Audit, Check, encode, guarded
 from flota.rpc.idempotency import IDEMPOTENCY_KEY
 from flota.rpc.open_streams import Calling, OpenStreams
 from flota.rpc.rate_limits import Rates
-from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, STALE
+from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, NEVER_STALE, STALE
 from flota.rpc.trailers import ANSWERED, PERHAPS, UNDECIDED_KEY, forwarded_trailers, has_trailer, trailers_of
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.node_ports import is_loopback
@@ -132,7 +132,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
                 else:
                     channel = await router.leader_channel()
             except NoLeader as error:
-                if not method.only_reads:
+                if not method.only_reads or metadata.get(CONSISTENCY_KEY) == NEVER_STALE:
                     raise
                 channel, stale = None, str(error)
             if channel is not None:

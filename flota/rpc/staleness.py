@@ -1,6 +1,7 @@
 """Stale reads: without a quorum, a manager answers from its own state and marks the response as possibly outdated.
 
 A caller may also request a stale read (CONSISTENCY_KEY), which the called manager answers at once from its own state.
+Or it may forbid one: its read then waits and fails as a change does.
 The interceptor gives every call an Answer. Code that cannot guarantee a fresh response marks it, and the caller finds
 the reason in the trailing metadata. Forwarding managers and the daemon pass the marker on.
 """
@@ -14,6 +15,8 @@ STALE_KEY = "flota-stale"
 # A call with this metadata key and the value STALE accepts the called manager's local state.
 CONSISTENCY_KEY = "flota-consistency"
 STALE = "stale"
+# With this value, a unary call fails instead of getting a stale response.
+NEVER_STALE = "never-stale"
 AS_ASKED = "that was asked for"
 # gRPC allows 8 KiB for all metadata of a call.
 _LONGEST = 2000
@@ -24,14 +27,15 @@ class Answer:
     """The staleness of the response in progress."""
 
     stale: str = ""
+    may_be_stale: bool = True
 
 
 _current: ContextVar[Answer | None] = ContextVar("answer", default=None)
 
 
-def begin_answer(stale: str = "") -> Answer:
+def begin_answer(stale: str = "", *, may_be_stale: bool = True) -> Answer:
     """Start the current call's response. A non-empty `stale` marks it as stale from the start."""
-    answer = Answer(stale)
+    answer = Answer(stale, may_be_stale)
     _current.set(answer)
     return answer
 
@@ -43,9 +47,9 @@ def why_stale() -> str:
 
 
 def mark_stale(reason: str) -> bool:
-    """Mark the current response as stale. Return False outside of a call, where no caller can be told."""
+    """Mark the current response as stale. Return False if its caller forbids that, or if there is no caller."""
     answer = _current.get()
-    if answer is None:
+    if answer is None or not answer.may_be_stale:
         return False
     answer.stale = reason
     return True

@@ -21,7 +21,7 @@ from flota.rpc.contract import service_paths
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable, Undecided, error_from
 from flota.rpc.forward import CALLER_KEY, ForwardedServices
 from flota.rpc.servers import local_server, node_server
-from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, STALE, stale_reason
+from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, NEVER_STALE, STALE, stale_reason
 from flota.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc, dispatcher_pb2, dispatcher_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.error_reasons import Reason
@@ -343,6 +343,8 @@ async def test_a_stale_read_works_without_a_leader(cluster: ClusterPki, tmp_path
             assert stale_reason(await call.trailing_metadata()) == AS_ASKED
             refused = stub.RemoveService(control_pb2.RemoveServiceRequest(service_id="x"), metadata=content)
             assert await status_of(refused) == (grpc.StatusCode.UNAVAILABLE, "the swarm does not have a leader")
+            forbidden = stub.GetCluster(control_pb2.GetClusterRequest(), metadata=[(CONSISTENCY_KEY, NEVER_STALE)])
+            assert await status_of(forbidden) == (grpc.StatusCode.UNAVAILABLE, "the swarm does not have a leader")
     await outer.stop(0)
     await inner.stop(0)
 
