@@ -57,7 +57,7 @@ MOVED = {
     "cli.stats": "cli.streams.stats",
     "cli.swarm_options": "cli.swarm.options",
     "cli.swarm_subnets": "cli.swarm.subnets",
-    "cli.task_filters": "cli.arguments.task_filters",
+    "cli.task_filters": "cli.arguments.object_filters",
     "cli.terminal": "cli.streams.terminal",
     "cli.times": "cli.arguments.times",
     "cli.upgrade_plan": "cli.upgrade.plan",

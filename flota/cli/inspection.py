@@ -17,6 +17,7 @@ T = TypeVar("T")
 
 async def inspect_each(
     session: Session,
+    kind: str,
     wanted: Iterable[str],
     find: Callable[[Session, str], Awaitable[T]],
     shape: Callable[[T], Any],
@@ -27,7 +28,7 @@ async def inspect_each(
     """Print each object that `find` finds: `shape` converts it to JSON, `pretty` (if given) to text.
 
     `uses` lists what uses an object. The list appears as UsedBy in JSON, and is the second argument of `pretty`.
-    Raises BadFlag for a bad template, CommandFailed if an object was not found.
+    `kind` names the type for templates. Raises BadFlag for a bad template, CommandFailed if an object was not found.
     """
     if pretty is not None and form:
         raise BadFlag("--pretty and --format cannot be combined: choose one")
@@ -42,7 +43,7 @@ async def inspect_each(
         from flota.cli.output.objects import print_objects
 
         shapes = zip(map(shape, found), extras, strict=True)
-        print_objects((one | {"UsedBy": more[0]} if more else one for one, more in shapes), form)
+        print_objects((one | {"UsedBy": more[0]} if more else one for one, more in shapes), form, kind)
     fail_with(failures)
 
 

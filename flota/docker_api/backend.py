@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +11,9 @@ import grpc.aio
 
 from flota.docker_api.image_warnings import ImageWarnings
 from flota.rpc.channels import local_channel
+from flota.rpc.forward import wrapped
 from flota.rpc.idempotency import IdempotentCreates
+from flota.rpc.staleness import CONSISTENCY_KEY, NEVER_STALE
 from flota.v1.containers_pb2_grpc import ContainersStub
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.local_pb2_grpc import AgentStub, LocalStub
@@ -25,6 +27,10 @@ if TYPE_CHECKING:
     from flota.v1.local_pb2_grpc import AgentAsyncStub, LocalAsyncStub
     from flota.v1.logs_pb2_grpc import LogsAsyncStub
     from flota.v1.tasks_pb2_grpc import TasksAsyncStub
+
+
+def _never_stale(path: str, begin: Callable[..., Any], *arguments: Any, metadata: Any = (), **options: Any) -> Any:
+    return begin(*arguments, metadata=(*(metadata or ()), (CONSISTENCY_KEY, NEVER_STALE)), **options)
 
 
 class Backend:
@@ -42,7 +48,12 @@ class Backend:
 
     @cached_property
     def control(self) -> ControlAsyncStub:
-        """The managers' control API."""
+        """The managers' control API. Without a quorum a read fails, because Docker's API cannot mark it as stale."""
+        return ControlStub(wrapped(self.cluster, _never_stale))
+
+    @cached_property
+    def last_known(self) -> ControlAsyncStub:
+        """The control API for this node's own containers. Without a quorum, a manager reads its own state."""
         return ControlStub(self.cluster)
 
     @cached_property

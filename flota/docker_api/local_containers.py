@@ -218,7 +218,7 @@ async def swarm_networks(call: Call) -> list[Network]:
     try:
         if not is_manager(await call.backend.local.Info(InfoRequest())):
             return []
-        return list((await call.backend.control.ListNetworks(ListNetworksRequest(), timeout=3)).networks)
+        return list((await call.backend.last_known.ListNetworks(ListNetworksRequest(), timeout=3)).networks)
     except grpc.aio.AioRpcError as error:
         if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
             return []

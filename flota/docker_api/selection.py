@@ -1,68 +1,57 @@
-"""The filters that each list, prune and events endpoint supports, with their predicates. Pure.
+"""The filters of the list, prune and events endpoints, with their predicates. Pure.
 
-filters.py rejects a filter that is not in the endpoint's table. Endpoints resolve values first: `before=CONTAINER` to
-the container's creation time, `ancestor=IMAGE` to the ids of derived images, and an id prefix to the full id.
+The tables that the command line shares are in flota.specs.docker_api.swarm_filters. Endpoints resolve values first:
+`before=CONTAINER` to the container's creation time, `ancestor=IMAGE` to the ids of derived images, and an id prefix to
+the full id.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, TypeVar
 
+from flota.base.wall_time import wall_time_ns
 from flota.docker_api import re2
-from flota.docker_api.filters import Filters
 from flota.docker_api.translation import container
 from flota.docker_api.translation.events import Event
 from flota.rpc.errors import InvalidArgument
-from flota.specs.docker_api import responses
+from flota.specs.docker_api.filters import FilterValues, Table
+from flota.specs.docker_api.swarm_filters import NETWORKS, VOLUMES, AnyNetwork
+from flota.specs.docker_api.values import parse_moment
 from flota.v1.container_labels import container_labels
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetBuildCacheResponse, Image
 from flota.v1.network_options import PREDEFINED
-from flota.v1.objects_pb2 import Network, Node, Service, Task
-from flota.v1.task_states import is_terminal, short_name, slot_name, task_name
+from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import is_terminal, task_name
 from flota.v1.types_pb2 import Volume
 from flota.v1.volume_labels import ANONYMOUS
-from flota.v1.volume_use import is_dangling
 
-T = TypeVar("T")
-# Filter name → a predicate that tests whether an object matches that filter's values.
-Table = Mapping[str, Callable[[Filters, T], bool]]
 _HEALTH = ("none", "starting", "healthy", "unhealthy")
 
 
-def passes(table: Table[T], wanted: Filters, obj: T) -> bool:
-    """Whether an object matches all filters."""
-    return all(test(wanted, obj) for key, test in table.items() if key in wanted)
-
-
-def check(table: Table[T], wanted: Filters, blank: T) -> None:
-    """Run each filter on the empty object `blank`, so that invalid values are rejected even with nothing to list.
-
-    Raises InvalidArgument.
-    """
-    for key, test in table.items():
-        if key in wanted:
-            test(wanted, blank)
-
-
-def select(table: Table[T], wanted: Filters, objects: Iterable[T], blank: T) -> list[T]:
-    """The objects that match all filters. `blank` is an empty object. Raises InvalidArgument."""
-    check(table, wanted, blank)
-    return [obj for obj in objects if passes(table, wanted, obj)]
-
-
-def _older(wanted: Filters, key: str, made: int) -> bool:
+def _older(wanted: FilterValues, key: str, made: int) -> bool:
     return all(made < int(moment) for moment in wanted.get(key))
 
 
-def _newer(wanted: Filters, key: str, made: int) -> bool:
+def _newer(wanted: FilterValues, key: str, made: int) -> bool:
     return all(made > int(moment) for moment in wanted.get(key))
 
 
-def _until(wanted: Filters, made: int) -> bool:
-    moment = wanted.moment("until")
+def until_of(wanted: FilterValues) -> int | None:
+    """Return the time of the filter `until` in Unix nanoseconds, or None without one. Raises InvalidArgument."""
+    values = wanted.get("until")
+    if len(values) > 1:
+        raise wanted.invalid("until", ", ".join(values), "one moment is needed")
+    try:
+        return parse_moment(values[0], wall_time_ns()) if values else None
+    except ValueError:
+        needed = "a duration (24h), a date (2026-01-31T12:00:00Z) or Unix seconds are needed"
+        raise wanted.invalid("until", values[0], needed) from None
+
+
+def _until(wanted: FilterValues, made: int) -> bool:
+    moment = until_of(wanted)
     return moment is None or made <= moment
 
 
@@ -87,18 +76,18 @@ class Container:
         return self.task.meta.created_at.ToNanoseconds()
 
 
-def _exited(wanted: Filters, one: Container) -> bool:
+def _exited(wanted: FilterValues, one: Container) -> bool:
     has_ended = is_terminal(one.task) and container.status(one.local) != "created"
     return wanted.equals("exited", str(one.task.status.container.exit_code) if has_ended else "")
 
 
-def _volume(wanted: Filters, one: Container) -> bool:
+def _volume(wanted: FilterValues, one: Container) -> bool:
     return wanted.equals(
         "volume", *(text for each in one.task.spec.container.mounts for text in (each.source, each.target))
     )
 
 
-def _port(wanted: Filters, one: Container) -> bool:
+def _port(wanted: FilterValues, one: Container) -> bool:
     """As in Docker, match a published port against `publish`, or a container port against `expose`."""
     return any(
         (port.get("PublicPort") and f"{port['PublicPort']}/{port['Type']}" in wanted.get("publish"))
@@ -112,7 +101,7 @@ CONTAINERS: Table[Container] = {
     "before": lambda wanted, one: _older(wanted, "before", one.made),
     "exited": _exited,
     "expose": _port,
-    "health": lambda wanted, one: wanted.equals("health", container.health(one.local)),
+    "health": lambda wanted, one: wanted.is_word("health", container.health(one.local)),
     "id": lambda wanted, one: wanted.equals("id", container.container_id(one.task)),
     "is-task": lambda wanted, one: wanted.flag("is-task") == (one.local.plain is None),
     # Isolation modes exist only on Windows. Every container here has "default".
@@ -125,7 +114,7 @@ CONTAINERS: Table[Container] = {
     ),
     "publish": _port,
     "since": lambda wanted, one: _newer(wanted, "since", one.made),
-    "status": lambda wanted, one: wanted.equals("status", container.status(one.local)),
+    "status": lambda wanted, one: wanted.is_word("status", container.status(one.local)),
     "volume": _volume,
 }
 CONTAINERS_PRUNE: Table[Container] = {
@@ -135,7 +124,7 @@ CONTAINERS_PRUNE: Table[Container] = {
 }
 
 
-def check_containers(wanted: Filters) -> None:
+def check_containers(wanted: FilterValues) -> None:
     """Refuse impossible values, and expand port ranges. Raises InvalidArgument."""
     wanted.one_of("status", container.STATUSES)
     wanted.one_of("health", _HEALTH)
@@ -163,7 +152,7 @@ def _ports(key: str, value: str) -> list[str]:
 # GET /images/json, POST /images/prune
 
 
-def _image_labels(wanted: Filters, image: Image) -> bool:
+def _image_labels(wanted: FilterValues, image: Image) -> bool:
     """Match an image's labels. `label=KEY!=VALUE` is equivalent to `label!=KEY=VALUE`."""
     for text in wanted.get("label"):
         name, equals, value = text.partition("=")
@@ -174,7 +163,7 @@ def _image_labels(wanted: Filters, image: Image) -> bool:
     return True
 
 
-def references(wanted: Filters, names: Iterable[str]) -> list[str]:
+def references(wanted: FilterValues, names: Iterable[str]) -> list[str]:
     """The image's names that match, with or without their tag or registry. Raises InvalidArgument."""
     if "reference" not in wanted:
         return list(names)
@@ -224,14 +213,8 @@ BUILD_CACHE: Table[GetBuildCacheResponse] = {
 }
 
 
-# GET /volumes, POST /volumes/prune
+# POST /volumes/prune
 
-VOLUMES: Table[Volume] = {
-    "dangling": lambda wanted, volume: wanted.flag("dangling") == is_dangling(volume),
-    "driver": lambda wanted, volume: wanted.equals("driver", volume.driver or "local"),
-    "label": lambda wanted, volume: wanted.labels("label", volume.labels),
-    "name": lambda wanted, volume: wanted.matches("name", volume.name),
-}
 VOLUMES_PRUNE: Table[Volume] = {
     "all": lambda wanted, volume: bool(wanted.flag("all")) or ANONYMOUS in volume.labels,
     "label": VOLUMES["label"],
@@ -239,40 +222,8 @@ VOLUMES_PRUNE: Table[Volume] = {
 }
 
 
-# GET /networks, POST /networks/prune
+# POST /networks/prune
 
-
-@dataclass(frozen=True)
-class AnyNetwork:
-    """A network, and whether it is in use."""
-
-    network: Network
-    is_used: bool = False
-
-    @property
-    def labels(self) -> Mapping[str, str]:
-        """The network's labels."""
-        return self.network.spec.annotations.labels
-
-
-def _is_predefined(network: Network) -> bool:
-    return network.spec.ingress or network.id in PREDEFINED
-
-
-def _scope(wanted: Filters, one: AnyNetwork) -> bool:
-    scope = responses.network_scope(one.network)
-    return wanted.equals("scope", *(("swarm", "global") if scope == "swarm" else (scope,)))
-
-
-NETWORKS: Table[AnyNetwork] = {
-    "dangling": lambda wanted, one: wanted.flag("dangling") == (not one.is_used and not _is_predefined(one.network)),
-    "driver": lambda wanted, one: wanted.equals("driver", one.network.spec.driver.name or "overlay"),
-    "id": lambda wanted, one: wanted.matches("id", one.network.id),
-    "label": lambda wanted, one: wanted.labels("label", one.labels),
-    "name": lambda wanted, one: wanted.matches("name", one.network.spec.annotations.name),
-    "scope": _scope,
-    "type": lambda wanted, one: wanted.equals("type", "builtin" if _is_predefined(one.network) else "custom"),
-}
 NETWORKS_PRUNE: Table[AnyNetwork] = {
     "label": NETWORKS["label"],
     "label!": lambda wanted, one: wanted.unlabelled("label!", one.labels),
@@ -280,70 +231,14 @@ NETWORKS_PRUNE: Table[AnyNetwork] = {
 }
 
 
-# Objects of the swarm.
-
-
-def _service_mode(service: Service) -> str:
-    return (service.spec.WhichOneof("mode") or "replicated").replace("_", "-")
-
-
-SERVICES: Table[Service] = {
-    "id": lambda wanted, service: wanted.starts("id", service.id),
-    "label": lambda wanted, service: wanted.labels("label", service.spec.annotations.labels),
-    "mode": lambda wanted, service: wanted.equals("mode", _service_mode(service)),
-    "name": lambda wanted, service: wanted.starts("name", service.spec.annotations.name),
-    "runtime": lambda wanted, service: wanted.equals("runtime", "container"),
-}
-NODES: Table[Node] = {
-    "id": lambda wanted, node: wanted.starts("id", node.id),
-    "label": lambda wanted, node: wanted.labels("label", node.description.engine.labels),
-    "membership": lambda wanted, node: wanted.equals("membership", "accepted"),
-    "name": lambda wanted, node: wanted.starts("name", node.description.hostname),
-    "node.label": lambda wanted, node: wanted.labels("node.label", node.spec.annotations.labels),
-    "role": lambda wanted, node: wanted.equals("role", responses.role(node.spec.desired_role)),
-}
-
-
-@dataclass(frozen=True)
-class ServiceTask:
-    """A task, and whether it matches its service's current spec."""
-
-    task: Task
-    is_up_to_date: bool = True
-
-
-def _task_name(wanted: Filters, one: ServiceTask) -> bool:
-    place = f"{one.task.service_annotations.name}.{slot_name(one.task.slot) or one.task.node_id}"
-    return wanted.starts("name", place, task_name(one.task))
-
-
-TASKS: Table[ServiceTask] = {
-    "_up-to-date": lambda wanted, one: wanted.flag("_up-to-date") == one.is_up_to_date,
-    "desired-state": lambda wanted, one: wanted.equals("desired-state", short_name(one.task.desired_state).lower()),
-    "id": lambda wanted, one: wanted.starts("id", one.task.id),
-    "label": lambda wanted, one: wanted.labels("label", one.task.service_annotations.labels),
-    "name": _task_name,
-    "node": lambda wanted, one: wanted.equals("node", one.task.node_id),
-    "runtime": lambda wanted, one: wanted.equals("runtime", "container"),
-    "service": lambda wanted, one: wanted.equals("service", one.task.service_id),
-}
-# Secrets and configs.
-FILES: Table[Any] = {
-    "id": lambda wanted, obj: wanted.starts("id", obj.id),
-    "label": lambda wanted, obj: wanted.labels("label", obj.spec.annotations.labels),
-    "name": lambda wanted, obj: wanted.starts("name", obj.spec.annotations.name),
-    "names": lambda wanted, obj: wanted.equals("names", obj.spec.annotations.name),
-}
-
-
 # GET /events
 
 
-def _of(kind: str) -> Callable[[Filters, Event], bool]:
+def _of(kind: str) -> Callable[[FilterValues, Event], bool]:
     return lambda wanted, event: event.type == kind and wanted.starts(kind, event.id, event.attributes.get("name", ""))
 
 
-def _event_image(wanted: Filters, event: Event) -> bool:
+def _event_image(wanted: FilterValues, event: Event) -> bool:
     """Match the `image` filter: by image name, with or without its tag, and for image events also by id."""
     if event.type == "image":
         return wanted.equals("image", event.id, *_forms(event.attributes.get("name", "")))

@@ -8,7 +8,7 @@ same style.
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple, Protocol
 
@@ -59,7 +59,7 @@ KEYS = {
     "ResourceRequirements.cpu_shares": "", "ResourceRequirements.cpuset_cpus": "",
     "ResourceRequirements.cpuset_mems": "",
     "ResourceRequirements.pids_limit": "Limits.Pids",
-    # SwapBytes has another meaning: see `_shown_swap` and `_read_swap`.
+    # SwapBytes has another meaning: see `_shown_swap` and `_read_limits`.
     "ResourceRequirements.memory_swap_bytes": "",
     "Resources.nano_cpus": "NanoCPUs", "Resources.generic": "GenericResources",
     "NetworkAttachmentConfig.driver_options": "DriverOpts", "SpreadOver.descriptor": "SpreadDescriptor",
@@ -179,8 +179,10 @@ def _shown_swap(resources: ResourceRequirements) -> int:
     return total if total == _UNLIMITED else total - resources.limits.memory_bytes
 
 
-def _read_swap(given: Given, resources: ResourceRequirements) -> None:
-    """Convert Docker's swap settings. SwapBytes 0 means no swap, and MemorySwappiness -1 the kernel's default."""
+def _read_limits(given: Given, resources: ResourceRequirements) -> None:
+    """Convert Docker's limits. SwapBytes 0 is no swap, MemorySwappiness -1 the kernel's default, Pids -1 no limit."""
+    if resources.pids_limit == _UNLIMITED:
+        resources.pids_limit = 0
     if given.has("SwapBytes"):
         limit = max(resources.limits.memory_bytes, 0)
         swap = given.number("SwapBytes", range(_UNLIMITED, _INT64.stop - limit))
@@ -208,6 +210,15 @@ def _fields(descriptor: Descriptor) -> tuple[_Field, ...]:
         for *outer, key in [_keys(field)]
         if key
     )
+
+
+def json_paths(descriptor: Descriptor) -> Iterator[tuple[tuple[str, ...], FieldDescriptor]]:
+    """Yield each field that a message's JSON can show, with its path of keys."""
+    for field in _fields(descriptor):
+        if field.key == _HERE and field.descriptor.message_type is not None:
+            yield from json_paths(field.descriptor.message_type)
+        elif not field.is_write_only:
+            yield (*field.outer, field.key), field.descriptor
 
 
 def _keys(field: FieldDescriptor) -> list[str]:
@@ -286,7 +297,7 @@ def from_json(given: Given, message: Message) -> None:
     if isinstance(message, Mount) and not given.text("Type"):
         message.type = Mount.TYPE_VOLUME
     elif isinstance(message, ResourceRequirements):
-        _read_swap(given, message)
+        _read_limits(given, message)
     elif isinstance(message, SecretReference) and not given.has("File"):
         message.file.CopyFrom(_target(message.secret_name))
     elif isinstance(message, ConfigReference) and not given.has("File"):

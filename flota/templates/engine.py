@@ -1,7 +1,8 @@
 """Evaluates Go templates over plain data (dicts, lists, strings, numbers, bools).
 
 Functions: Go's own that make sense here, and Docker's (json, join, split, lower, upper, title, pad, truncate, println).
-Values print as Go prints them (lists as [a b], maps as map[k:v], nothing as <no value>).
+Values print as Go prints them (lists as [a b], maps as map[k:v], nothing as <no value>). typed.py and times.py give
+plain data the behaviour of Go's types.
 
 Anyone who may create a service can supply a template for workers to evaluate, so steps and output size are limited.
 """
@@ -27,9 +28,10 @@ from flota.templates.parser import (
     Variable,
     parse_template,
 )
+from flota.templates.typed import Absent, Bytes, Nil, StringMap, Struct
 
 _NOTHING = object()
-_PRINTF = re.compile(r"%([-+ #0]*\d{0,4}(?:\.\d{1,4})?)([vsdqfgx%])")
+_PRINTF = re.compile(r"%([-+ #0]*\d{0,4}(?:\.\d{1,4})?)([vsdqfgxt%])")
 # LARGEST limits the characters of the output and of any intermediate string. MAX_STEPS limits the evaluation steps.
 LARGEST = 16 << 20
 MAX_STEPS = 1_000_000
@@ -182,7 +184,7 @@ class _Run:
             items = list(enumerate(value))
         elif isinstance(value, int) and not isinstance(value, bool):
             items = [(number, number) for number in range(value)]
-        elif value is None or value is _NOTHING:
+        elif value is None or value is _NOTHING or isinstance(value, Nil):
             items = []
         else:
             raise TemplateError(f"range cannot go over {to_text(value)}")
@@ -266,13 +268,21 @@ def _field(value: object, names: tuple[str, ...]) -> object:
     for name in names:
         if value is None or value is _NOTHING:
             return _NOTHING
-        if not isinstance(value, Mapping):
-            raise TemplateError(f"can't evaluate field {name} in {to_text(value)!r}")
-        if name not in value:
-            if getattr(value, "closed", False):
-                raise TemplateError(f"can't evaluate field {name}{_did_you_mean(name, value)}")
+        if isinstance(value, Nil):
+            value = value.target(None)
+        if isinstance(value, Struct):
+            value = value.field(name, _NOTHING)
+        elif not isinstance(value, Mapping):
+            method = getattr(value, "methods", {}).get(name)
+            if method is None:
+                raise TemplateError(f"can't evaluate field {name} in {to_text(value)!r}")
+            value = _applied(name, method, ())
+        elif name in value:
+            value = value[name]
+        elif getattr(value, "closed", False):
+            raise TemplateError(f"can't evaluate field {name}{_did_you_mean(name, value)}")
+        else:
             return getattr(value, "missing", _NOTHING)
-        value = value[name]
     return value
 
 
@@ -322,12 +332,18 @@ def to_text(value: object) -> str:
 
 def to_json(value: object) -> str:
     """JSON on one line."""
-    return "null" if value is _NOTHING else json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+    if value is _NOTHING or isinstance(value, Absent):
+        return "null"
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False)
 
 
 def _index(value: Any, *keys: Any) -> object:
     for key in keys:
-        if isinstance(value, Mapping):
+        if isinstance(value, Struct):
+            value = value.field(key, _NOTHING)
+        elif isinstance(value, StringMap):
+            value = value.get(key, "")
+        elif isinstance(value, Mapping):
             value = value.get(key, getattr(value, "missing", _NOTHING))
         elif isinstance(value, list | tuple | str) and isinstance(key, int) and 0 <= key < len(value):
             value = value[key]
@@ -366,9 +382,11 @@ def _printf(form: str, *arguments: object) -> str:
         if not left:
             raise TemplateError(f"printf: nothing is left for {match[0]}")
         value = left.pop(0)
+        if verb == "s" and isinstance(value, Bytes):
+            value = value.content()
         if verb == "q":
             return json.dumps(to_text(value), ensure_ascii=False)
-        return f"%{flags}s" % to_text(value) if verb in "vs" else f"%{flags}{verb}" % (value,)
+        return f"%{flags}s" % to_text(value) if verb in "vst" else f"%{flags}{verb}" % (value,)
 
     return _PRINTF.sub(one, form)
 

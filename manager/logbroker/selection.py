@@ -1,8 +1,8 @@
 """Selects the tasks whose logs a subscriber wants. Pure."""
 
-from flota.base.patterns import Pattern
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from flota.specs.patterns import Pattern
 from flota.v1.error_reasons import Reason
 from flota.v1.logs_pb2 import LogOptions, LogSelector, LogStream, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Task

@@ -7,7 +7,7 @@ line.
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from flota.base.patterns import Pattern
+from flota.specs.patterns import Pattern
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.search import LineFilter

@@ -176,7 +176,7 @@ class Bridges:
             name = spec.annotations.name
             if not name.strip():
                 raise InvalidArgument(f"invalid name {name!r}: a network has to have one")
-            if name in PREDEFINED or any(name == one.spec.annotations.name for one in self._networks.values()):
+            if name in self._names():
                 raise AlreadyExists(f"network with name {name} already exists")
             made = Network(id=secrets.token_hex(32), spec=spec, local=True)
             made.meta.created_at.GetCurrentTime()
@@ -185,6 +185,12 @@ class Bridges:
             self._networks[made.id] = made
             self._overlay.set_local(list(self._networks.values()))
             return made
+
+    def _names(self) -> set[str]:
+        """Return the names of the local networks, and of the swarm's networks that a container here is on."""
+        attached = {each.network_id for task in self._overlay.attached() for each in task.networks}
+        local = (network.spec.annotations.name for network in self._networks.values())
+        return {*PREDEFINED, *local, *map(self._overlay.name_of, attached)}
 
     async def remove(self, network_id: str) -> None:
         """Raises NotFound, FailedPrecondition, OSError."""

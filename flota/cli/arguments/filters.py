@@ -1,8 +1,4 @@
-"""Parses `--filter KEY=VALUE`, checks it against the command's filters, and applies it to objects.
-
-The rules are Docker's: all keys must match, and any value of one key may match (but all labels must). IDs and names
-match by prefix.
-"""
+"""Parses `--filter KEY=VALUE`, checks it against the command's filters, and applies it to the rows of a table."""
 
 from __future__ import annotations
 
@@ -11,16 +7,17 @@ from typing import Any
 
 from flota.cli.failures import BadFlag
 from flota.cli.output.screen import echo
+from flota.specs.docker_api.filters import FilterValues
 
 _BY_PREFIX = ("id", "name", "route", "run", "image", "url")
 
 
-class Filters:
-    """The filters of one command line."""
+class Filters(FilterValues):
+    """The filters of one command line. An invalid value raises BadFlag."""
 
     def __init__(self, texts: Iterable[str], known: Sequence[str]) -> None:
         """Read `texts`; raises BadFlag when one is not KEY=VALUE or its key is not among `known`."""
-        self._values: dict[str, list[str]] = {}
+        super().__init__({})
         for text in texts:
             key, equals, value = text.partition("=")
             key = key.strip().lower()
@@ -37,26 +34,9 @@ class Filters:
     def __bool__(self) -> bool:
         return bool(self._values)
 
-    def get(self, key: str) -> list[str]:
-        """All values given for `key`."""
-        return self._values.get(key, [])
-
-    def starts(self, key: str, *texts: str) -> bool:
-        """Whether `key` has no filter, or one of its values is a prefix of one of `texts`."""
-        return not self.get(key) or any(text.startswith(value) for value in self.get(key) for text in texts if value)
-
-    def equals(self, key: str, *texts: str) -> bool:
-        """Whether `key` has no filter, or one of its values equals one of `texts`, ignoring case."""
-        lowered = {text.lower() for text in texts}
-        return not self.get(key) or any(value.lower() in lowered for value in self.get(key))
-
-    def labels(self, key: str, labels: Mapping[str, str]) -> bool:
-        """True when all requested labels are present (KEY or KEY=VALUE)."""
-        for wanted in self.get(key):
-            name, equals, value = wanted.partition("=")
-            if name not in labels or (equals and labels[name] != value):
-                return False
-        return True
+    def invalid(self, key: str, value: str, allowed: str) -> BadFlag:
+        """Return the error for a filter's value."""
+        return BadFlag(f"invalid --filter {f'{key}={value}'!r}: {allowed}")
 
     def rows(self, rows: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
         """Return the rows of a table that match. A key is the name of a field in lower case, or its singular."""
@@ -66,7 +46,7 @@ class Filters:
         cell = next((str(value) for field, value in row.items() if field.lower() in (key, f"{key}s")), "")
         # A cell may be a list, such as "shop, blog", or end with a remark, such as "open (HTTP)" or "3 *".
         items = [cell, *(item.strip() for item in cell.split(",")), cell.partition(" ")[0].rstrip(":")]
-        return self.starts(key, *items) if key in _BY_PREFIX else self.equals(key, *items)
+        return self.starts(key, *items) if key in _BY_PREFIX else self.is_word(key, *items)
 
     def label_map(self, key: str) -> dict[str, str]:
         """Return the label filters as API requests take them: an empty value matches any value."""
@@ -77,14 +57,3 @@ class Filters:
                 echo(f"Warning: --filter {key}={name} has several values; only the last one applies", err=True)
             labels[name] = value or earlier
         return labels
-
-    def one_of(self, key: str, allowed: Sequence[str]) -> None:
-        """Raise BadFlag when a value for `key` is not allowed."""
-        for value in self.get(key):
-            if value.lower() not in allowed:
-                from flota.specs.errors import did_you_mean
-
-                raise BadFlag(
-                    f"invalid --filter {f'{key}={value}'!r}: one of {', '.join(allowed)} is needed"
-                    f"{did_you_mean(value, allowed)}"
-                )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -89,7 +90,8 @@ class LogFlags(NamedTuple):
         if self.until is not None:
             options.until.CopyFrom(read_flag("until", lambda text: parse_since(text, now), self.until))
         self._add_search(options)
-        if self.tail != "all":
+        # As in Docker, a negative number means all lines.
+        if not re.fullmatch("all|-[1-9][0-9]*", self.tail):
             if not self.tail.isascii() or not self.tail.isdigit() or int(self.tail) >= 2**63:
                 raise BadFlag(f"invalid --tail {self.tail!r}: a number of lines is needed, or all")
             options.tail, options.tail_in_range = int(self.tail), self.until is not None

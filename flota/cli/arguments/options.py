@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import click
 
@@ -49,8 +50,15 @@ def result_format_option(function: F) -> F:
 
 
 def pretty_option(function: F) -> F:
-    """--pretty for inspect."""
-    return click.option("--pretty", is_flag=True, help="Print a readable summary instead of JSON.")(function)
+    """--pretty for inspect. As in Docker, `--format pretty` means the same."""
+
+    @functools.wraps(function)
+    def with_pretty(*arguments: Any, form: str | None, pretty: bool, **options: Any) -> Any:
+        is_named = form == "pretty"
+        return function(*arguments, form=None if is_named else form, pretty=pretty or is_named, **options)
+
+    option = click.option("--pretty", is_flag=True, help="Print a readable summary instead of JSON.")
+    return option(cast(F, with_pretty))
 
 
 def filter_option(*keys: str, short: bool = True, **attributes: Any) -> Callable[[F], F]:

@@ -31,7 +31,7 @@ _USES_TIMEOUT = 2.0
 @with_session
 async def inspect(session: Session, images: tuple[str, ...], form: str | None) -> None:
     """Show images as JSON in the format of Docker's API."""
-    await inspect_each(session, images, _find, _shape, form, uses=partial(_uses, session))
+    await inspect_each(session, "image", images, _find, _shape, form, uses=partial(_uses, session))
 
 
 async def _uses(session: Session, found: InspectImageResponse) -> list[str]:

@@ -72,7 +72,7 @@ async def ls(
 ) -> None:
     """List the images on this node or on others. Through a context, list those of all nodes."""
     wanted = Filters([*filters, *([f"reference={reference}"] if reference else [])], _FILTERS)
-    wanted.one_of("dangling", ("true", "false"))
+    wanted.flag("dangling")
     from flota.cli.swarm.all_nodes import Answers, ask_all
     from flota.v1.disks_pb2 import NodeDiskRequest
     from flota.v1.local_pb2 import ListImagesRequest
@@ -104,8 +104,7 @@ async def ls(
 
 
 def _passes(image: Image, wanted: Filters) -> bool:
-    dangling = "false" if image.references else "true"
-    return wanted.labels("label", image.labels) and wanted.equals("dangling", dangling)
+    return wanted.labels("label", image.labels) and wanted.is_flag("dangling", not image.references)
 
 
 def _rows(image: Image, wanted: Filters, no_trunc: bool) -> Iterator[dict[str, str]]:

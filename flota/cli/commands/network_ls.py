@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -26,9 +28,11 @@ from flota.client import lookup
 from flota.client.errors import Missing
 
 if TYPE_CHECKING:
-    from flota.v1.objects_pb2 import Network
+    from flota.v1.objects_pb2 import Network, Service, Task
 
-_FILTERS = ("id", "name", "label", "driver", "scope", "type")
+# Seconds to wait for the list of standalone containers.
+_WORKER_TIMEOUT = 2.0
+_FILTERS = ("id", "name", "label", "driver", "scope", "type", "dangling")
 _COLUMNS = (
     Column("ID", "NETWORK ID"),
     Column("Name", "NAME"),
@@ -41,6 +45,7 @@ _INGRESS_WARNING = (
     "(flota network create --ingress)."
 )
 _MORE = {
+    "IPv4": "IPV4",
     "IPv6": "IPV6",
     "Internal": "INTERNAL",
     "Ingress": "INGRESS",
@@ -66,23 +71,23 @@ _MORE = {
 async def ls(session: Session, filters: tuple[str, ...], form: str | None, no_trunc: bool, quiet: bool) -> None:
     """List networks."""
     wanted = Filters(filters, _FILTERS)
-    wanted.one_of("scope", ("swarm",))
-    wanted.one_of("type", ("custom", "builtin"))
+    wanted.one_of("scope", ("swarm", "global", "local"))
+    from flota.cli.arguments.object_filters import matching_names
     from flota.client.formatting import natural
-    from flota.v1.control_pb2 import ListNetworksRequest
+    from flota.specs.docker_api.swarm_filters import NETWORKS, AnyNetwork, networks_of
+    from flota.v1.control_pb2 import ListNetworksRequest, ListServicesRequest
+    from flota.v1.objects_pb2 import Network
 
     answer = await session.control.ListNetworks(ListNetworksRequest(with_use=True))
     use = {one.network_id: f"{one.used}/{one.size}" for one in answer.use if one.size}
-    networks = [
-        network
-        for network in answer.networks
-        if wanted.starts("id", network.id)
-        and wanted.starts("name", network.spec.annotations.name)
-        and wanted.labels("label", network.spec.annotations.labels)
-        and wanted.equals("driver", network.spec.driver.name or "overlay")
-        and wanted.equals("type", "builtin" if network.spec.ingress else "custom")
-    ]
-    networks.sort(key=lambda network: natural(network.spec.annotations.name))
+    used = {one.network_id for one in answer.use if one.services or one.tasks}
+    if "dangling" in wanted:
+        used |= networks_of((await session.control.ListServices(ListServicesRequest())).services)
+    listed = [AnyNetwork(network, network.id in used) for network in answer.networks]
+    found = matching_names(NETWORKS, wanted, listed, AnyNetwork(Network()), lambda one: one.name, by_prefix=True)
+    networks = [one.network for one in sorted(found, key=lambda one: natural(one.name))]
+    if "scope" in wanted and wanted.is_word("scope", "local"):
+        session.warn("flota lists only the swarm's networks; `docker network ls` also lists this node's own")
     labels = [network.spec.annotations.labels for network in networks]
     print_rows(
         _COLUMNS, [_row(network, use.get(network.id, ""), no_trunc) for network in networks], form, quiet, _MORE, labels
@@ -107,6 +112,7 @@ def _row(network: Network, use: str, no_trunc: bool) -> dict[str, str]:
         "Subnets": ",".join(config.subnet for config in network.ipam or spec.ipam),
         "Labels": labels_text(spec.annotations.labels),
         "CreatedAt": iso_time(network.meta.created_at),
+        "IPv4": "true",
     }
 
 
@@ -125,23 +131,43 @@ def _row(network: Network, use: str, no_trunc: bool) -> dict[str, str]:
 async def inspect(session: Session, networks: tuple[str, ...], form: str | None, verbose: bool) -> None:
     """Show networks as JSON in the format of Docker's API."""
     from flota.specs.docker_api import responses as docker_api
+    from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
+    from flota.v1.task_states import is_wanted
 
     async def uses(network: Network) -> list[str]:
         return await uses_of(session, "network", network.id)
 
-    if not verbose:
-        await inspect_each(session, networks, lookup.network, docker_api.network, form, uses=uses)
-        return
-    from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
-    from flota.v1.task_states import is_wanted
-
-    services = (await session.control.ListServices(ListServicesRequest())).services
-    tasks = [task for task in (await session.control.ListTasks(ListTasksRequest())).tasks if is_wanted(task)]
+    attached = await _containers(session)
+    services: Sequence[Service] = []
+    tasks: list[Task] = []
+    if verbose:
+        services = (await session.control.ListServices(ListServicesRequest())).services
+        tasks = [task for task in (await session.control.ListTasks(ListTasksRequest())).tasks if is_wanted(task)]
 
     def shape(network: Network) -> dict[str, Any]:
-        return docker_api.network(network) | {"Services": docker_api.network_services(network, services, tasks)}
+        shown = docker_api.network(network) | {"Containers": docker_api.endpoints(network, attached) or None}
+        return shown | {"Services": docker_api.network_services(network, services, tasks)} if verbose else shown
 
-    await inspect_each(session, networks, lookup.network, shape, form, uses=uses)
+    await inspect_each(session, "network", networks, lookup.network, shape, form, uses=uses)
+
+
+async def _containers(session: Session) -> list[Task]:
+    """Return this node's tasks and standalone containers. Through a context, return the tasks of all nodes."""
+    import grpc
+
+    from flota.v1.containers_pb2 import ListContainersRequest
+    from flota.v1.control_pb2 import ListFilters, ListTasksRequest
+    from flota.v1.types_pb2 import TaskState
+
+    filters = ListFilters(desired_states=[TaskState.TASK_STATE_RUNNING])
+    standalone = []
+    if session.one_node:
+        filters.node_ids.append((await session.info()).node_id)
+        # The worker may be restarting, and the network is the managers' object.
+        with suppress(grpc.aio.AioRpcError):
+            listed = await session.containers.ListContainers(ListContainersRequest(), timeout=_WORKER_TIMEOUT)
+            standalone = [container.task for container in listed.containers]
+    return [*standalone, *(await session.control.ListTasks(ListTasksRequest(filters=filters))).tasks]
 
 
 @click.command(cls=Command, examples=["flota network rm backend", "flota network rm --force old older"])

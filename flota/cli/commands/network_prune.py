@@ -12,7 +12,7 @@ from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.client.session import failure_of
 
-_FILTERS = ("until", "label")
+_FILTERS = ("until", "label", "label!")
 
 
 @click.command(cls=Command, examples=["flota network prune", "flota network prune --force --filter label=team=shop"])
@@ -28,6 +28,7 @@ async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None
 
     from flota.cli.arguments.times import moment
     from flota.client.formatting import natural
+    from flota.specs.docker_api.swarm_filters import networks_of
     from flota.v1.control_pb2 import ListNetworksRequest, ListServicesRequest, RemoveNetworkRequest
 
     wanted = Filters(filters, _FILTERS)
@@ -36,12 +37,13 @@ async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None
         return
     answer = await session.control.ListNetworks(ListNetworksRequest(with_use=True))
     services = (await session.control.ListServices(ListServicesRequest())).services
-    used = {one.network_id for one in answer.use if one.services or one.tasks}
-    # dnsrr services have no virtual IP, and services without tasks may soon have some: check the specs, too.
-    used |= {attachment.target for service in services for attachment in service.spec.task.networks}
+    used = {one.network_id for one in answer.use if one.services or one.tasks} | networks_of(services)
     removed, refusal = [], None
     for network in sorted(answer.networks, key=lambda network: natural(network.spec.annotations.name)):
-        if network.id in used or network.spec.ingress or not wanted.labels("label", network.spec.annotations.labels):
+        labels = network.spec.annotations.labels
+        if network.id in used or network.spec.ingress:
+            continue
+        if not (wanted.labels("label", labels) and wanted.unlabelled("label!", labels)):
             continue
         if network.meta.created_at.ToNanoseconds() / 1e9 > until:
             continue

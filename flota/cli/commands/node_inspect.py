@@ -32,4 +32,4 @@ async def inspect(session: Session, nodes: tuple[str, ...], form: str | None, pr
     from flota.cli.output.pretty_node import pretty_node
     from flota.specs.docker_api.responses import node as shape
 
-    await inspect_each(session, nodes, lookup.node, shape, form, pretty_node if pretty else None)
+    await inspect_each(session, "node", nodes, lookup.node, shape, form, pretty_node if pretty else None)

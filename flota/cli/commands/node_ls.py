@@ -46,27 +46,19 @@ _MORE = {"Self": "", "TLSStatus": "TLS STATUS", "Address": "ADDRESS", "Labels": 
 async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet: bool) -> None:
     """List the nodes of the swarm; * marks the one you are connected to."""
     wanted = Filters(filters, _FILTERS)
-    wanted.one_of("role", ("worker", "manager"))
-    wanted.one_of("membership", ("accepted",))
 
     from flota.client.formatting import natural
-    from flota.specs.docker_api.responses import role
+    from flota.specs.docker_api.filters import select
+    from flota.specs.docker_api.swarm_filters import NODES
     from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
+    from flota.v1.objects_pb2 import Node
 
     answer, info, inspected = await session.gather(
         session.control.ListNodes(ListNodesRequest()),
         session.info(),
         session.control.GetCluster(GetClusterRequest()),
     )
-    nodes = [
-        node
-        for node in answer.nodes
-        if wanted.starts("id", node.id)
-        and wanted.starts("name", node.description.hostname)
-        and wanted.labels("label", node.description.engine.labels)
-        and wanted.labels("node.label", node.spec.annotations.labels)
-        and wanted.equals("role", role(node.role))
-    ]
+    nodes = select(NODES, wanted, answer.nodes, Node())
     nodes.sort(key=lambda node: natural(node.description.hostname))
     rows = [_row(node, info.node_id, inspected.cluster) for node in nodes]
     if form in (None, "", "table") and not quiet:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
-from flota.cli.arguments.task_filters import check_states, passes
 from flota.cli.failures import fail_with
 from flota.cli.groups import Command
 from flota.cli.session import Session, reads
@@ -37,12 +35,11 @@ async def ps(
     quiet: bool,
 ) -> None:
     """List the tasks on nodes (default: self, the node you are connected to)."""
-    wanted = Filters(filters, _FILTERS)
-    check_states(wanted)
-
+    from flota.cli.arguments.object_filters import matching_tasks, task_filters
     from flota.cli.output.tasks import hostnames, print_tasks
     from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListTasksRequest
 
+    wanted = task_filters(filters, _FILTERS)
     found, failures = await lookup.each(session, lookup.node, nodes or ("self",))
     if found:
         request = ListTasksRequest(filters=ListFilters(node_ids=[node.id for node in found]))
@@ -50,6 +47,6 @@ async def ps(
             session.control.ListTasks(request), session.control.ListNodes(ListNodesRequest())
         )
         names = hostnames(listed.nodes)
-        tasks = [task for task in answer.tasks if passes(task, wanted, names)]
+        tasks = await matching_tasks(session, wanted, answer.tasks, names)
         print_tasks(tasks, names, form, quiet, no_trunc, no_resolve)
     fail_with(failures)

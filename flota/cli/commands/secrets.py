@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Config, Secret
 
 F = TypeVar("F", bound=Callable[..., Any])
-_FILTERS = ("id", "name", "label")
+_FILTERS = ("id", "name", "names", "label")
 
 
 class Kind(NamedTuple):
@@ -162,7 +162,7 @@ def _inspect(kind: Kind) -> click.Command:
         async def uses(obj: Secret | Config) -> list[str]:
             return await uses_of(session, kind.word, obj.id)
 
-        await inspect_each(session, names, find, shape, form, pretty_file if pretty else None, uses)
+        await inspect_each(session, kind.word, names, find, shape, form, pretty_file if pretty else None, uses)
 
     return inspect
 

@@ -34,7 +34,7 @@ async def inspect(session: Session, services: tuple[str, ...], form: str | None,
     from flota.specs.docker_api import responses as docker_api
 
     if not pretty:
-        await inspect_each(session, services, lookup.service, docker_api.service, form)
+        await inspect_each(session, "service", services, lookup.service, docker_api.service, form)
         return
 
     from flota.cli.output.pretty_service import pretty_service
@@ -50,4 +50,4 @@ async def inspect(session: Session, services: tuple[str, ...], form: str | None,
     def lines(service: Service) -> str:
         return pretty_service(service, names, updated.get(service.id, 0))
 
-    await inspect_each(session, services, lookup.service, docker_api.service, form, lines)
+    await inspect_each(session, "service", services, lookup.service, docker_api.service, form, lines)

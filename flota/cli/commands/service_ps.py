@@ -5,16 +5,14 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
-from flota.cli.arguments.task_filters import check_states, passes
 from flota.cli.failures import fail_with
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, reads
 from flota.client import lookup
 
-_FILTERS = ("id", "name", "node", "desired-state")
+_FILTERS = ("id", "name", "node", "label", "desired-state")
 
 
 @click.command(
@@ -44,9 +42,7 @@ async def ps(
     quiet: bool,
 ) -> None:
     """List the current and earlier tasks of services."""
-    wanted = Filters(filters, _FILTERS)
-    check_states(wanted)
-
+    from flota.cli.arguments.object_filters import matching_tasks, task_filters
     from flota.cli.output.tasks import closed_published_port, hostnames, nothing_listens, print_tasks
     from flota.client.summaries import display_name
     from flota.specs.rollout.lifecycle import is_slow_to_listen
@@ -56,6 +52,7 @@ async def ps(
     from flota.specs.services.task_images import only_copy_warnings
     from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListTasksRequest
 
+    wanted = task_filters(filters, _FILTERS)
     found, failures = await lookup.each(session, lookup.service, services)
     if found:
         request = ListTasksRequest(filters=ListFilters(service_ids=[service.id for service in found]))
@@ -63,7 +60,7 @@ async def ps(
             session.control.ListTasks(request), session.control.ListNodes(ListNodesRequest())
         )
         names = hostnames(nodes.nodes)
-        tasks = [task for task in answer.tasks if passes(task, wanted, names)]
+        tasks = await matching_tasks(session, wanted, answer.tasks, names)
         by_service = {service.id: [task for task in answer.tasks if task.service_id == service.id] for service in found}
         lost = {task.id for service in found for task in given_up(service, by_service[service.id])}
         print_tasks(tasks, names, form, quiet, no_trunc, no_resolve, why, lost)

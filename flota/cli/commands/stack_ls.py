@@ -15,7 +15,6 @@ from flota.cli.session import Session, reads, with_session
 from flota.client.names import suggestion_from
 
 _FILTERS = ("id", "label", "mode", "name")
-_MODES = ("replicated", "global", "replicated-job", "global-job")
 
 
 @click.command(cls=Command, examples=["flota stack ls", "flota stack ls --format '{{.Name}}: {{.Services}}'"])
@@ -66,20 +65,12 @@ async def services(
 ) -> None:
     """List the services of STACK, and how many of their tasks run."""
     wanted = Filters(filters, _FILTERS)
-    wanted.one_of("mode", _MODES)
+    from flota.cli.arguments.object_filters import matching_services
     from flota.cli.output.services import print_services
     from flota.client.stacks.inventory import services_of
-    from flota.client.summaries import mode_words
     from flota.v1.control_pb2 import ListServiceStatusesRequest
 
-    found = [
-        service
-        for service in await services_of(session, name)
-        if wanted.starts("id", service.id)
-        and wanted.starts("name", service.spec.annotations.name)
-        and wanted.labels("label", service.spec.annotations.labels)
-        and wanted.equals("mode", mode_words(service).replace(" ", "-"))
-    ]
+    found = matching_services(wanted, await services_of(session, name))
     if not found:
         echo(f"Nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}", err=True)
         return

@@ -5,14 +5,12 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
-from flota.cli.arguments.task_filters import check_states, passes
 from flota.cli.groups import Command
 from flota.cli.session import Session, reads
 from flota.client.names import no_such_stack
 
-_FILTERS = ("id", "name", "node", "desired-state")
+_FILTERS = ("id", "name", "node", "label", "desired-state")
 
 
 @click.command(
@@ -40,17 +38,16 @@ async def ps(
     quiet: bool,
 ) -> None:
     """List the tasks of STACK: the current ones and the earlier ones that they replaced."""
-    wanted = Filters(filters, _FILTERS)
-    check_states(wanted)
+    from flota.cli.arguments.object_filters import matching_tasks, task_filters
     from flota.cli.output.tasks import hostnames, print_tasks
     from flota.client.stacks.inventory import services_of, tasks_of
     from flota.v1.control_pb2 import ListNodesRequest
 
+    wanted = task_filters(filters, _FILTERS)
     services = await services_of(session, name)
     if not services:
         raise await no_such_stack(session, name)
     tasks = await tasks_of(session, [service.id for service in services])
     names = hostnames((await session.control.ListNodes(ListNodesRequest())).nodes)
-    print_tasks(
-        [task for task in tasks if passes(task, wanted, names)], names, form, quiet, no_trunc, no_resolve, compact=True
-    )
+    tasks = await matching_tasks(session, wanted, tasks, names)
+    print_tasks(tasks, names, form, quiet, no_trunc, no_resolve, compact=True)

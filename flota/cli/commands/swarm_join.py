@@ -112,10 +112,13 @@ def _token(given: str | None, file: str | None) -> str:
 
 
 @click.command(cls=Command, examples=["flota swarm leave", "flota swarm leave --force"])
-@click.option("-f", "--force", is_flag=True, help="Leave even as a manager, and even if the others lose quorum.")
+@click.option("-f", "--force", is_flag=True, help="Leave even as the last manager, or if the others lose quorum.")
 @with_session
 async def leave(session: Session, force: bool) -> None:
-    """Make this node leave its swarm; its tasks stop."""
+    """Make this node leave its swarm; its tasks stop.
+
+    A manager is demoted first, if the others keep their quorum without it.
+    """
     from flota.v1.local_pb2 import LeaveRequest
 
     session.require_one_node()

@@ -115,7 +115,7 @@ async def info(session: Session, form: str | None) -> None:
     if form:
         from flota.cli.output.objects import print_object
 
-        print_object(shape, form)
+        print_object(shape, form, "info")
     else:
         echo(_lines(shape))
     if failure is not None:

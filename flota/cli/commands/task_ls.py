@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import click
 
-from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
-from flota.cli.arguments.task_filters import check_states, passes
 from flota.cli.groups import Command
 from flota.cli.session import Session, reads
 
@@ -34,17 +32,16 @@ async def ls(
     quiet: bool,
 ) -> None:
     """List the tasks of the whole swarm that are running or about to run."""
-    wanted = Filters(filters, _FILTERS)
-    check_states(wanted)
-
+    from flota.cli.arguments.object_filters import matching_tasks, task_filters
     from flota.cli.output.tasks import hostnames, print_tasks
     from flota.v1.control_pb2 import ListNodesRequest, ListTasksRequest
     from flota.v1.task_states import is_terminal, is_wanted
 
+    wanted = task_filters(filters, _FILTERS)
     answer, listed = await session.gather(
         session.control.ListTasks(ListTasksRequest()), session.control.ListNodes(ListNodesRequest())
     )
     names = hostnames(listed.nodes)
     everything = everything or any(one.startswith("desired-state") for one in filters)
     tasks = [task for task in answer.tasks if everything or (is_wanted(task) and not is_terminal(task))]
-    print_tasks([task for task in tasks if passes(task, wanted, names)], names, form, quiet, no_trunc, no_resolve)
+    print_tasks(await matching_tasks(session, wanted, tasks, names), names, form, quiet, no_trunc, no_resolve)

@@ -63,19 +63,22 @@ async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], 
     if here and node:
         raise BadFlag("--here cannot be combined with --node")
     wanted = Filters(filters, _FILTERS)
-    wanted.one_of("dangling", ("true", "false"))
+    wanted.flag("dangling")
     from flota.client.formatting import natural
+    from flota.specs.docker_api.swarm_filters import VOLUMES
 
     sizes = form is not None and "Size" in form
     ask = sizes or bool(wanted.get("dangling")) or (form is not None and any(word in form for word in _ASKED))
     if here:
-        listed = await volumes.of_this_node(session, sizes)
+        listed = _candidates(await volumes.of_this_node(session, sizes), wanted)
     else:
         node_id = (await lookup.node(session, node)).id if node else ""
-        listed = [one for one in await volumes.of_all_nodes(session) if _may_pass(one, wanted)]
-        listed = [one for one in listed if not node_id or one.node_id == node_id]
+        listed = [one for one in await volumes.of_all_nodes(session) if not node_id or one.node_id == node_id]
+        listed = _candidates(listed, wanted)
         listed = await volumes.asked_of(session, listed, sizes) if ask else listed
-    found = [one for one in listed if _may_pass(one, wanted) and _passes(one, wanted)]
+    found = listed
+    if "dangling" in wanted:
+        found = [one for one in listed if one.asked and VOLUMES["dangling"](wanted, one.volume)]
     found.sort(key=lambda one: (natural(one.volume.name), natural(one.node)))
     if quiet and form is None:
         for name in dict.fromkeys(one.volume.name for one in found):
@@ -87,22 +90,20 @@ async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], 
     print_rows(columns, rows, form, more_headers=_MORE, labels=[one.volume.labels for one in found])
 
 
-def _may_pass(one: Placed, wanted: Filters) -> bool:
-    """Whether the volume passes the filters that need only the managers' data."""
-    names = wanted.get("name")
-    return (
-        (not names or any(name in one.volume.name for name in names))
-        and wanted.labels("label", one.volume.labels)
-        and wanted.equals("driver", one.volume.driver)
-        and wanted.equals("node", one.node)
-    )
+def _candidates(listed: list[Placed], wanted: Filters) -> list[Placed]:
+    """Return the volumes that pass the filters that need only the managers' data. Raises BadFlag."""
+    from flota.cli.arguments.object_filters import matching_names
+    from flota.specs.docker_api.filters import Table
+    from flota.specs.docker_api.swarm_filters import VOLUMES
+    from flota.v1.types_pb2 import Volume
 
-
-def _passes(one: Placed, wanted: Filters) -> bool:
-    """Whether the volume passes the dangling filter, which needs its node's data."""
-    from flota.v1.volume_use import is_dangling
-
-    return wanted.equals("dangling", ("true" if is_dangling(one.volume) else "false") if one.asked else "unknown")
+    table: Table[Placed] = {
+        "driver": lambda values, one: VOLUMES["driver"](values, one.volume),
+        "label": lambda values, one: VOLUMES["label"](values, one.volume),
+        "name": lambda values, one: VOLUMES["name"](values, one.volume),
+        "node": lambda values, one: values.is_word("node", one.node),
+    }
+    return matching_names(table, wanted, listed, Placed(Volume(), "", ""), lambda one: one.volume.name, by_prefix=False)
 
 
 def _row(one: Placed) -> Mapping[str, str]:
@@ -147,7 +148,11 @@ async def inspect(session: Session, names: tuple[str, ...], form: str | None, no
             return await _find(session, f"{name}.copy", "")
 
     homes = await volume_homes.homes(session, *names, limit=_INSPECT_TIMEOUT)
-    await inspect_each(session, names, find, lambda one: _shape(one) | homes.shape(one.volume.name, one.node), form)
+
+    def shape(one: Placed) -> dict[str, Any]:
+        return _shape(one) | homes.shape(one.volume.name, one.node)
+
+    await inspect_each(session, "volume", names, find, shape, form)
 
 
 async def _find(session: Session, name: str, node_id: str) -> Placed:

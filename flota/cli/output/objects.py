@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -12,10 +13,10 @@ from flota.cli.failures import BadFlag
 from flota.cli.output.screen import echo_rendered
 
 
-def print_objects(objects: Iterable[Any], form: str | None) -> None:
+def print_objects(objects: Iterable[Any], form: str | None, kind: str = "") -> None:
     """Print the results of `inspect`, always as a list, as Docker's `inspect` does.
 
-    Raises BadFlag for a bad template.
+    `kind` is a key of `go_types.KINDS`; a template then sees Go's types. Raises BadFlag for a bad template.
     """
     found = list(objects)
     if not form:
@@ -27,11 +28,11 @@ def print_objects(objects: Iterable[Any], form: str | None) -> None:
     elif form == "yaml":
         _print_yaml(found)
     else:
-        _print_through(form, found)
+        _print_through(form, found, kind)
 
 
-def print_object(obj: Any, form: str) -> None:
-    """Print one object as "json", as "yaml" or through a Go template. Raises BadFlag for a bad template."""
+def print_object(obj: Any, form: str, kind: str = "") -> None:
+    """Print one object as "json", as "yaml" or through a Go template. For the rest, see `print_objects`."""
     if form == "json":
         from flota.templates import to_json
 
@@ -39,7 +40,7 @@ def print_object(obj: Any, form: str) -> None:
     elif form == "yaml":
         _print_yaml(obj)
     else:
-        _print_through(form, [obj])
+        _print_through(form, [obj], kind)
 
 
 def print_data(data: Any, form: str) -> None:
@@ -66,12 +67,29 @@ def _print_yaml(data: Any) -> None:
     click.echo(any_to_yaml(data), nl=False)
 
 
-def _print_through(form: str, objects: Iterable[Any]) -> None:
+def _print_through(form: str, objects: Iterable[Any], kind: str) -> None:
     from flota.templates import Template, TemplateError
 
+    if kind:
+        from flota.specs.docker_api.go_types import KINDS
+
+        objects = map(KINDS[kind], objects)
     try:
         template = Template(form)
         for obj in objects:
-            echo_rendered(template.render(obj), form)
+            text = template.render(obj)
+            if kind == "config":
+                _print_content(text, form)
+            else:
+                echo_rendered(text, form)
     except TemplateError as error:
         raise BadFlag(f"invalid --format {form!r}: {error}") from None
+
+
+def _print_content(text: str, form: str) -> None:
+    """Print text that may hold a config's bytes. A pipe gets them unchanged, because they may become a new config."""
+    content = text.encode(errors="surrogateescape")
+    if sys.stdout.isatty():
+        echo_rendered(content.decode(errors="replace"), form)
+    else:
+        click.echo(content)

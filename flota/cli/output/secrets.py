@@ -9,12 +9,13 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.output.pretty import Lines
 from flota.cli.output.tables import Column, print_rows
 from flota.client.formatting import labels_text, natural, since
+from flota.specs.docker_api.filters import passes
+from flota.specs.docker_api.swarm_filters import FILES
 from flota.specs.docker_api.values import iso_time
 from flota.v1.objects_pb2 import Config, Secret
 
 T = TypeVar("T", Secret, Config)
 
-FILTERS = ("id", "name", "label")
 _ID, _NAME, _DRIVER = Column("ID", "ID"), Column("Name", "NAME"), Column("Driver", "DRIVER")
 _TIMES = (Column("CreatedAt", "CREATED"), Column("UpdatedAt", "UPDATED"))
 SECRET_COLUMNS = (_ID, _NAME, _DRIVER, *_TIMES)
@@ -25,13 +26,7 @@ def print_files(
     columns: tuple[Column, ...], objects: Iterable[T], wanted: Filters, form: str | None, quiet: bool
 ) -> None:
     """Print the secrets or configs that match the filters, sorted by name. Raises BadFlag for a bad template."""
-    shown = [
-        obj
-        for obj in objects
-        if wanted.starts("id", obj.id)
-        and wanted.starts("name", obj.spec.annotations.name)
-        and wanted.labels("label", obj.spec.annotations.labels)
-    ]
+    shown = [obj for obj in objects if passes(FILES, wanted, obj)]
     shown.sort(key=lambda obj: natural(obj.spec.annotations.name))
     rows = [_row(obj, _DRIVER in columns) for obj in shown]
     labels = [obj.spec.annotations.labels for obj in shown]

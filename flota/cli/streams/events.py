@@ -69,14 +69,14 @@ class EventPrinter:
     def takes(self, event: SwarmEvent) -> bool:
         """Whether the event passes the filters. As in Docker, all keys must match, and any value of one key may."""
         wanted, attributes = self._wanted, event.attributes
-        if not (wanted.equals("type", event.kind) and wanted.equals("event", event.action)):
+        if not (wanted.is_word("type", event.kind) and wanted.is_word("event", event.action)):
             return False
         for key in ("service", "task", "node", "network", "secret", "config", "container", "daemon"):
             if not _of(wanted.get(key), _DOCKERS_KINDS.get(key, key), event.kind, event.id, attributes):
                 return False
         return (
-            wanted.equals("scope", "swarm")
-            and wanted.equals("stack", attributes.get("stack", ""))
+            wanted.is_word("scope", "swarm")
+            and wanted.is_word("stack", attributes.get("stack", ""))
             and (
                 not wanted.get("image")
                 or any(attributes.get("image", "").startswith(one) for one in wanted.get("image"))

@@ -21,6 +21,7 @@ from flota.docker_api.streams import Streaming
 from flota.docker_api.translation import build as shapes
 from flota.rpc.errors import FailedPrecondition
 from flota.rpc.uploads import exchange
+from flota.specs.docker_api.filters import select
 from flota.v1.local_pb2 import (
     BuildImageMessage,
     BuildImageRequest,
@@ -148,7 +149,7 @@ async def prune(call: Call) -> web.StreamResponse:
         cache, reserved=reserved, most=call.number("max-used-space"), free=call.number("min-free-space")
     )
     # The cache has no labels, so a label filter never matches it.
-    if goes and "label" not in wanted and selection.select(selection.BUILD_CACHE, wanted, [cache], cache):
+    if goes and "label" not in wanted and select(selection.BUILD_CACHE, wanted, [cache], cache):
         gone = (await call.backend.agent.PruneBuildCache(PruneBuildCacheRequest())).reclaimed_bytes
     return answer({"CachesDeleted": [shapes.CACHE] if gone else None, "SpaceReclaimed": gone})
 

@@ -23,6 +23,7 @@ from flota.docker_api.streams import Streaming
 from flota.docker_api.translation import container
 from flota.docker_api.translation.container_inspected import inspected, with_links, without_own_alias
 from flota.rpc.errors import InvalidArgument, NotFound, PermissionDenied
+from flota.specs.docker_api.filters import select
 from flota.specs.services.command_lines import PS_NAMES_ONLY, PS_REFUSAL, is_default_ps
 from flota.v1.containers_pb2 import (
     ContainerLogsRequest,
@@ -70,7 +71,7 @@ async def ls(call: Call) -> web.StreamResponse:
     shown.sort(key=lambda one: -one.task.meta.created_at.ToNanoseconds())
     shown = await local_containers.with_images(call, shown)
     candidates = (Container(one, _names(one.task, networks)) for one in shown)
-    found = [one.local for one in selection.select(selection.CONTAINERS, wanted, candidates, _BLANK)]
+    found = [one.local for one in select(selection.CONTAINERS, wanted, candidates, _BLANK)]
     now = wall_time()
     found = found[:limit] if limit > 0 else found
     sizes = await local_containers.sizes(call) if call.flag("size") else lambda one: {}

@@ -25,6 +25,7 @@ from flota.docker_api.translation.events import KINDS, Event, event_of, events_o
 from flota.docker_api.translation.machine import is_manager
 from flota.rpc.errors import InvalidArgument
 from flota.rpc.resuming import is_stream_lost, resumed
+from flota.specs.docker_api.filters import passes
 from flota.specs.docker_api.values import parse_time
 from flota.specs.event_cursor import EventCursor
 from flota.specs.services.command_lines import HIDDEN
@@ -44,7 +45,7 @@ def _moment(call: Call, name: str) -> Timestamp | None:
 
 
 def _passes(event: Event, wanted: Filters) -> bool:
-    return selection.passes(selection.EVENTS, wanted, event)
+    return passes(selection.EVENTS, wanted, event)
 
 
 async def events(call: Call) -> web.StreamResponse:

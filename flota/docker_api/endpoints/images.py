@@ -17,6 +17,7 @@ from flota.docker_api.streams import Streaming, passed_on
 from flota.docker_api.translation import image as shapes
 from flota.docker_api.translation.fields import Fields, parse_json
 from flota.rpc.errors import InvalidArgument, Unsupported
+from flota.specs.docker_api.filters import select
 from flota.v1.local_pb2 import (
     Chosen,
     Image,
@@ -58,7 +59,7 @@ async def ls(call: Call) -> web.StreamResponse:
     for key in ("before", "since"):
         found = [(await _inspected(call, name)).image for name in wanted.get(key)]
         wanted.put(key, [str(image.created_at.ToNanoseconds()) for image in found])
-    images = selection.select(selection.IMAGES, wanted, existing, Image())
+    images = select(selection.IMAGES, wanted, existing, Image())
     if "reference" in wanted:
         for image in images:
             for names in (image.references, image.digests):
@@ -203,11 +204,11 @@ async def prune(call: Call) -> web.StreamResponse:
     """Remove unused images: untagged ones by default, all of them with dangling=false."""
     wanted = call.filters(selection.IMAGES_PRUNE)
     existing = (await call.backend.agent.ListImages(ListImagesRequest())).images
-    chosen = selection.select(selection.IMAGES_PRUNE, wanted, existing, Image())
+    chosen = select(selection.IMAGES_PRUNE, wanted, existing, Image())
     request = PruneImagesRequest(
         all=wanted.flag("dangling") is False, only=Chosen(names=[image.id for image in chosen])
     )
-    if (until := wanted.moment("until")) is not None:
+    if (until := selection.until_of(wanted)) is not None:
         # Keep images that were pulled or used after `until`, even if they were built long before.
         request.until.FromNanoseconds(until)
     done = await call.backend.agent.PruneImages(request)

@@ -15,6 +15,7 @@ from flota.base.wall_time import wall_time_ns
 from flota.docker_api.failures import failure_of
 from flota.docker_api.http import Call, Route
 from flota.docker_api.streams import MULTIPLEXED, RAW, STDERR, STDOUT, SYSTEM_ERROR, Streaming, frame
+from flota.docker_api.translation.container import log_attributes
 from flota.rpc.errors import InvalidArgument
 from flota.rpc.resuming import resumed
 from flota.specs.docker_api.values import iso_time, parse_time
@@ -95,12 +96,27 @@ async def _subscribed(call: Call, selector: LogSelector, tty: bool) -> web.Strea
         try:
             async for batch in batches:
                 warnings = batch.missing_nodes if has_standard_error else ()
+                if call.flag("details"):
+                    await _add_attributes(call, batch.messages, encoder.task_attributes)
                 if data := encoder.lines([*warnings, *cursor.new_lines(batch)]):
                     await out.write(data)
         except grpc.aio.AioRpcError as error:
             await out.write(encoder.error(error))
             raise
     return out.response
+
+
+async def _add_attributes(call: Call, messages: Iterable[LogMessage], known: dict[str, Mapping[str, str]]) -> None:
+    """Add the log attributes of the messages' tasks to `known`, by task id."""
+    for task_id in {message.context.task_id for message in messages} - known.keys() - {""}:
+        try:
+            found = await call.backend.last_known.GetTask(GetTaskRequest(task_id=task_id))
+        except grpc.aio.AioRpcError as error:
+            # The log of a removed task outlives its spec. After any other failure, the next batch asks again.
+            if error.code() == grpc.StatusCode.NOT_FOUND:
+                known[task_id] = {}
+        else:
+            known[task_id] = log_attributes(found.task)
 
 
 async def lines(call: Call, subscription: Subscription, tty: bool, attributes: Mapping[str, str]) -> web.StreamResponse:
@@ -119,7 +135,8 @@ async def lines(call: Call, subscription: Subscription, tty: bool, attributes: M
 class _Encoder:
     """Encodes log lines, each in a multiplexing frame unless the container has a terminal.
 
-    With details=1, a line is prefixed with `attributes`, or by default with the ids of its node, service and task.
+    With details=1, a line is prefixed with `attributes`, or by default with the ids of its node, service and task,
+    and that task's entry in `task_attributes`.
     """
 
     def __init__(self, call: Call, tty: bool, attributes: Mapping[str, str] | None = None) -> None:
@@ -128,12 +145,13 @@ class _Encoder:
         self._details = call.flag("details")
         self._tty = tty
         self._attributes = attributes
+        self.task_attributes: dict[str, Mapping[str, str]] = {}
         self._breaks = LineBreaks()
 
     def lines(self, messages: Iterable[LogMessage]) -> bytes:
         parts = bytearray()
         for message in messages:
-            text = _line(message, self._timestamps, self._details, self._attributes)
+            text = _line(message, self._timestamps, self._pairs(message.context) if self._details else None)
             if not (self._timestamps or self._details):
                 text = self._breaks.before(message) + text
             elif message.unfinished:
@@ -141,6 +159,11 @@ class _Encoder:
                 text += b"\n"
             parts += text if self._tty else frame(_number(message), text)
         return bytes(parts)
+
+    def _pairs(self, context: LogContext) -> Iterable[tuple[str, str]]:
+        if self._attributes is not None:
+            return self._attributes.items()
+        return sorted([*_task_of(context), *self.task_attributes.get(context.task_id, {}).items()])
 
     def error(self, error: grpc.aio.AioRpcError) -> bytes:
         """Encode the reason why the stream ends early, as Docker does."""
@@ -152,11 +175,10 @@ def _number(message: LogMessage) -> int:
     return STDERR if message.stream == LogStream.LOG_STREAM_STDERR else STDOUT
 
 
-def _line(message: LogMessage, timestamps: bool, details: bool, attributes: Mapping[str, str] | None) -> bytes:
+def _line(message: LogMessage, timestamps: bool, pairs: Iterable[tuple[str, str]] | None) -> bytes:
     """`TIME KEY=VALUE,… LINE`, with the requested parts."""
     before = f"{iso_time(message.timestamp)} " if timestamps else ""
-    if details:
-        pairs = attributes.items() if attributes is not None else _task_of(message.context)
+    if pairs is not None:
         before += ",".join(f"{key}={quote_plus(value)}" for key, value in pairs) + " "
     return before.encode() + message.data
 

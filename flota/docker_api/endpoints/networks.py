@@ -12,12 +12,13 @@ from aiohttp import web
 from flota.docker_api import local_containers, selection
 from flota.docker_api.failures import HttpFailure
 from flota.docker_api.http import Call, Route, answer, nothing
-from flota.docker_api.selection import AnyNetwork
 from flota.docker_api.translation import container, requests
 from flota.docker_api.translation.machine import is_manager
 from flota.docker_api.translation.unsupported import refuse_of_bridge
-from flota.rpc.errors import NotFound, Unsupported
+from flota.rpc.errors import AlreadyExists, NotFound, Unsupported
 from flota.specs.docker_api import responses
+from flota.specs.docker_api.filters import select
+from flota.specs.docker_api.swarm_filters import NETWORKS, AnyNetwork, networks_of
 from flota.specs.errors import did_you_mean
 from flota.specs.findings import Finding
 from flota.specs.ineffective import clean_overlay
@@ -45,34 +46,41 @@ _TIMEOUT, _PAUSE = 60.0, 0.2
 _ALIVE = ("running", "paused")
 
 
-async def _of_swarm(call: Call) -> list[Network]:
-    """The swarm's networks; none on a worker."""
+async def _of_swarm(call: Call) -> tuple[list[Network], bool]:
+    """Return the swarm's networks, and whether a quorum confirmed them. A worker has none.
+
+    Without a quorum, Docker lists only the networks that exist on the node, so that its own containers stay usable.
+    """
     if not is_manager(await call.backend.local.Info(InfoRequest())):
-        return []
-    return list((await call.backend.control.ListNetworks(ListNetworksRequest())).networks)
+        return [], False
+    try:
+        return list((await call.backend.control.ListNetworks(ListNetworksRequest())).networks), True
+    except grpc.aio.AioRpcError as error:
+        if error.code() != grpc.StatusCode.UNAVAILABLE:
+            raise
+    networks = await local_containers.swarm_networks(call)
+    used = await _used_here(call)
+    return [network for network in networks if network.id in used], False
 
 
 async def _used(call: Call) -> set[str]:
     """Ids of networks that services use."""
-    services = (await call.backend.control.ListServices(ListServicesRequest())).services
-    attached = {each.target for service in services for each in service.spec.task.networks}
-    return attached | {each.network_id for service in services for each in service.endpoint.virtual_ips}
+    return networks_of((await call.backend.control.ListServices(ListServicesRequest())).services)
 
 
 async def ls(call: Call) -> web.StreamResponse:
     """List the networks that match the filters."""
-    wanted = call.filters(selection.NETWORKS)
-    wanted.one_of("type", ("custom", "builtin"))
-    of_swarm = await _of_swarm(call)
-    used = await _used_anywhere(call, of_swarm) if "dangling" in wanted else set()
+    wanted = call.filters(NETWORKS)
+    of_swarm, is_current = await _of_swarm(call)
+    used = await _used_anywhere(call, is_current) if "dangling" in wanted else set()
     existing = [AnyNetwork(each, each.id in used) for each in (*await local_containers.bridges(call), *of_swarm)]
-    found = selection.select(selection.NETWORKS, wanted, existing, AnyNetwork(Network()))
+    found = select(NETWORKS, wanted, existing, AnyNetwork(Network()))
     return answer([responses.network(each.network) for each in found])
 
 
-async def _used_anywhere(call: Call, of_swarm: list[Network]) -> set[str]:
-    """Return the ids of the networks that local containers use and, on a manager, that services use."""
-    return {*await _used_here(call), *(await _used(call) if of_swarm else ())}
+async def _used_anywhere(call: Call, with_services: bool) -> set[str]:
+    """Return the ids of the networks that local containers use and, `with_services`, that services use."""
+    return {*await _used_here(call), *(await _used(call) if with_services else ())}
 
 
 async def inspect(call: Call) -> web.StreamResponse:
@@ -102,6 +110,8 @@ async def _inspect_of_swarm(call: Call) -> web.StreamResponse:
     except grpc.aio.AioRpcError as error:
         if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
             raise NotFound(f"network {call.name()} not found") from None
+        if error.code() == grpc.StatusCode.UNAVAILABLE and (shown := await _inspect_without_quorum(call)) is not None:
+            return shown
         raise
     tasks = [one.task for one in await local_containers.plain_ones(call)]
     here = (await call.backend.local.Info(InfoRequest())).node_id
@@ -119,6 +129,32 @@ async def _inspect_of_swarm(call: Call) -> web.StreamResponse:
             "Peers": responses.network_peers(nodes, everywhere),
         }
     return answer(shape)
+
+
+async def _inspect_without_quorum(call: Call) -> web.StreamResponse | None:
+    """Show a swarm network if a container of this node is on it, as Docker does. Return None for any other.
+
+    Raises AioRpcError if this manager does not know the name: clients inspect a local network before they create it.
+    """
+    network = (await call.backend.last_known.GetNetwork(GetNetworkRequest(network_id=call.name()))).network
+    tasks = [one.task for one in await local_containers.all_of(call) if container.status(one) in _ALIVE]
+    endpoints = responses.endpoints(network, tasks)
+    return answer(responses.network(network) | {"Containers": endpoints}) if endpoints else None
+
+
+async def _refuse_namesake(call: Call, name: str, *, is_local: bool) -> None:
+    """Raise AlreadyExists if a network of the other scope has this name, because a name must select one network.
+
+    Each scope checks its own names, and a worker also those of the swarm's networks that its containers are on.
+    """
+    others = await (local_containers.swarm_networks(call) if is_local else local_containers.bridges(call))
+    if any(network.spec.annotations.name == name for network in others):
+        raise AlreadyExists(f"network with name {name} already exists")
+
+
+async def _create_local(call: Call, spec: NetworkSpec) -> Network:
+    await _refuse_namesake(call, spec.annotations.name, is_local=True)
+    return (await call.backend.containers.CreateBridge(CreateBridgeRequest(spec=spec))).network
 
 
 def _clean_overlay(spec: NetworkSpec) -> list[Finding]:
@@ -139,10 +175,11 @@ async def create(call: Call) -> web.StreamResponse:
         case "bridge":
             refuse_of_bridge(given)
             spec.driver.name = BRIDGE
-            made = (await call.backend.containers.CreateBridge(CreateBridgeRequest(spec=spec))).network
+            made = await _create_local(call, spec)
         case "macvlan" | "ipvlan" if given.text("Scope") != "swarm":
-            made = (await call.backend.containers.CreateBridge(CreateBridgeRequest(spec=spec))).network
+            made = await _create_local(call, spec)
         case "overlay" | "macvlan" | "ipvlan":
+            await _refuse_namesake(call, name, is_local=False)
             made = (await call.backend.control.CreateNetwork(CreateNetworkRequest(spec=spec))).network
         case driver:
             raise Unsupported(
@@ -214,10 +251,10 @@ async def prune(call: Call) -> web.StreamResponse:
     """Remove all unused networks."""
     wanted = call.filters(selection.NETWORKS_PRUNE)
     deleted, refusal = [], None
-    of_swarm = await _of_swarm(call)
-    used = {*PREDEFINED, *await _used_anywhere(call, of_swarm)}
+    of_swarm, is_current = await _of_swarm(call)
+    used = {*PREDEFINED, *await _used_anywhere(call, is_current)}
     existing = [AnyNetwork(each, each.id in used) for each in (*await local_containers.bridges(call), *of_swarm)]
-    for one in selection.select(selection.NETWORKS_PRUNE, wanted, existing, AnyNetwork(Network())):
+    for one in select(selection.NETWORKS_PRUNE, wanted, existing, AnyNetwork(Network())):
         network = one.network
         if one.is_used or network.spec.ingress:
             continue

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from flota.docker_api import selection
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import requests
 from flota.specs.docker_api import responses
+from flota.specs.docker_api.filters import select
+from flota.specs.docker_api.swarm_filters import NODES
 from flota.v1.control_pb2 import GetNodeRequest, ListNodesRequest, RemoveNodeRequest, UpdateNodeRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import Version
@@ -15,11 +16,9 @@ from flota.v1.types_pb2 import Version
 
 async def ls(call: Call) -> web.StreamResponse:
     """List the nodes that match the filters."""
-    wanted = call.filters(selection.NODES)
-    wanted.one_of("role", ("manager", "worker"))
-    wanted.one_of("membership", ("accepted", "pending"))
+    wanted = call.filters(NODES)
     nodes = (await call.backend.control.ListNodes(ListNodesRequest())).nodes
-    return answer([responses.node(node) for node in selection.select(selection.NODES, wanted, nodes, Node())])
+    return answer([responses.node(node) for node in select(NODES, wanted, nodes, Node())])
 
 
 async def inspect(call: Call) -> web.StreamResponse:

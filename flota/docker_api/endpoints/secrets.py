@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from flota.docker_api import selection
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import requests
 from flota.specs.docker_api import responses
+from flota.specs.docker_api.filters import select
+from flota.specs.docker_api.swarm_filters import FILES
 from flota.specs.ownership import GENERATED, STACK
 from flota.v1.control_pb2 import (
     CreateConfigRequest,
@@ -29,15 +30,13 @@ from flota.v1.types_pb2 import Version
 
 async def secrets(call: Call) -> web.StreamResponse:
     """List matching secrets, without their data. A filter on the stack label excludes generated secrets."""
-    wanted = call.filters(selection.FILES)
+    wanted = call.filters(FILES)
     existing = list((await call.backend.control.ListSecrets(ListSecretsRequest())).secrets)
     if any(label.startswith(STACK) for label in wanted.get("label")):
         # `docker stack rm` removes every secret that this filter matches, but keeps the stack's volumes. The data in
         # those volumes depends on the generated secrets, so these secrets must survive too.
         existing = [each for each in existing if GENERATED not in each.spec.annotations.labels]
-    return answer(
-        [responses.secret(secret) for secret in selection.select(selection.FILES, wanted, existing, Secret())]
-    )
+    return answer([responses.secret(secret) for secret in select(FILES, wanted, existing, Secret())])
 
 
 async def secret(call: Call) -> web.StreamResponse:
@@ -75,7 +74,7 @@ async def configs(call: Call) -> web.StreamResponse:
 
     Internal configs, such as stack revisions, are included only with a filter on the record label or the stack label.
     """
-    wanted = call.filters(selection.FILES)
+    wanted = call.filters(FILES)
     records = any(label.startswith((RECORD, STACK)) for label in wanted.get("label"))
     stored = (await call.backend.control.ListConfigs(ListConfigsRequest())).configs
     existing = [each for each in stored if not is_record(each)]
@@ -83,7 +82,7 @@ async def configs(call: Call) -> web.StreamResponse:
         # The managers return stack revisions only if the request filters on the record label.
         request = ListConfigsRequest(filters=ListFilters(labels={RECORD: ""}))
         existing += (await call.backend.control.ListConfigs(request)).configs
-    found = selection.select(selection.FILES, wanted, existing, Config())
+    found = select(FILES, wanted, existing, Config())
     return answer([responses.config(each) for each in found])
 
 

@@ -7,11 +7,13 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from flota.docker_api import rotations, selection
+from flota.docker_api import rotations
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import original_spec, requests
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.docker_api import responses
+from flota.specs.docker_api.filters import select
+from flota.specs.docker_api.swarm_filters import SERVICES
 from flota.specs.docker_json import keep_allow_lists, keep_ours
 from flota.specs.ineffective import clean_service
 from flota.specs.routing import earlier_releases
@@ -33,13 +35,10 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NetworkAttachmentConfig, Version
 
-_MODES = ("replicated", "global", "replicated-job", "global-job")
-
 
 async def ls(call: Call) -> web.StreamResponse:
     """List the services that match the filters. With status=true, include their task counts."""
-    wanted = call.filters(selection.SERVICES)
-    wanted.one_of("mode", _MODES)
+    wanted = call.filters(SERVICES)
     control = call.backend.control
     statuses = {}
     answered: ListServicesResponse
@@ -51,7 +50,7 @@ async def ls(call: Call) -> web.StreamResponse:
     else:
         answered = await control.ListServices(ListServicesRequest())
     found, network = [], await _default_network(call, answered.services)
-    for service in selection.select(selection.SERVICES, wanted, answered.services, Service()):
+    for service in select(SERVICES, wanted, answered.services, Service()):
         shape = _shown(service, network, defaults=False)
         if service.id in statuses:
             shape["ServiceStatus"] = responses.service_status(statuses[service.id])

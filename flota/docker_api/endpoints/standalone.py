@@ -27,6 +27,7 @@ from flota.docker_api.translation.standalone import (
 from flota.docker_api.translation.standalone_mounts import lenders
 from flota.rpc.errors import InvalidArgument, NotFound, Unsupported, reason_of
 from flota.specs.docker_api import responses
+from flota.specs.docker_api.filters import select
 from flota.v1.containers_pb2 import (
     ConnectContainerRequest,
     CreateContainerRequest,
@@ -172,7 +173,7 @@ async def _network(call: Call, wanted: str) -> Network | None:
     if not is_manager(await call.backend.local.Info(InfoRequest())):
         return None
     try:
-        return (await call.backend.control.GetNetwork(GetNetworkRequest(network_id=wanted))).network
+        return (await call.backend.last_known.GetNetwork(GetNetworkRequest(network_id=wanted))).network
     except grpc.aio.AioRpcError as error:
         if error.code() == grpc.StatusCode.NOT_FOUND:
             return None
@@ -290,7 +291,7 @@ async def prune(call: Call) -> web.StreamResponse:
     sizes = await local_containers.sizes(call)
     existing = [Container(local) for local in await local_containers.plain_ones(call)]
     blank = Container(container.Local(Task()))
-    for local in (one.local for one in selection.select(selection.CONTAINERS_PRUNE, wanted, existing, blank)):
+    for local in (one.local for one in select(selection.CONTAINERS_PRUNE, wanted, existing, blank)):
         if container.status(local) in ("running", "paused", "restarting"):
             continue
         if removed := await _removed(call, local.plain):

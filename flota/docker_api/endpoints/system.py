@@ -64,7 +64,9 @@ async def info(call: Call) -> web.StreamResponse:
             nodes = await call.backend.control.ListNodes(ListNodesRequest(), timeout=_CLUSTER_LIMIT)
             swarm = machine.with_cluster(swarm, cluster.cluster, list(nodes.nodes))
         except grpc.aio.AioRpcError as error:
-            swarm["Error"] = swarm["Error"] or str(failure_of(error))
+            is_late = error.code() == grpc.StatusCode.DEADLINE_EXCEEDED
+            reason = f"no leader has answered within {_CLUSTER_LIMIT:g} s" if is_late else str(failure_of(error))
+            swarm["Error"] = swarm["Error"] or reason
     try:
         states = [container.status(one) for one in await local_containers.all_of(call)]
     except grpc.aio.AioRpcError:

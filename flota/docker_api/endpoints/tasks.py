@@ -8,11 +8,12 @@ import grpc
 import grpc.aio
 from aiohttp import web
 
-from flota.docker_api import progress, selection
+from flota.docker_api import progress
 from flota.docker_api.http import Call, Route, answer
-from flota.docker_api.selection import ServiceTask
 from flota.rpc.errors import NotFound
 from flota.specs.docker_api import responses
+from flota.specs.docker_api.filters import select
+from flota.specs.docker_api.swarm_filters import TASKS
 from flota.v1.control_pb2 import (
     GetNodeRequest,
     GetServiceRequest,
@@ -25,29 +26,29 @@ from flota.v1.control_pb2 import (
 )
 from flota.v1.objects_pb2 import Task
 
-_STATES = ("running", "shutdown", "accepted", "ready", "complete", "remove")
+# Docker's client shows progress with this filter.
+_UP_TO_DATE = "_up-to-date"
 
 
 async def ls(call: Call) -> web.StreamResponse:
     """List the tasks that match the filters."""
-    wanted = call.filters(selection.TASKS)
-    wanted.one_of("desired-state", _STATES)
+    wanted = call.filters([_UP_TO_DATE, *TASKS])
     control = call.backend.control
     for key in ("service", "node"):
         wanted.put(key, [await _id_of(call, key, word) for word in wanted.get(key)])
     filters = ListFilters(service_ids=wanted.get("service"), node_ids=wanted.get("node"))
     listed: Sequence[Task] = (await control.ListTasks(ListTasksRequest(filters=filters))).tasks
-    services, nodes = {}, {}
-    if "_up-to-date" in wanted:
+    if (is_up_to_date := wanted.flag(_UP_TO_DATE)) is not None:
         services = {each.id: each for each in (await control.ListServices(ListServicesRequest())).services}
         nodes = {each.id: each for each in (await control.ListNodes(ListNodesRequest())).nodes}
-        if wanted.flag("_up-to-date"):
+        if is_up_to_date:
             listed = progress.with_readiness(listed, services, nodes)
-    candidates = (
-        ServiceTask(task, progress.is_up_to_date(task, services.get(task.service_id), nodes.get(task.node_id)))
-        for task in listed
-    )
-    tasks = [one.task for one in selection.select(selection.TASKS, wanted, candidates, ServiceTask(Task()))]
+        listed = [
+            task
+            for task in listed
+            if progress.is_up_to_date(task, services.get(task.service_id), nodes.get(task.node_id)) == is_up_to_date
+        ]
+    tasks = select(TASKS, wanted, listed, Task())
     networks = await _networks(call, tasks)
     return answer([_shown(task, networks) for task in tasks])
 

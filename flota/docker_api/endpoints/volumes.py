@@ -11,6 +11,8 @@ from flota.docker_api.failures import HttpFailure, failure_of
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import volume as shapes
 from flota.rpc.errors import NotFound, Unsupported
+from flota.specs.docker_api.filters import select
+from flota.specs.docker_api.swarm_filters import VOLUMES
 from flota.v1.local_pb2 import (
     Chosen,
     CreateVolumeRequest,
@@ -29,10 +31,8 @@ async def _all(call: Call) -> list[Volume]:
 
 async def ls(call: Call) -> web.StreamResponse:
     """List the volumes that match the filters."""
-    wanted = call.filters(selection.VOLUMES)
-    volumes = [
-        shapes.shown(volume) for volume in selection.select(selection.VOLUMES, wanted, await _all(call), Volume())
-    ]
+    wanted = call.filters(VOLUMES)
+    volumes = [shapes.shown(volume) for volume in select(VOLUMES, wanted, await _all(call), Volume())]
     return answer({"Volumes": volumes, "Warnings": None})
 
 
@@ -72,7 +72,7 @@ async def prune(call: Call) -> web.StreamResponse:
     if "all" not in wanted:
         # Since API 1.42 named volumes are removed only on request.
         wanted.put("all", ["true" if call.version < _ANONYMOUS_ONLY else "false"])
-    chosen = selection.select(selection.VOLUMES_PRUNE, wanted, await _all(call), Volume())
+    chosen = select(selection.VOLUMES_PRUNE, wanted, await _all(call), Volume())
     # As in Docker, volumes with driver options are kept: their storage may be shared.
     only = Chosen(names=[volume.name for volume in chosen if not volume.options])
     done = await call.backend.agent.PruneVolumes(PruneVolumesRequest(all=True, only=only))

@@ -20,7 +20,7 @@ _ACCEPTED = (("Seccomp", "unconfined"), ("AppArmor", "disabled"), ("SELinuxConte
 def refuse_unsupported(given: Fields) -> None:
     """Refuse the fields of a container's spec that flota does not support. Raises Unsupported."""
     isolation = given.text("Isolation")
-    if isolation not in ("", "default"):
+    if isolation not in ("", "default", "process"):
         raise Unsupported(f"invalid {given.at('Isolation')} {isolation!r}: that is for Windows only")
     privileges = given.part("Privileges")
     for name, fields in _PRIVILEGES.items():

@@ -14,7 +14,7 @@ from flota.docker_api.translation.container import Local, network_mode, program
 from flota.docker_api.translation.fields import Fields
 from flota.docker_api.translation.host_options import THROTTLES
 from flota.specs.docker_api.values import word
-from flota.specs.docker_json import shown_host_config
+from flota.specs.docker_json import shown_host_config, to_json
 from flota.specs.syntax.security_options import written
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.host_lines import DOMAIN
@@ -230,6 +230,7 @@ def _by_its_spec(task: Task) -> Json:
         "NetworkMode": network_mode(task),
         "PortBindings": port_map(task.endpoint.ports) if not task.service_id else {},
         "Binds": _binds(spec.mounts) if not task.service_id else [],
+        "Mounts": [to_json(each) for each in spec.mounts] if task.service_id else [],
         "CapAdd": [*spec.capability_add],
         "CapDrop": [*spec.capability_drop],
         "ExtraHosts": [f"{name}:{address}" for address, _, name in (line.partition(" ") for line in spec.hosts)],

@@ -26,7 +26,7 @@ _DEFAULTED = (
 )
 # Values that flota accepts but does not store, for the container and for each mount.
 _OF_CONTAINER: dict[str, tuple[Any, ...]] = {
-    "Isolation": ("default",),
+    "Isolation": ("default", "process"),
     "Privileges.SELinuxContext.Disable": (True,),
     "Privileges.Seccomp.Mode": ("default",),
     "Privileges.AppArmor.Mode": ("default", "disabled"),

@@ -81,7 +81,8 @@ def _mode(given: Fields, spec: specs.ServiceSpec) -> None:
         case "ReplicatedJob":
             job = given.part("ReplicatedJob")
             spec.replicated_job.SetInParent()
-            spec.replicated_job.max_concurrent = job.number("MaxConcurrent", UINT64)
+            # Docker's API runs one task at a time by default. A stored 0 means all at once, as on the command line.
+            spec.replicated_job.max_concurrent = job.number("MaxConcurrent", UINT64) if job.has("MaxConcurrent") else 1
             spec.replicated_job.total_completions = job.number("TotalCompletions", UINT64)
         case _:
             spec.global_job.SetInParent()

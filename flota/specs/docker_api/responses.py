@@ -140,7 +140,7 @@ def _network_of(id: str, networks: Networks) -> Json:
     return head(known) | {
         "Spec": spec,
         "DriverState": driver,
-        "IPAMOptions": {"Driver": {"Name": "default"}, "Configs": _ipam(known)},
+        "IPAMOptions": {"Driver": {"Name": "default"}, "Configs": _task_ipam(known)},
     }
 
 
@@ -266,6 +266,11 @@ def _ipam(network: objects.Network) -> list[Json]:
         some(Subnet=pool.subnet, IPRange=pool.range, Gateway=pool.gateway, AuxiliaryAddresses=dict(pool.reserved))
         for pool in network.ipam or network.spec.ipam
     ]
+
+
+def _task_ipam(network: objects.Network) -> list[Json]:
+    """Return the pools as a task shows them: there, Docker calls IPRange Range."""
+    return [pool | some(Range=pool.get("IPRange")) for pool in _ipam(network)]
 
 
 def endpoints(network: objects.Network, tasks: Iterable[objects.Task]) -> Json:

@@ -301,7 +301,7 @@ def test_invalid_since_values_are_refused(text: str) -> None:
         parse_since(text, 1_700_000_000.0)
 
 
-@pytest.mark.parametrize("flags", [["--tail", "-1"], ["--tail", "many"], ["--since", "yesterday"]])
+@pytest.mark.parametrize("flags", [["--tail", "-"], ["--tail", "many"], ["--since", "yesterday"]])
 def test_bad_flags_are_one_line(swarm: Daemon, tasks: list[Task], flota: Flota, flags: list[str]) -> None:
     done = flota("service", "logs", *flags, "web")
     assert (done.status, done.out) == (125, "")

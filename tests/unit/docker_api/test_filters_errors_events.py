@@ -11,6 +11,7 @@ from flota.docker_api.filters import Filters
 from flota.docker_api.streams import STDERR, frame
 from flota.docker_api.translation.events import event_of, events_of
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfSequence, Unavailable
+from flota.specs.docker_api import filters
 from flota.specs.docker_api.values import parse_time
 from flota.v1.containers_pb2 import ContainerEvent
 from flota.v1.control_pb2 import WatchMessage
@@ -159,4 +160,4 @@ def test_image_events_have_dockers_format() -> None:
     assert shape["Actor"] == {"ID": "nginx:1", "Attributes": {"name": "nginx:1"}}
     assert (shape["Type"], shape["status"], shape["id"], shape["scope"]) == ("image", "pull", "nginx:1", "local")
     for wanted, passes in (({"image": ["nginx"]}, True), ({"image": ["web"]}, False), ({"type": ["volume"]}, False)):
-        assert selection.passes(selection.EVENTS, Filters(json.dumps(wanted), selection.EVENTS), told) is passes
+        assert filters.passes(selection.EVENTS, Filters(json.dumps(wanted), selection.EVENTS), told) is passes

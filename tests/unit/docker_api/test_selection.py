@@ -9,10 +9,13 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.docker_api import selection
 from flota.docker_api.filters import Filters
-from flota.docker_api.selection import AnyNetwork, Container, ServiceTask
+from flota.docker_api.selection import Container
 from flota.docker_api.translation import container
 from flota.docker_api.translation.events import Event
 from flota.rpc.errors import InvalidArgument
+from flota.specs.docker_api import swarm_filters
+from flota.specs.docker_api.filters import Table, check, select
+from flota.specs.docker_api.swarm_filters import FILES, NETWORKS, NODES, SERVICES, TASKS, VOLUMES, AnyNetwork
 from flota.specs.docker_api.values import NANO, parse_moment
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.local_pb2 import GetBuildCacheResponse, Image
@@ -80,7 +83,7 @@ def _named(kind: Any, name: str, **labels: str) -> Any:
 
 def _node(name: str, role: int = NodeRole.NODE_ROLE_WORKER, **labels: str) -> Node:
     made = Node(id=f"id-{name}")
-    made.description.hostname, made.spec.desired_role = name, role  # type: ignore[assignment]
+    made.description.hostname, made.role = name, role  # type: ignore[assignment]
     made.spec.annotations.labels.update(labels)
     made.description.engine.labels.update(labels)
     return made
@@ -92,11 +95,11 @@ def _global(name: str) -> Service:
     return made  # type: ignore[no-any-return]
 
 
-def _task(name: str = "web", **fields: Any) -> ServiceTask:
+def _task(name: str = "web", **fields: Any) -> Task:
     made = Task(id=f"id-{name}", slot=1, **fields)
     made.service_annotations.name = name
     made.service_annotations.labels.update({"l": name})
-    return ServiceTask(made)
+    return made
 
 
 _A_TASK = Container(container.Local(Task(id="t", service_id="s")))
@@ -105,7 +108,7 @@ _EVENT = Event("container", "exec_start: sh", "c1", {"name": "web", "image": "ng
 _OTHER_EVENT = Event("volume", "create", "v1", {"name": "data"}, "swarm")
 # A filter's value, an object that matches it, and one that does not (None if every object matches).
 Case = tuple[str, Any, Any]
-CASES: list[tuple[selection.Table[Any], Any, dict[str, Case]]] = [
+CASES: list[tuple[Table[Any], Any, dict[str, Case]]] = [
     (
         selection.CONTAINERS,
         Container(container.Local(Task())),
@@ -175,7 +178,7 @@ CASES: list[tuple[selection.Table[Any], Any, dict[str, Case]]] = [
         },
     ),
     (
-        selection.VOLUMES,
+        VOLUMES,
         Volume(),
         {
             "dangling": ("true", Volume(), Volume(task_ids=["t"])),
@@ -194,7 +197,7 @@ CASES: list[tuple[selection.Table[Any], Any, dict[str, Case]]] = [
         },
     ),
     (
-        selection.NETWORKS,
+        NETWORKS,
         AnyNetwork(Network()),
         {
             "dangling": ("true", _network(), _network(is_used=True)),
@@ -216,7 +219,7 @@ CASES: list[tuple[selection.Table[Any], Any, dict[str, Case]]] = [
         },
     ),
     (
-        selection.SERVICES,
+        SERVICES,
         Service(),
         {
             "id": ("id-w", _named(Service, "web"), _named(Service, "db")),
@@ -227,7 +230,7 @@ CASES: list[tuple[selection.Table[Any], Any, dict[str, Case]]] = [
         },
     ),
     (
-        selection.NODES,
+        NODES,
         Node(),
         {
             "id": ("id-a", _node("a"), _node("b")),
@@ -239,10 +242,9 @@ CASES: list[tuple[selection.Table[Any], Any, dict[str, Case]]] = [
         },
     ),
     (
-        selection.TASKS,
-        ServiceTask(Task()),
+        TASKS,
+        Task(),
         {
-            "_up-to-date": ("true", _task(), ServiceTask(Task(), is_up_to_date=False)),
             "desired-state": ("running", _task(desired_state=TaskState.TASK_STATE_RUNNING), _task()),
             "id": ("id-web", _task(), _task("db")),
             "label": ("l=web", _task(), _task("db")),
@@ -253,7 +255,7 @@ CASES: list[tuple[selection.Table[Any], Any, dict[str, Case]]] = [
         },
     ),
     (
-        selection.FILES,
+        FILES,
         Secret(),
         {
             "id": ("id-a", _named(Secret, "a"), _named(Secret, "b")),
@@ -284,12 +286,12 @@ def test_every_filter_selects(table: selection.Table[Any], blank: Any, cases: di
     assert cases.keys() == table.keys(), "each filter there is has its case"
     for key, (value, chosen, left) in cases.items():
         wanted = Filters(json.dumps({key: [value]}), table)
-        assert selection.select(table, wanted, [chosen], blank) == [chosen], key
-        other = Filters(json.dumps({key: ["another"]}), table)
+        assert select(table, wanted, [chosen], blank) == [chosen], key
+        other = Filters(json.dumps({key: ["pending" if key == "membership" else "another"]}), table)
         if left is not None:
-            assert selection.select(table, wanted, [left], blank) == [], key
+            assert select(table, wanted, [left], blank) == [], key
         else:
-            assert selection.select(table, other, [chosen], blank) == [], key
+            assert select(table, other, [chosen], blank) == [], key
 
 
 def test_a_prefix_of_a_predefined_networks_name_selects_nothing() -> None:
@@ -297,11 +299,12 @@ def test_a_prefix_of_a_predefined_networks_name_selects_nothing() -> None:
     one = Container(_changed(_plain(), lambda task: task.networks.add(network_id="bridge")).local, ("bridge",))
     for value, found in (("bridge", [one]), ("b", [])):
         wanted = Filters(json.dumps({"network": [value]}), selection.CONTAINERS)
-        assert selection.select(selection.CONTAINERS, wanted, [one], Container(container.Local(Task()))) == found
+        assert select(selection.CONTAINERS, wanted, [one], Container(container.Local(Task()))) == found
 
 
 def test_every_filter_table_has_cases() -> None:
-    tables = [value for name, value in vars(selection).items() if name.isupper() and isinstance(value, dict)]
+    defined = vars(selection) | vars(swarm_filters)
+    tables = [value for name, value in defined.items() if name.isupper() and isinstance(value, dict)]
     assert len(tables) == len(CASES)
     assert all(any(table is walked for walked, _, _ in CASES) for table in tables)
 
@@ -309,8 +312,8 @@ def test_every_filter_table_has_cases() -> None:
 @pytest.mark.parametrize(
     ("table", "filters", "said"),
     [
-        (selection.VOLUMES, {"dangling": ["perhaps"]}, "true or false"),
-        (selection.VOLUMES, {"name": ["a("]}, "regular expression"),
+        (VOLUMES, {"dangling": ["perhaps"]}, "true or false"),
+        (VOLUMES, {"name": ["a("]}, "regular expression"),
         (selection.IMAGES, {"until": ["yesterday"]}, "a duration"),
         (selection.IMAGES, {"until": ["1h", "2h"]}, "one moment"),
         (selection.IMAGES, {"reference": ["[a"]}, "pattern"),
@@ -318,7 +321,7 @@ def test_every_filter_table_has_cases() -> None:
 )
 def test_invalid_values_are_refused_even_without_objects_to_filter(table: Any, filters: Any, said: str) -> None:
     with pytest.raises(InvalidArgument, match=said):
-        selection.check(table, Filters(json.dumps(filters), table), Volume() if table is selection.VOLUMES else Image())
+        check(table, Filters(json.dumps(filters), table), Volume() if table is VOLUMES else Image())
 
 
 @pytest.mark.parametrize("port", ["a", "80/icmp", "70000", "9-8", "0.0.0.0:80", "-1"])

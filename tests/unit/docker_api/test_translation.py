@@ -69,9 +69,10 @@ def _requirements(draw: st.DrawFn, resources: Any) -> None:
     # Managers refuse these fields in services.
     for field in ("cpu_shares", "cpuset_cpus", "cpuset_mems"):
         resources.ClearField(field)
-    # They also refuse a negative swappiness, and a sum of memory and swap that is less than the memory limit.
+    # They also refuse negative numbers, and a sum of memory and swap that is less than the memory limit.
     if not 0 <= resources.limits.memory_bytes <= resources.memory_swap_bytes:
         resources.memory_swap_bytes = draw(st.sampled_from([0, -1]))
+    resources.pids_limit = max(resources.pids_limit, 0)
     if resources.memory_swappiness < 0:
         resources.ClearField("memory_swappiness")
 

@@ -3,6 +3,9 @@
 RE2 has Go's syntax and runs in linear time. Python's `re` backtracks, so one pattern could block a server forever.
 """
 
+import re
+import sys
+
 _MAX_LENGTH = 1000
 # Bytes that RE2 may use for one pattern.
 _MAX_MEMORY = 1 << 20
@@ -12,11 +15,19 @@ class Pattern:
     """A compiled expression. Raises ValueError with an explanation when it is invalid or too large."""
 
     def __init__(self, text: str, *, literal: bool = False, ignore_case: bool = False) -> None:
-        # Most processes never need the library, and only nodes have it.
-        import re2
-
         if len(text) > _MAX_LENGTH:
             raise ValueError(f"it is longer than {_MAX_LENGTH} characters")
+        if sys.platform != "linux":
+            # Only nodes have RE2. Elsewhere, a slow pattern delays only the command of the user who typed it.
+            try:
+                flags = re.IGNORECASE if ignore_case else 0
+                self._compiled = re.compile((re.escape(text) if literal else text).encode(), flags)
+            except re.error as error:
+                raise ValueError(str(error)) from None
+            return
+        # Most processes never need the library.
+        import re2
+
         options = re2.Options()
         options.max_mem, options.log_errors, options.never_capture = _MAX_MEMORY, False, True
         options.literal, options.case_sensitive = literal, not ignore_case
