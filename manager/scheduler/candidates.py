@@ -1,6 +1,7 @@
 """The nodes that pass a demand's static filters, arranged by its spread preferences. Cached until a node changes."""
 
 from dataclasses import dataclass, field
+from functools import cached_property
 from random import Random
 
 from flota.manager.scheduler.demand import Demand
@@ -28,6 +29,12 @@ class Candidates:
     nodes: dict[str, NodeInfo]
     # The zones of every node, eligible or not, from the outermost. Empty without spread preferences.
     zones: dict[str, list[Zone]]
+
+    @cached_property
+    def capacity(self) -> tuple[float, float]:
+        """The memory and the CPUs of all eligible nodes."""
+        infos = self.nodes.values()
+        return sum(info.total_memory for info in infos), sum(info.total_cpu for info in infos)
 
 
 class CandidateCache:

@@ -200,6 +200,8 @@ class _Ranking:
             return [((penalty, self._scorer.in_zone[child]), position, child) for position, child in children]
         infos = passing(self._checks, zone.nodes, self._nodes)
         self.considered += len(infos)
+        if self._is_one_task and not self._returning and (best := self._scorer.best_unused(infos)):
+            infos = [best]
         entries: Iterable[_Entry] = self._scorer.all_terms(infos)
         if self._returning:
             entries = map(self._with_former_nodes, entries)

@@ -6,6 +6,7 @@ penalty, job anti-affinity). Both add weighted terms. Here they are compared in 
 outweighs redundancy.
 """
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
@@ -135,6 +136,31 @@ class Scorer:
             load = memory if memory > cpu else cpu
             singles = shared_fate.term(info, load) if shared_fate else ()
             yield 0, replicas.get(info.id, 0), 0, singles, load, info.active, position, info
+
+    def best_unused(self, infos: list[NodeInfo]) -> NodeInfo | None:
+        """Return the best of one innermost zone's nodes if it has no penalty, replica or failure of the service.
+
+        Such a node beats every node that has one, so most nodes lose by two numbers, and need no `terms`.
+        """
+        if self.demand.binpack or self._supposed or len(self._replicas) >= len(infos):
+            return None
+        task_memory = self._memory
+        max_load = self._shared_fate.max_load if self._shared_fate else -math.inf
+        best = None
+        least_singles = least_load = least_tasks = math.inf
+        for info in infos:
+            # Reserved CPUs can only raise this.
+            load = (info.expected + task_memory) / info.total_memory + info.outside
+            is_no_emptier = load > least_load or (load == least_load and info.active >= least_tasks)
+            if is_no_emptier and (load > max_load or info.confined >= least_singles):
+                continue
+            load = self.load(info, 1.0)
+            singles = math.inf if load > max_load else info.confined
+            is_better = (singles, load, info.active) < (least_singles, least_load, least_tasks)
+            if is_better and not any(self.terms(info)[:3]):
+                best = info
+                least_singles, least_load, least_tasks = singles, load, info.active
+        return best
 
     def load(self, info: NodeInfo, added: float) -> float:
         """Return the node's load with this many more tasks of the service."""

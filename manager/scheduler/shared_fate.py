@@ -5,7 +5,6 @@ Such a service has no spread of its own. By load alone, an empty node would get 
 
 import math
 from collections import Counter
-from collections.abc import Iterable
 
 from flota.manager.scheduler.candidates import Candidates, Zone
 from flota.manager.scheduler.demand import Demand
@@ -28,23 +27,21 @@ class SharedFate:
             self._in_zone[zones[0]] += nodes.nodes[node_id].confined - (node_id == self._own_node)
         # The replica counts once, whether or not it has a node at the moment.
         added = 1 - sum(count for node_id, count in own.items() if node_id in candidates.nodes)
-        mean = _mean_load(candidates.nodes.values(), added * memory, added * demand.cpu)
-        self._max_load = min(_LOAD_TOLERANCE * mean, 1.0)
+        mean = _mean_load(candidates, added * memory, added * demand.cpu)
+        self.max_load = min(_LOAD_TOLERANCE * mean, 1.0)
 
     def term(self, info: NodeInfo, load: float) -> tuple[float, ...]:
         """Return the one-node services in the node's outermost zone, if it has one, and on the node itself."""
-        if load > self._max_load:
+        if load > self.max_load:
             return ABOVE_TOLERANCE
         on_node = info.confined - (info.id == self._own_node)
         return (self._in_zone[self._zones[info.id][0]], on_node) if self._zones else (on_node,)
 
 
-def _mean_load(infos: Iterable[NodeInfo], memory: float, cpu: float) -> float:
+def _mean_load(candidates: Candidates, memory: float, cpu: float) -> float:
     """Return the load that tasks put on the nodes together, with this much more memory and CPU."""
-    total_memory = total_cpu = 0.0
-    for info in infos:
+    for info in candidates.nodes.values():
         memory += info.expected
         cpu += info.reserved_cpu
-        total_memory += info.total_memory
-        total_cpu += info.total_cpu
+    total_memory, total_cpu = candidates.capacity
     return max(memory / max(total_memory, 1), cpu / max(total_cpu, 1))
