@@ -30,8 +30,8 @@ test: basics ## unit tests, short simulations and journeys on one lab (TESTS=tes
 	@tools/setup/environment.sh
 	@$(RUNNER) --suite $(if $(filter tests/%,$(TESTS)),all,short) $(TESTS)
 
-quick: python ## ruff, mypy and the unit tests of the packages that differ from main (PKG=manager/raft)
-	@$(PYTHON) -m tests.runner.quick $(PKG)
+quick: python ## ruff, mypy and the 40 nearest test files that import what differs from main (PKG=manager/raft FILES=100)
+	@$(PYTHON) -m tests.runner.quick $(if $(FILES),--files $(FILES)) $(PKG)
 
 check: lint types ## ruff, mypy, and the tests of `test` that need no lab
 	@$(RUNNER) --suite short --no-cluster $(TESTS)

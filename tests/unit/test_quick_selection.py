@@ -1,0 +1,44 @@
+"""The tests that `make quick` chooses for a change."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.runner import quick, selection
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture(autouse=True)
+def _in_root(monkeypatch):
+    monkeypatch.chdir(ROOT)
+
+
+@pytest.mark.slow
+def test_each_module_of_specs_gets_the_tests_that_import_it_first():
+    imported = {
+        test: set(re.findall(r"^from (flota\.specs[\w.]+) import", test.read_text(), re.MULTILINE))
+        for test in Path("tests/unit").rglob("test_*.py")
+    }
+    for module in sorted(Path("flota/specs").rglob("[!_]*.py"))[::4]:
+        name = ".".join(module.with_suffix("").parts)
+        importers = {test for test, names in imported.items() if name in names}
+        chosen = quick.plan([module])
+        assert chosen.tests, module
+        assert importers <= set(chosen.tests) or len(importers) > quick.MAX_FILES, module
+
+
+@pytest.mark.slow
+def test_the_limit_is_shared_among_changes_and_the_rest_is_named():
+    changes = [Path("proto/flota/v1/types.proto"), Path("manager/raft/core.py"), Path("LICENSE")]
+    chosen = quick.plan(changes, max_files=4)
+    assert (len(chosen.tests), chosen.untested) == (4, [Path("LICENSE")])
+    assert sum(test.is_relative_to("tests/unit/manager/raft") for test in chosen.tests) >= 2
+    assert {*chosen.tests, *chosen.left_out} == {test for change in changes for test in selection.distances(change)}
+
+
+@pytest.mark.slow
+def test_a_command_that_is_loaded_by_name_gets_the_tests_of_the_command_line():
+    chosen = quick.plan([Path("flota/cli/commands/volume_promote.py")])
+    assert any(test.is_relative_to("tests/unit/cli") for test in chosen.tests)
