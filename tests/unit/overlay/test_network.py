@@ -134,7 +134,7 @@ async def test_a_node_has_rules_and_the_ingress_network_only_while_it_is_in_a_sw
 
 
 @in_testbed
-async def test_listening_ports_are_those_of_the_task_and_udp_counts_only_if_published(testbed):
+async def test_listening_ports_are_those_of_the_task_and_udp_counts_only_if_published_or_declared(testbed):
     node = await testbed.node(APP)
     web = await node.run(changed(task("web5", APP), target_ports={"udp 53": 53, "udp 55": 55, "tcp 54": 54}))
     on_host = changed(web.task, id="host", networks=[{"network_id": "host"}])
@@ -147,6 +147,8 @@ async def test_listening_ports_are_those_of_the_task_and_udp_counts_only_if_publ
             host.listen(number, address, socket.SOCK_DGRAM)
         assert await node.overlay.listening_ports(local, [os.getpid()]) == {80, 81, UDP + 53}
         assert await node.overlay.loopback_ports(local, [os.getpid()]) - {61053} == {82, 83, 84, UDP + 55}
+        declared = changed(local, declares_ports=True, awaited_ports=[UDP + 54])
+        assert UDP + 54 in await node.overlay.listening_ports(declared, [os.getpid()])
     assert await node.overlay.listening_ports(on_host, []) == set()
     for host, holds in ((100, True), (100, False), (0, True)):
         await testbed.assign(service("web", APP, host, holds_connections=holds))
@@ -177,3 +179,13 @@ async def test_tasks_run_without_ipv6_source_checks_and_wireguard(testbed, monke
         False,
     )
     await overlay.leave()
+
+
+@in_testbed
+async def test_a_connection_of_a_task_to_itself_is_found_after_it_has_closed(testbed):
+    node = await testbed.node(APP)
+    web = await node.run(task("web5", APP))
+    web.listen(9000, "0.0.0.0")
+    web.listen(9100, "0.0.0.0")
+    (await node.overlay.connect(web.task, "127.0.0.1", 9000)).close()
+    assert await node.overlay.inner_connections(web.task) & {9000, 9100} == {9000}
