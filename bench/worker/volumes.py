@@ -42,7 +42,9 @@ _CYCLES = 3
 Row = dict[str, object]
 
 
-def _large_files(size: int) -> Callable[[Path], None]:
+def large_files(size: int) -> Callable[[Path], None]:
+    """Return a function that fills a directory with `size` random bytes, in files of up to 1 GiB."""
+
     def fill(data: Path) -> None:
         piece = os.urandom(_PIECE)
         for number, start in enumerate(range(0, size, _LARGEST_FILE)):
@@ -54,7 +56,9 @@ def _large_files(size: int) -> Callable[[Path], None]:
     return fill
 
 
-def _small_files(count: int) -> Callable[[Path], None]:
+def small_files(count: int) -> Callable[[Path], None]:
+    """Return a function that fills a directory with `count` files of 2 KiB."""
+
     def fill(data: Path) -> None:
         for number in range(count):
             directory = data / str(number // _IN_DIRECTORY)
@@ -65,7 +69,8 @@ def _small_files(count: int) -> Callable[[Path], None]:
     return fill
 
 
-def _timed(node: LabNode, *command: str) -> tuple[float, str]:
+def timed(node: LabNode, *command: str) -> tuple[float, str]:
+    """Run a command on the node, and return its duration in seconds and its output."""
     began = time.monotonic()
     output = node.exec(command, timeout=_LIMIT).stdout
     return round(time.monotonic() - began, 2), output
@@ -73,7 +78,7 @@ def _timed(node: LabNode, *command: str) -> tuple[float, str]:
 
 def _move(lab: Lab, name: str, node: str) -> tuple[float, float]:
     """Move a volume. Returns the total duration and the task's downtime, in seconds."""
-    took, output = _timed(lab.node("m1"), "flota", "volume", "move", "--quiet", name, node)
+    took, output = timed(lab.node("m1"), "flota", "volume", "move", "--quiet", name, node)
     away = re.search(r"away for ([\d.]+) s", output)
     if away is None:
         raise SystemExit(f"the task does not run after the move: {output}")
@@ -105,8 +110,8 @@ def _beside_rsync(lab: Lab, name: str, fill: Callable[[Path], None]) -> Row:
 
     def rsync() -> float:
         target = f"rsync://{w1.address}:{_RSYNC_PORT}/target/"
-        took = _timed(m1, "rsync", "-aHAXS", "--numeric-ids", f"{m1.disk}/flota/volumes/{name}/_data/", target)[0]
-        return round(took + _timed(w1, "sync", "-f", str(w1.disk))[0], 2)
+        took = timed(m1, "rsync", "-aHAXS", "--numeric-ids", f"{m1.disk}/flota/volumes/{name}/_data/", target)[0]
+        return round(took + timed(w1, "sync", "-f", str(w1.disk))[0], 2)
 
     first, again = rsync(), rsync()
     # Delete the directory later, because ext4 is slow to reuse recently freed inodes.
@@ -132,7 +137,7 @@ def _freezes(node: LabNode) -> tuple[int, float]:
 def _beside_idle_files(lab: Lab, name: str, count: int) -> Row:
     m1 = lab.node("m1")
     m1.flota("volume", "create", "--node", "m1", name)
-    _small_files(count)(m1.disk / f"flota/volumes/{name}/_data")
+    small_files(count)(m1.disk / f"flota/volumes/{name}/_data")
     mount = f"source={name},target=/data,copies=2,every=5s"
     before, began = _freezes(m1), time.monotonic()
     _create(lab, name, "--init", "--mount", mount, "busybox", "sh", "-c", "while sleep 0.1; do date >>/data/log; done")
@@ -200,8 +205,8 @@ def main() -> None:
     parser.add_argument("--database", default="1g", metavar="SIZE")
     options = parser.parse_args()
     sizes = [parse_size(one) for one in options.bytes.split(",") if one]
-    cases = [(format_size(size), _large_files(size)) for size in sizes]
-    cases += [(f"{count} files", _small_files(int(count))) for count in options.files.split(",") if count]
+    cases = [(format_size(size), large_files(size)) for size in sizes]
+    cases += [(f"{count} files", small_files(int(count))) for count in options.files.split(",") if count]
     if cases and shutil.which("rsync") is None:
         raise SystemExit("rsync is needed: apt-get install rsync")
     with Lab.up(f"volumes{os.getpid()}", 1, 1, [options.postgres] if options.postgres else []) as lab:

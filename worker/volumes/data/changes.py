@@ -3,6 +3,7 @@
 Raises TransferError, OSError.
 """
 
+import os
 import time
 from pathlib import Path
 
@@ -30,13 +31,12 @@ def has_changed(root: Path, since: int) -> bool:
     return False
 
 
-def is_used(directory: Path, record: import_records.Record) -> bool:
-    """Whether a container has mounted the volume in `directory` since its import, or anything has changed its files."""
-    if import_records.was_mounted(directory):
-        return True
+def differs_from_import(directory: Path, record: import_records.Record) -> bool:
+    """Whether anything has changed the files of the volume in `directory` since its import."""
     if import_records.is_unfinished(directory):
         return False
     with tree.opened(directory / "_data") as root:
-        if next(visits := tree.walk(root))[3].st_mtime_ns != record.root_modified:
+        if os.fstat(root).st_mtime_ns != record.root_modified:
             return True
-        return any(status.st_ctime_ns > record.finished_at for *_, status in visits)
+        inner = (status for path, _, _, status in tree.walk(root) if path != tree.ROOT)
+        return any(status.st_ctime_ns > record.finished_at for status in inner)

@@ -9,8 +9,10 @@ The top directory is written last and apart from the others, because it keeps th
 import copy
 import os
 import secrets
+import subprocess
+import sys
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -26,6 +28,7 @@ from flota.worker.volumes.transfer.index import Entry, Index
 from flota.worker.volumes.transfer.tree import ROOT, TransferError
 
 _WHAT = "the import"
+_READING_PROGRAM = (sys.executable, "-P", "-X", "utf8", "-m", "flota.worker.volumes.data.reading_program")
 _BUFFER = 1 << 20
 _CONTENT = (frames.DATA, frames.SPARSE_DATA)
 
@@ -55,20 +58,48 @@ def resolve(source: str, volumes: Path, name: str) -> Path:
 
 def copy_all(source: Path, directory: Path) -> Totals:
     """Copy `source` into a new volume directory. Its `_data` must be empty. Memory grows only with the directories."""
-    data, totals, began = directory / "_data", Totals(), changes.now()
-    size, files = tree.measure(source)
-    space.require(data, _WHAT, size, files)
+    data, written = directory / "_data", DirectoryIndex(secrets.randbits(63))
     (directory / import_records.FOLDER).mkdir()
-    seed = secrets.randbits(63)
-    with open(directory / import_records.INDEX, "wb", _BUFFER) as file:
-        saved = saved_index.Writer(file, seed)
-        differ = Differ(source, DirectoryIndex(seed, saved.add))
-        with _reporting(differ, size, files):
-            _apply(_metered(differ, data, totals), data, DirectoryIndex(seed), differ.index)
-        saved.finish()
+    with closing(_Reader(source, directory / import_records.INDEX, written.seed)) as reader:
+        size, files = tree.measure(source)
+        space.require(data, _WHAT, size, files)
+        totals = Totals(size, files)
+
+        def counters() -> dict[str, int]:
+            return {"bytes": totals.written_bytes, "files": reader.files, "total_bytes": size, "total_files": files}
+
+        with progress.reported(counters):
+            _apply(_metered(reader.changes(), data, totals), data, written)
+    _verify(written, int.from_bytes(reader.end.data))
     import_records.write(directory, str(source))
-    totals.source_changed = changes.has_changed(source, began)
+    totals.files, totals.source_changed = reader.files, bool(reader.end.number)
     return totals
+
+
+class _Reader:
+    """The process of reading_program.py. `end` is its END frame, once `changes` is exhausted."""
+
+    def __init__(self, source: Path, index: Path, seed: int) -> None:
+        self.files = 0
+        self.end = Change(frames.END)
+        command = (*_READING_PROGRAM, str(source), str(index), str(seed))
+        self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, bufsize=_BUFFER)
+
+    def changes(self) -> Iterator[Change]:
+        assert self._process.stdout is not None
+        try:
+            while (change := frames.read(self._process.stdout)).kind != frames.END:
+                if change.kind == frames.FAILED:
+                    raise TransferError(os.fsdecode(change.data))
+                self.files += change.kind in (frames.PUT, frames.CREATE)
+                yield change
+        except EOFError:
+            raise TransferError("the process that reads the source was ended") from None
+        self.end = change
+
+    def close(self) -> None:
+        with self._process:
+            self._process.kill()
 
 
 class Repeat:
@@ -86,8 +117,12 @@ class Repeat:
         totals, began = Totals(), changes.now()
         differ = Differ(self._source, self._after)
         new_bytes = new_files = 0
-        with open(self._journal, "wb", _BUFFER) as file, _reporting(differ, 0, len(self._before.entries)):
-            for change in _metered(differ, self._journal.parent, totals):
+
+        def counters() -> dict[str, int]:
+            return {"bytes": differ.seen_bytes, "files": differ.seen_files}
+
+        with open(self._journal, "wb", _BUFFER) as file, progress.reported(counters):
+            for change in _metered(differ.changes(settle=True), self._journal.parent, totals):
                 saved_index.write_frame(file, change)
                 cost = space.cost(change)
                 new_bytes += cost.bytes
@@ -97,6 +132,7 @@ class Repeat:
             saved_index.write_frame(file, Change(frames.END))
             file.flush()
             os.fsync(file.fileno())
+        totals.bytes, totals.files = differ.seen_bytes, differ.seen_files
         totals.source_changed = changes.has_changed(self._source, began)
         with open(self._index, "wb", _BUFFER) as file:
             saved = saved_index.Writer(file, self._after.seed)
@@ -111,7 +147,8 @@ class Repeat:
         directory = self._directory
         self._journal.rename(directory / import_records.JOURNAL)
         sync_directory(directory / import_records.FOLDER)
-        _apply(_journalled(directory), directory / "_data", self._before, self._after)
+        _apply(_journalled(directory), directory / "_data", self._before)
+        _verify(self._before, self._after.digest)
         self._index.rename(directory / import_records.INDEX)
         _conclude(directory, str(self._source))
 
@@ -119,7 +156,7 @@ class Repeat:
 def finish_interrupted(directory: Path) -> None:
     """Apply the journal of a repeated import again."""
     record = import_records.read(directory)
-    _apply(_journalled(directory), directory / "_data", Index(), None)
+    _apply(_journalled(directory), directory / "_data", Index())
     # Without an index, the next import compares the content of all files.
     (directory / import_records.INDEX).write_bytes(b"")
     _conclude(directory, record.source if record is not None else "")
@@ -137,28 +174,19 @@ def _journalled(directory: Path) -> Iterator[Change]:
             yield change
 
 
-@contextmanager
-def _reporting(differ: Differ, size: int, files: int) -> Iterator[None]:
-    def counters() -> dict[str, int]:
-        return {"bytes": differ.seen_bytes, "files": differ.seen_files, "total_bytes": size, "total_files": files}
-
-    with progress.reported(counters):
-        yield
-
-
-def _metered(differ: Differ, place: Path, totals: Totals) -> Iterator[Change]:
-    """Yield the changes of a pass while they fit on the disk of `place`, and count them in `totals`."""
+def _metered(pass_: Iterable[Change], place: Path, totals: Totals) -> Iterator[Change]:
+    """Yield the changes of a pass while they fit on the disk of `place`, and count their content in `totals`."""
     meter = space.Meter(place, _WHAT)
-    for change in differ.changes(settle=True):
-        meter.charge(change)
+    for change in pass_:
+        if change.kind != frames.CLOSE:
+            meter.charge(change)
         if change.kind in _CONTENT:
             totals.written_bytes += len(change.data)
         yield change
-    totals.bytes, totals.files = differ.seen_bytes, differ.seen_files
 
 
-def _apply(pass_: Iterable[Change], data: Path, index: Index, expected: Index | None) -> None:
-    """Apply a pass to `data`, which `index` describes, and sync it. What is read back must match `expected`."""
+def _apply(pass_: Iterable[Change], data: Path, index: Index) -> None:
+    """Apply a pass to `data`, and sync it. `index` describes `data`, and is updated with what is read back."""
     index.remove(ROOT)
     root = Change(frames.PUT)
     with closing(Applier(data, index)) as applier:
@@ -168,10 +196,13 @@ def _apply(pass_: Iterable[Change], data: Path, index: Index, expected: Index | 
             else:
                 applier.apply(change)
         applier.sync()
-    index.put(ROOT, Entry(root.data, root.number))
-    if expected is not None and index.digest != expected.digest:
-        raise TransferError("the imported files differ from their source: the disk may lack a feature, or be faulty")
     _write_root(data, root)
+    index.put(ROOT, Entry(root.data, root.number))
+
+
+def _verify(written: Index, digest: int) -> None:
+    if written.digest != digest:
+        raise TransferError("the imported files differ from their source: the disk may lack a feature, or be faulty")
 
 
 def _write_root(data: Path, change: Change) -> None:

@@ -1,4 +1,4 @@
-"""The helper process that imports a directory. Only this process accesses the source, which may hang."""
+"""The helper process that imports a directory. The worker never accesses the source, which may hang."""
 
 from collections.abc import Callable
 from dataclasses import asdict

@@ -130,9 +130,10 @@ class Imports:
         storage_markers.forget(directory)
         import_records.forget(directory)
         histories.copy(data, new / "_data")
+        # The record comes first, because files without one could not be imported again.
+        import_records.move(new, directory)
         # A rename replaces only an empty directory.
         (new / "_data").rename(data)
-        import_records.move(new, directory)
         sync_directory(directory)
         return volume
 
@@ -179,7 +180,9 @@ class Imports:
         # Other storage may hang, or be unmounted.
         state.has_data = bool(self._copies.obstacle(volume)) or _has_files(directory / "_data")
         if (record := import_records.read(directory)) is not None:
-            state.source, state.is_used = record.source, changes.is_used(directory, record)
+            state.source = record.source
+            is_changed = state.has_data and not volume.options and changes.differs_from_import(directory, record)
+            state.is_used = import_records.was_mounted(directory) or is_changed
         return state
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from queue import Queue
 from urllib.parse import unquote
 
-from flota.base.complete_io import read_at
+from flota.base.complete_io import read_at, write_at
 from flota.worker.images.chroot_thread import confined
 from flota.worker.images.chunks import CHUNK, ChunkStream
 from flota.worker.images.compression import Damaged, Readable, plain
@@ -114,9 +114,7 @@ class _VolumeUnpacker(Unpacker):
         if len(data) < size:
             raise BadLayer(_TRUNCATED)
         self._meter.charge(Change(frames.DATA, data=data))
-        written = 0
-        while written < size:
-            written += os.pwrite(descriptor, data[written:], offset + written)
+        write_at(descriptor, data, offset)
         if read_at(descriptor, size, offset) != data:
             raise ValueError("the disk returns other data than was written")
         if size == CHUNK:
@@ -182,7 +180,7 @@ def unpack(source: Readable, directory: Path) -> dict[str, int]:
             chunks.put(None)
 
     unpacker = _VolumeUnpacker(ChunkStream(chunks, None), _node_accounts())
-    # Threads share the root of the thread that starts them, unless that has left it since.
+    # Both other threads start before the chroot, so they can still import modules.
     threading.Thread(target=decompress, name="decompress", daemon=True).start()
     with progress.reported(lambda: {"bytes": unpacker.bytes, "files": unpacker.files}), confined(directory):
         try:

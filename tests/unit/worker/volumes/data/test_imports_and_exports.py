@@ -18,9 +18,10 @@ from flota.worker.runtime.container import ContainerError
 from flota.worker.volumes import import_records, storage_markers
 from flota.worker.volumes.backups.swap import swap
 from flota.worker.volumes.copy_store import Copies
-from flota.worker.volumes.data import acls, directory_import
+from flota.worker.volumes.data import acls, directory_import, reading_program
 from flota.worker.volumes.data.calls import DataCalls
 from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer import applier, frames
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.mirror import Mirror
 from flota.worker.volumes.transfer.tree import TransferError
@@ -204,10 +205,10 @@ async def test_a_repeat_that_was_cut_short_is_completed_before_any_task_starts(n
         (source / name).write_text(name)
     apply = Applier.apply
 
-    def failing(applier, change):
+    def failing(self, change):
         if change.path == "b":
             raise TransferError("killed")
-        apply(applier, change)
+        apply(self, change)
 
     repeat = directory_import.Repeat(source, node.data.parent, tmp_path)
     repeat.stage()
@@ -297,3 +298,22 @@ async def test_an_export_during_which_a_task_writes_has_no_end_marker(node):
             write_at(node.data / "a", 0, b"after!")
     with pytest.raises(FailedPrecondition, match="ends too early"):
         await node.load(archive, "other")
+
+
+def test_a_source_that_changes_while_it_is_read_is_reported(source, tmp_path):
+    class Output(io.BytesIO):
+        def flush(self):
+            write_at(source / "table", 0, b"later")
+
+    reading_program.read(source, tmp_path / "index", 1, output := Output())
+    output.seek(0)
+    while (frame := frames.read(output)).kind != frames.END:
+        pass
+    assert frame.number == 1
+
+
+def test_a_copy_that_reads_back_differently_fails(source, tmp_path, monkeypatch):
+    (tmp_path / "new/_data").mkdir(parents=True)
+    monkeypatch.setattr(applier, "read_at", lambda descriptor, length, offset: b"?" * length)
+    with pytest.raises(TransferError, match="differ from their source"):
+        directory_import.copy_all(source, tmp_path / "new")
