@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.io_faults import others, volumes
+from tests.unit.io_faults import imports, others, volumes
 from tests.unit.io_faults.disk import Fault, sweep
 from tests.unit.worker.images.conftest import without_docker_hub
 from tests.unit.worker.volumes.conftest import replay_in_process
@@ -19,6 +19,7 @@ OPERATIONS = [
     volumes.backup,
     volumes.restore,
     volumes.filling,
+    imports.repeated_import,
     others.cp_from_container,
     others.cp_to_container,
     others.layer,

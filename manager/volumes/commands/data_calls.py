@@ -130,8 +130,7 @@ class DataCalls:
     async def _until_reported(self, node_id: str, result: ImportResult) -> None:
         def is_reported() -> bool:
             found = lineages.reported(data_nodes.requested(node_id, self._store), result.volume.name)
-            # The top directory counts as a file.
-            return found is not None and (not found.is_empty or result.files <= 1)
+            return found is not None and (not found.is_empty or result.volume.is_empty)
 
         # The data is on the node in any case, and a report that is late is no failure of the import.
         with suppress(TimeoutError):

@@ -172,7 +172,9 @@ class ImportResult(_message.Message):
     source_changed: _builtins.bool
     """The directory was changed while it was read, so the volume may hold an inconsistent state."""
     @_builtins.property
-    def volume(self) -> _types_pb2.Volume: ...
+    def volume(self) -> _types_pb2.Volume:
+        """It also has `is_empty`."""
+
     def __init__(
         self,
         *,

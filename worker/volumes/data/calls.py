@@ -22,6 +22,7 @@ from flota.v1.volume_data_pb2 import (
 from flota.worker.runtime.container import ContainerError
 from flota.worker.volumes import import_records
 from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.data import exports, workspaces
 from flota.worker.volumes.data.imports import Imports
 from flota.worker.volumes.transfer.tree import TransferError
@@ -63,6 +64,8 @@ class DataCalls(volume_data_pb2_grpc.VolumeDataServicer):
                     yield ImportResponse(progress=report)
             with self._explained():
                 result = running.result()
+                data = self._volumes.mountpoint(result.volume.name)
+                result.volume.is_empty = not await asyncio.to_thread(has_data, data)
         finally:
             if not running.done():
                 await cancel(running)
