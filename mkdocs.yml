@@ -98,6 +98,7 @@ nav:
           - reference/stack-releases.md
           - reference/git.md
           - reference/project-files.md
+          - reference/take-over.md
           - reference/images.md
           - reference/disk.md
           - reference/autoscaling.md

@@ -239,6 +239,21 @@ async def _resolve(session: Session, request: ResolveImageRequest) -> ResolveIma
     return await resolver.ResolveImage(request, timeout=_LIMIT)
 
 
+async def is_in_registry(session: Session, image: str) -> bool:
+    """Whether a registry serves NAME@DIGEST. It does not if the digest is the ID of a built or loaded image."""
+    import grpc
+
+    from flota.client.registry_auth import credentials_for
+    from flota.v1.local_pb2 import ResolveImageRequest
+
+    request = ResolveImageRequest(reference=image, registry_auth=credentials_for(image, session.warn))
+    try:
+        found = await _resolve(session, request)
+    except grpc.aio.AioRpcError:
+        return False
+    return "manifest" in found.media_type or "index" in found.media_type
+
+
 async def _was_loaded(session: Session, name: ImageReference) -> bool:
     """Whether the image was built or loaded on this machine, not pulled."""
     import grpc

@@ -14,6 +14,9 @@ from typing import Any
 import pytest
 
 from flota.base.format_versions import Unreadable, parse_message, release
+from flota.cli.failures import CommandFailed
+from flota.cli.take_over.journal import Journal as TakeOverJournal
+from flota.cli.take_over.journal import Journals
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt
 from flota.manager.raft.segment import SegmentWriter, decode_record, encode_record, read_segment
@@ -70,6 +73,12 @@ def save_member(directory: Path) -> None:
     storage.close()
 
 
+def save_take_over(directory: Path) -> None:
+    journals = Journals(str(directory))
+    with journals.locked("shop"):
+        journals.write("shop", TakeOverJournal())
+
+
 INDEX = Index({"sha256:1": ImageRecord(layers=("sha256:2",))}, {"sha256:2": LayerRecord("d", "sha256:2", 10)})
 DOCUMENTS = [
     Document(
@@ -90,6 +99,13 @@ DOCUMENTS = [
     Document("task.json", lambda where: archive.write_record(where, ArchivedLog("t1")), archive.read_record),
     Document("keys.json", KeyRing.open, KeyRing.open, StorageCorrupt, lambda where: KeyRing.open(where).renew(None)),
     Document("member.json", save_member, member, StorageCorrupt, save_member),
+    Document(
+        "take-overs/shop.json",
+        save_take_over,
+        lambda where: Journals(str(where)).read("shop"),
+        CommandFailed,
+        save_take_over,
+    ),
 ]
 
 

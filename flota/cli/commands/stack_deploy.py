@@ -19,6 +19,7 @@ from flota.cli.stack.project import file_options, load_stack, ship_option
         "flota stack deploy -c compose.yml -c production.yml --prune --with-registry-auth shop",
         "generate | flota stack deploy -c - shop",
         "flota stack deploy -c compose.yml --dry-run shop",
+        "flota stack deploy --take-over shop",
     ],
 )
 @file_options
@@ -46,6 +47,13 @@ from flota.cli.stack.project import file_options, load_stack, ship_option
     type=click.Choice(["rollback", "hold"]),
     help="What to do when a service fails (default: roll back if that service is rolled back, otherwise hold).",
 )
+@click.option(
+    "--take-over",
+    "taking_over",
+    is_flag=True,
+    help="Replace the Compose project of that name in this machine's Docker, and carry its data over.",
+)
+@click.option("-y", "--yes", is_flag=True, help="With --take-over: do not ask for confirmation.")
 @detach_option
 @timeout_option
 @click.option("-q", "--quiet", is_flag=True, help="Do not show progress.")
@@ -65,6 +73,8 @@ async def deploy(
     with_registry_auth: bool,
     building: bool,
     on_failure: str | None,
+    taking_over: bool,
+    yes: bool,
     detach: bool,
     stall_timeout: float | None,
     quiet: bool,
@@ -81,17 +91,28 @@ async def deploy(
     from flota.client.stacks.reporting import Options
     from flota.specs.findings import Severity, at_least
 
+    if yes and not taking_over:
+        raise BadFlag("--yes goes with --take-over: no other deploy asks")
+    if taking_over and (detach or form):
+        raise BadFlag(f"--take-over cannot be combined with {'--detach' if detach else '--format'}")
+    # As for a preview, `build:` needs no --build: Docker has the image.
+    preview = plan or taking_over
     storage_of = await read_storage(session) if shipping else None
     stack = load_stack(
-        files, env_files, profiles, name, building=building, preview=plan, shipping=shipping, storage_of=storage_of
+        files, env_files, profiles, name, building=building, preview=preview, shipping=shipping, storage_of=storage_of
     )
     shown = warn_of_files(stack.warnings)
-    if shipping:
-        await ship_files(session, stack, preview=plan)
     source = ", ".join(files)
     options = Options(
         prune, resolve_image, with_registry_auth, detach, stall_timeout, source, on_failure=on_failure or ""
     )
+    if taking_over:
+        from flota.cli.take_over.command import Flags, take_over
+
+        await take_over(session, stack, options, Flags(files, plan, yes, building, shipping, quiet))
+        return
+    if shipping:
+        await ship_files(session, stack, preview=plan)
     if plan:
         made, findings = await actions.plan(session, stack, options)
         show_plan(made, [*findings, *await left_in_docker(session, stack)], form, shown)

@@ -12,19 +12,27 @@ from flota.cli.session import Session, with_session
 from flota.client.names import no_such_stack
 
 
-@click.command(cls=Command, examples=["flota stack export shop > compose.yml"])
+@click.command(cls=Command, examples=["flota stack export shop > compose.yml", "flota stack export --for swarm shop"])
+@click.option(
+    "--for",
+    "tool",
+    type=click.Choice(["compose", "swarm"]),
+    help="Adapt the file to docker compose, or to docker stack deploy.",
+)
 @data_format_option
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
 @with_session
-async def export(session: Session, name: str, form: str | None) -> None:
+async def export(session: Session, name: str, tool: str | None, form: str | None) -> None:
     """Print the running STACK as a Compose file.
 
     The file has the names of secrets, not their contents. Deploying it under the same stack name changes nothing.
     """
     from flota.cli.output.objects import print_compose
+    from flota.client.image_pins import is_in_registry
     from flota.client.stacks.inventory import inventory
+    from flota.specs.services.task_images import images_on
     from flota.stacks.compose.writing import to_yaml
-    from flota.stacks.translation import exporting
+    from flota.stacks.translation import exporting, for_docker
     from flota.v1.control_pb2 import ListNetworksRequest
 
     existing = await inventory(session, name)
@@ -33,6 +41,12 @@ async def export(session: Session, name: str, form: str | None) -> None:
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
     specs = [service.spec for service in existing.services.values()]
     made = exporting.export(name, specs, {network.id: network for network in networks}, existing.configs)
+    if tool:
+        pinned = sorted({image for spec in specs for image in images_on(spec.task, None) if "@" in image})
+        answers = await session.gather(*(is_in_registry(session, image) for image in pinned))
+        for_docker.without_digests(made, [image for image, found in zip(pinned, answers, strict=True) if not found])
+    if tool == "swarm":
+        for_docker.for_swarm(made)
     print_compose(to_yaml(made.tree), form)
     for warning in made.warnings:
         echo(f"Warning: {warning}", err=True)

@@ -94,6 +94,7 @@ _LOGS = {
 _DEPLOY = {
     "Everyday": "compose-file dry-run prune detach",
     "Files and images": "env-file profile ship-files build resolve-image with-registry-auth",
+    "Moving in from Docker": "take-over yes",
 }
 OPTIONS: Mapping[str, Sections] = {
     **dict.fromkeys(("service create", "service update"), _SERVICE),

@@ -73,7 +73,7 @@ async def deploy(
     reporter = reporter or SessionReporter(session)
     for finding in (*await _of_files(session, stack), *await left_in_docker(session, stack)):
         reporter.warn_once(finding)
-    await _check_external(session, stack, "is declared as external")
+    await check_external(session, stack, "is declared as external")
     if options.on_failure:
         await check_supported(session, "--on-failure")
         if stack.is_too_large_for_leader:
@@ -113,7 +113,7 @@ async def roll_back(
     reporter = reporter or SessionReporter(session)
     options = replace(options, prune=True, resolve_image="always", source=f"rollback to {revision.revision}")
     stack = stack_of(name, revision)
-    await _check_external(session, stack, "is needed")
+    await check_external(session, stack, "is needed")
     prepare = _preparer(session, stack, options, reporter)
 
     async def call(run_options: api.RunOptions) -> str:
@@ -251,7 +251,8 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
     return pinned, warnings
 
 
-async def _check_external(session: Session, stack: Stack, why: str) -> None:
+async def check_external(session: Session, stack: Stack, why: str) -> None:
+    """Raise Missing if an external object of the stack does not exist. `why` says why it is needed."""
     finders: dict[str, Callable[[Session, str], Awaitable[object]]] = {
         "network": lookup.network,
         "secret": partial(lookup.secret, current=stack.restored is None),

@@ -1,0 +1,11 @@
+"""`stack deploy --take-over`: moves a Compose project from this machine's Docker to flota, with its data.
+
+| modules | job |
+| --- | --- |
+| containers, docker | Docker's objects, and the calls that read and change them |
+| facts, survey | what the plan is made from, and how it is gathered |
+| plan, mounts, names | what is carried over and what is refused; pure |
+| journal, steps | the order of the steps, and how they continue after a crash |
+| machine | the steps' effects on a real Docker and flota |
+| report, command | the text for the user, and the entry point |
+"""

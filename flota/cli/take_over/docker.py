@@ -1,0 +1,126 @@
+"""The calls of a take-over to this machine's Docker. None of them changes or removes a volume."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+from urllib.parse import quote
+
+import aiohttp
+
+from flota.cli.failures import CommandFailed
+from flota.cli.take_over.containers import Container, DockerVolume
+
+_DEFAULT_SOCKET = "/var/run/docker.sock"
+_PING_SECONDS = 10.0
+_CALL_SECONDS = 60.0
+# Docker prepares the whole archive of an image before it sends the first byte, and walks a container's files for sizes.
+_SLOW_CALL_SECONDS = 1800.0
+_DEFAULT_STOP_SECONDS = 10
+_MAX_CONNECTIONS = 64
+_CHUNK = 1 << 20
+_NOT_FOUND = 404
+
+
+@asynccontextmanager
+async def connect_docker() -> AsyncIterator[Docker]:
+    """Connect to the socket in DOCKER_HOST, unless it is flota's own, or else to Docker's. Raises CommandFailed."""
+    host = os.environ.get("DOCKER_HOST", "")
+    if host and not host.startswith("unix://"):
+        raise CommandFailed(f"invalid DOCKER_HOST {host!r}: --take-over needs this machine's Docker, at unix://PATH")
+    for socket in dict.fromkeys(filter(None, (host.removeprefix("unix://"), _DEFAULT_SOCKET))):
+        async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket, limit=_MAX_CONNECTIONS)) as http:
+            docker = Docker(http, socket)
+            if not await docker.is_flota():
+                yield docker
+                return
+    raise CommandFailed(f"{_DEFAULT_SOCKET} is flota's own socket: name Docker's with DOCKER_HOST=unix://PATH")
+
+
+class Docker:
+    """All calls raise CommandFailed. They name no API version, so each daemon answers in its own."""
+
+    def __init__(self, http: aiohttp.ClientSession, socket: str) -> None:
+        self._http = http
+        self._socket = socket
+
+    async def is_flota(self) -> bool:
+        async with self._request("GET", "/_ping", "answer", _PING_SECONDS) as response:
+            return response.headers.get("Server", "").startswith("flota/")
+
+    async def maps_users(self) -> bool:
+        """Whether the owners of files differ inside and outside of containers."""
+        options = (await self._get("/info", "describe itself")).get("SecurityOptions") or ()
+        return any(option.startswith(("name=rootless", "name=userns")) for option in options)
+
+    async def containers(self, *, sizes_of_project: str = "") -> list[Container]:
+        async def inspect(listed: dict[str, Any]) -> Container | None:
+            has_size = bool(sizes_of_project) and sizes_of_project in (listed.get("Labels") or {}).values()
+            path = f"/containers/{listed['Id']}/json?size={int(has_size)}"
+            found = await self._get(path, "inspect a container", _SLOW_CALL_SECONDS if has_size else _CALL_SECONDS)
+            return Container.of(found) if found else None
+
+        listed = await self._get("/containers/json?all=1", "list its containers")
+        containers = await asyncio.gather(*map(inspect, listed))
+        return sorted(filter(None, containers), key=lambda container: container.name)
+
+    async def volumes(self) -> dict[str, DockerVolume]:
+        listed = (await self._get("/volumes", "list its volumes"))["Volumes"] or ()
+        return {entry["Name"]: DockerVolume.of(entry) for entry in listed}
+
+    async def network_labels(self, name: str) -> dict[str, str]:
+        network = await self._get(f"/networks/{quote(name, safe='')}", f"inspect network {name}")
+        return (network or {}).get("Labels") or {}
+
+    async def image(self, reference: str) -> Any:
+        """Return the description of an image, or None if Docker lacks it."""
+        return await self._get(f"/images/{quote(reference, safe='/:@')}/json", f"inspect image {reference}")
+
+    async def save_image(self, image_id: str) -> AsyncIterator[bytes]:
+        path = f"/images/{image_id}/get"
+        async with self._request("GET", path, f"save image {image_id}", _SLOW_CALL_SECONDS) as response:
+            async for chunk in response.content.iter_chunked(_CHUNK):
+                yield chunk
+
+    async def set_restart(self, container_id: str, policy: str) -> None:
+        name, _, attempts = policy.partition(":")
+        body = {"RestartPolicy": {"Name": name, "MaximumRetryCount": int(attempts or 0)}}
+        await self._post(f"/containers/{container_id}/update", "change a restart policy", body=body)
+
+    async def stop(self, container: Container) -> None:
+        """Stop a container with its own signal and grace period."""
+        grace = _DEFAULT_STOP_SECONDS if container.stop_seconds is None else container.stop_seconds
+        seconds = _SLOW_CALL_SECONDS if grace < 0 else grace + _CALL_SECONDS
+        await self._post(f"/containers/{container.id}/stop", f"stop {container.name}", seconds)
+
+    async def start(self, container_id: str, name: str) -> None:
+        await self._post(f"/containers/{container_id}/start", f"start {name}")
+
+    async def _get(self, path: str, action: str, seconds: float = _CALL_SECONDS) -> Any:
+        """Return the response's JSON, or None if there is no such object."""
+        async with self._request("GET", path, action, seconds, may_be_missing=True) as response:
+            return None if response.status == _NOT_FOUND else await response.json(content_type=None)
+
+    async def _post(self, path: str, action: str, seconds: float = _CALL_SECONDS, body: object = None) -> None:
+        async with self._request("POST", path, action, seconds, body=body):
+            pass
+
+    @asynccontextmanager
+    async def _request(
+        self, method: str, path: str, action: str, seconds: float, *, body: object = None, may_be_missing: bool = False
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        timeout = aiohttp.ClientTimeout(sock_connect=_PING_SECONDS, sock_read=seconds)
+        try:
+            async with self._http.request(method, f"http://docker{path}", json=body, timeout=timeout) as response:
+                if response.status >= 400 and not (may_be_missing and response.status == _NOT_FOUND):
+                    message = (await response.json(content_type=None))["message"]
+                    raise CommandFailed(f"Docker does not {action}: {message}")
+                yield response
+        except TimeoutError:
+            raise CommandFailed(f"Docker at {self._socket} does not {action} within {seconds:g} s") from None
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            reason = getattr(error, "strerror", None) or error
+            raise CommandFailed(f"Docker at {self._socket} does not {action}: {reason}") from None

@@ -1,0 +1,216 @@
+"""The effects of a take-over's steps on this machine's Docker and on the swarm."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+import grpc
+
+from flota.cli.building import build_stack
+from flota.cli.failures import CommandFailed
+from flota.cli.output.progress_bar import ProgressBar
+from flota.cli.output.screen import echo
+from flota.cli.session import Session
+from flota.cli.stack.reporting import Printer
+from flota.cli.stack.shipping import ship_files
+from flota.cli.take_over.containers import PROJECT, Container
+from flota.cli.take_over.docker import Docker
+from flota.cli.take_over.facts import DockerImage
+from flota.cli.take_over.journal import FormerState, Journal, Journals
+from flota.cli.take_over.plan import Plan
+from flota.client import volume_data
+from flota.client.registry_auth import credentials_for
+from flota.client.stacks import actions
+from flota.client.stacks.inventory import history
+from flota.client.stacks.reporting import Options
+from flota.specs.ownership import STACK
+from flota.stacks.records import CONVERGED
+from flota.v1.control_pb2 import CreateNetworkRequest
+from flota.v1.image_references import ImageReference
+from flota.v1.local_pb2 import Image, InspectImageRequest, LoadImageRequest, PullImageRequest, TagImageRequest
+from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
+from flota.v1.types_pb2 import Annotations, Mount
+from flota.v1.volume_data_pb2 import DataProgress
+
+# A node releases a removed service's published ports a moment after its tasks, and Docker needs them to start.
+_START_SECONDS = 10.0
+_ACCEPT_SECONDS = 30.0
+_POLL_SECONDS = 0.25
+
+
+@dataclass
+class RealMachine:
+    """See `steps.Machine` for the methods."""
+
+    session: Session
+    docker: Docker
+    journals: Journals
+    plan: Plan
+    node_id: str
+    options: Options
+    printer: Printer
+    shipping: bool
+    quiet: bool
+
+    def save(self, journal: Journal) -> None:
+        self.journals.write(self.plan.facts.stack.name, journal)
+
+    def say(self, text: str) -> None:
+        # A closed terminal or pipe must not keep Docker's containers from starting again.
+        with suppress(OSError):
+            echo(text)
+
+    async def prepare(self) -> None:
+        stack = self.plan.facts.stack
+        for name in self.plan.networks:
+            await self._create_network(name)
+        if self.shipping:
+            await ship_files(self.session, stack, preview=False)
+        if stack.builds:
+            await build_stack(self.session, stack, quiet=self.quiet)
+        pulled: set[str] = set()
+        for spec in (spec for spec in stack.services if stack.build_of(spec) is None):
+            image = self.plan.facts.images.get(spec.annotations.name)
+            if image is not None and not image.registry_digest:
+                await self._load(spec, image)
+                continue
+            if image is not None:
+                spec.task.container.image = f"{_name_of(spec)}@{image.registry_digest}"
+            if spec.task.container.image not in pulled:
+                pulled.add(spec.task.container.image)
+                await self._pull(spec.task.container.image)
+
+    async def _create_network(self, name: str) -> None:
+        self.say(f"Creating network {name}")
+        spec = NetworkSpec(annotations=Annotations(name=name))
+        # The project that defines the network must be able to follow as a stack.
+        if owner := (await self.docker.network_labels(name)).get(PROJECT):
+            spec.annotations.labels[STACK] = owner
+        await self.session.control.CreateNetwork(CreateNetworkRequest(spec=spec))
+
+    async def _load(self, spec: ServiceSpec, source: DockerImage) -> None:
+        name = _name_of(spec)
+        image = await self._held(source.id)
+        if image is None:
+            self.say(f"Loading image {name} from Docker")
+            image = await self._transfer(source.id)
+        await self.session.agent.TagImage(TagImageRequest(source=image.id, target=name))
+        spec.task.container.image = f"{name}@{image.id}"
+        if image.platform.os and not spec.task.placement.platforms:
+            spec.task.placement.platforms.append(image.platform)
+
+    async def _transfer(self, image_id: str) -> Image:
+        failures: list[CommandFailed] = []
+
+        async def requests() -> AsyncIterator[LoadImageRequest]:
+            # gRPC would turn an exception into a cancellation, which looks like Ctrl-C.
+            try:
+                async for chunk in self.docker.save_image(image_id):
+                    yield LoadImageRequest(data=chunk)
+            except CommandFailed as failure:
+                failures.append(failure)
+
+        try:
+            return (await self.session.agent.LoadImage(requests())).images[0]
+        finally:
+            if failures:
+                raise failures[0]
+
+    async def _held(self, reference: str) -> Image | None:
+        with suppress(grpc.aio.AioRpcError):
+            return (await self.session.agent.InspectImage(InspectImageRequest(reference=reference))).image
+        return None
+
+    async def _pull(self, reference: str) -> None:
+        """Pull an image now, so that the download does not count towards the downtime."""
+        if await self._held(reference) is None:
+            self.say(f"Pulling image {reference.partition('@')[0]}")
+            request = PullImageRequest(reference=reference, registry_auth=credentials_for(reference, self.session.warn))
+            async for _ in self.session.agent.PullImage(request):
+                pass
+
+    async def copy(self, volume: str, source: str, *, may_replace: bool) -> bool:
+        directory = await asyncio.to_thread(os.path.realpath, source)
+        state = await volume_data.import_state(self.session, volume, node_id=self.node_id)
+        is_repeat = state.source == directory and not state.is_used
+        self.say(f"Copying {'the changes of ' if is_repeat else ''}volume {volume}")
+        bar = ProgressBar()
+
+        def show(progress: DataProgress) -> None:
+            if progress.total_bytes and not self.quiet and os.isatty(1):
+                bar.show("", progress.bytes, progress.total_bytes)
+
+        try:
+            result = await volume_data.import_directory(
+                self.session,
+                volume,
+                directory,
+                node_id=self.node_id,
+                labels=self._labels_of(volume),
+                replace=may_replace and not is_repeat,
+                on_progress=show,
+            )
+        finally:
+            bar.clear()
+        if result.kept:
+            self.say(f"The failed deploy's state of {volume} is kept as volume {result.kept}")
+        return not result.source_changed
+
+    def _labels_of(self, volume: str) -> dict[str, str]:
+        mounts = (mount for spec in self.plan.facts.stack.services for mount in spec.task.container.mounts)
+        return next(dict(one.volume_labels) for one in mounts if one.type == Mount.TYPE_VOLUME and one.source == volume)
+
+    async def containers(self) -> list[Container]:
+        return await self.docker.containers()
+
+    async def set_restart(self, container_id: str, policy: str) -> None:
+        await self.docker.set_restart(container_id, policy)
+
+    async def stop(self, containers: Sequence[Container]) -> None:
+        if names := [container.name for container in containers if container.is_running]:
+            self.say(f"Stopping {', '.join(names)} in Docker")
+        stopping = asyncio.gather(*map(self.docker.stop, containers), return_exceptions=True)
+        try:
+            await asyncio.shield(stopping)
+        finally:
+            # Docker completes a stop without its client, and ignores a start until then.
+            results = await stopping
+        for failure in filter(None, results):
+            raise failure
+
+    async def start(self, container: FormerState) -> None:
+        deadline = time.monotonic() + _START_SECONDS
+        while time.monotonic() < deadline:
+            with suppress(CommandFailed):
+                return await self.docker.start(container.id, container.name)
+            await asyncio.sleep(_POLL_SECONDS)
+        return await self.docker.start(container.id, container.name)
+
+    async def deploy(self) -> None:
+        work = actions.deploy(self.session, self.plan.facts.stack, self.options, self.printer)
+        deploying = asyncio.create_task(work, name="deploy of a take-over")
+        try:
+            await asyncio.shield(deploying)
+        finally:
+            # A request that is cancelled on its way could be accepted after the stack's removal has found nothing.
+            deadline = time.monotonic() + _ACCEPT_SECONDS
+            while not (deploying.done() or self.printer.accepted) and time.monotonic() < deadline:
+                await asyncio.wait([deploying], timeout=_POLL_SECONDS)
+            deploying.cancel()
+            await asyncio.gather(deploying, return_exceptions=True)
+
+    async def has_converged(self) -> bool:
+        return any(entry.outcome == CONVERGED for entry in await history(self.session, self.plan.facts.stack.name))
+
+    async def remove_stack(self) -> None:
+        await actions.remove(self.session, self.plan.facts.stack.name)
+
+
+def _name_of(spec: ServiceSpec) -> str:
+    """Return the name and tag of a service's image."""
+    return ImageReference.parse(spec.task.container.image.partition("@")[0]).tagged().familiar

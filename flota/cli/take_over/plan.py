@@ -1,0 +1,203 @@
+"""The plan of a take-over: what is carried over, what is not, and why it may not start. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from flota.cli.take_over.containers import NO_RESTART, Container
+from flota.cli.take_over.facts import Facts, containers_of, key_of
+from flota.cli.take_over.journal import Journal, Phase
+from flota.cli.take_over.mounts import Data, match_mounts, other_writers, users_of
+from flota.cli.take_over.names import generated_name_warnings
+from flota.specs.services.service_tasks import has_job_mode
+from flota.specs.syntax.units import format_size
+from flota.v1.network_options import PREDEFINED
+from flota.v1.types_pb2 import RestartPolicy
+
+
+@dataclass
+class Plan:
+    facts: Facts
+    # The progress so far. It is empty for a new take-over.
+    journal: Journal
+    data: Data
+    # Whether flota's volumes already have the newest data, so that only the deploy is left.
+    only_deploys: bool = False
+    # The volumes that another take-over has filled, and that are used as they are.
+    shared: list[str] = field(default_factory=list)
+    # By path, each with its name for the user: the directories to which no other container may write.
+    guarded: dict[str, str] = field(default_factory=dict)
+    # The external networks that flota lacks.
+    networks: list[str] = field(default_factory=list)
+    lost: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    refusals: list[str] = field(default_factory=list)
+
+    @property
+    def docker_volumes(self) -> list[str]:
+        """The names of Docker's volumes that are copied."""
+        sources = set(self.data.copies.values())
+        return sorted(name for name, volume in self.facts.docker_volumes.items() if volume.path in sources)
+
+    @property
+    def docker_images(self) -> list[str]:
+        """The names of the images that only the project's containers use."""
+        shared = {container.image_id for container in self.facts.others}
+        return sorted({container.image_name for container in self.facts.own if container.image_id not in shared})
+
+
+def make_plan(facts: Facts) -> Plan:
+    """Plan a take-over, or the rest of an interrupted one."""
+    is_new = facts.journal is None or facts.journal.phase is Phase.DONE
+    journal = Journal() if is_new or facts.journal is None else facts.journal
+    plan = Plan(facts, journal, match_mounts(facts))
+    _leave_shared_volumes(plan)
+    plan.guarded = _guarded(plan)
+    plan.only_deploys = journal.phase is Phase.DEPLOYING and (facts.is_deployed or _has_newest_data(plan))
+    plan.networks = [
+        name
+        for kind, name in facts.stack.external
+        if kind == "network" and name not in PREDEFINED and name not in facts.flota_networks
+    ]
+    plan.refusals = _unique([*_refusals(plan), *plan.data.refusals, *other_writers(plan.guarded, facts.others)])
+    plan.lost = _unique([*plan.data.lost, *_lost(plan)])
+    plan.warnings = _unique([*_warnings(plan), *generated_name_warnings(facts)])
+    return plan
+
+
+def stop_order(facts: Facts, containers: list[Container]) -> list[list[Container]]:
+    """Group containers so that each group stops before the groups that it depends on."""
+    depths: dict[str, int] = {}
+    # A stack lists each service after its dependencies.
+    for spec in facts.stack.services:
+        below = [depths.get(dependency.service, 0) for dependency in spec.depends_on]
+        depths[spec.annotations.name] = max(below, default=-1) + 1
+    groups: dict[int, list[Container]] = {}
+    for container in containers:
+        groups.setdefault(depths.get(f"{facts.stack.name}_{container.service}", len(depths)), []).append(container)
+    return [groups[depth] for depth in sorted(groups, reverse=True)]
+
+
+def _leave_shared_volumes(plan: Plan) -> None:
+    """Do not copy a volume again that another project has brought along, unless this project still writes to it."""
+    facts = plan.facts
+    for volume, source in list(plan.data.copies.items()):
+        is_written = any(container.is_running and writes for container, writes in users_of(source, facts.own))
+        if facts.shared_volumes.get(volume) == source and volume in facts.flota_volumes and not is_written:
+            del plan.data.copies[volume]
+            plan.shared.append(volume)
+
+
+def _guarded(plan: Plan) -> dict[str, str]:
+    guarded = {source: source for source in plan.data.copies.values()}
+    for name, volume in plan.facts.docker_volumes.items():
+        if volume.path in guarded or name in plan.data.remounted:
+            guarded[volume.path] = f"volume {name}"
+    return guarded
+
+
+def _has_newest_data(plan: Plan) -> bool:
+    """Whether flota has all volumes, and none of Docker's containers has run since they were copied."""
+    stopped = {(former.id, former.started_at) for former in plan.journal.containers}
+    has_docker_run = any(one.is_running or (one.id, one.started_at) not in stopped for one in plan.facts.own)
+    return not has_docker_run and not _not_copied(plan)
+
+
+def _not_copied(plan: Plan) -> list[str]:
+    return [name for name in plan.data.copies if name not in plan.journal.volumes.keys() & plan.facts.flota_volumes]
+
+
+def _refusals(plan: Plan) -> Iterator[str]:
+    facts = plan.facts
+    name = facts.stack.name
+    if plan.only_deploys:
+        start_over = f"to start again from Docker's data: flota stack rm {name}"
+        if running := " ".join(container.name for container in facts.own if container.is_running):
+            yield f"both flota and Docker run {name}. To keep flota's data: docker stop {running}; {start_over}"
+        for volume in _not_copied(plan):
+            yield f"volume {volume} was not part of the interrupted take-over: use the same files; {start_over}"
+        return
+    if facts.is_deployed:
+        yield f"flota already has a stack {name}. If it is a trial, remove it: flota stack rm {name}"
+    for volume in plan.data.copies:
+        if facts.flota_volumes.get(volume) and volume not in plan.journal.volumes:
+            yield (
+                f"flota's volume {volume} already has data. To replace it with Docker's: flota volume rm {volume}; "
+                "to run on it, deploy without --take-over"
+            )
+    for container in _without_service(facts):
+        if container.is_running:
+            yield (
+                f"container {container.name} runs, but no service of the files would replace it: "
+                f"add its file (-c) or profile (--profile), or docker stop {container.name}"
+            )
+
+
+def _without_service(facts: Facts) -> list[Container]:
+    keys = {key_of(spec, facts.stack) for spec in facts.stack.services}
+    return [container for container in facts.own if container.service not in keys]
+
+
+def _lost(plan: Plan) -> Iterator[str]:
+    facts = plan.facts
+    carried = {*plan.docker_volumes, *plan.data.remounted, *plan.shared}
+    orphans = _without_service(facts)
+    of_orphans = {mount.volume for container in orphans for mount in container.mounts}
+    of_services = {mount.volume for container in facts.own if container not in orphans for mount in container.mounts}
+    for name, volume in facts.docker_volumes.items():
+        if (volume.project == facts.stack.name or name in of_orphans) and name not in carried | of_services:
+            yield f"volume {name} ({facts.size_of(volume.path)}), which no service of the files mounts"
+    for container in facts.own:
+        if container in orphans:
+            yield f"container {container.name}, which has no service in the files"
+        elif container.written_bytes:
+            yield f"{format_size(container.written_bytes)} that {container.name} has written outside its mounts"
+    if facts.own:
+        yield "the containers' logs"
+
+
+def _warnings(plan: Plan) -> Iterator[str]:
+    facts = plan.facts
+    for container in facts.own if facts.compose_files else ():
+        for file in container.compose_files:
+            if file.startswith("/") and file not in facts.compose_files:
+                yield f"Docker's project was started with {file}, which this command does not read (-c)"
+    yield from _of_stopped_services(facts)
+    yield from _of_other_projects(plan)
+    if facts.has_other_nodes:
+        for path, writes in plan.data.binds.items():
+            if writes and facts.size_of(path).has_files:
+                yield f"if another node has {path} too, a task may start there: pin its service with a constraint"
+
+
+def _of_stopped_services(facts: Facts) -> Iterator[str]:
+    if not any(container.is_running for container in facts.own):
+        return
+    for spec in facts.stack.services:
+        containers = containers_of(spec, facts)
+        if not containers or any(container.is_running for container in containers):
+            continue
+        text = f"service {key_of(spec, facts.stack)} does not run in Docker, but flota will start it"
+        has_ended = all(container.has_completed and container.restart == NO_RESTART for container in containers)
+        if has_ended and not has_job_mode(spec) and spec.task.restart.condition == RestartPolicy.CONDITION_ANY:
+            text += '; if it ends by itself, the deploy fails without restart: "no"'
+        yield text
+
+
+def _of_other_projects(plan: Plan) -> Iterator[str]:
+    facts = plan.facts
+    for path, name in plan.guarded.items():
+        for container, _ in users_of(path, facts.others) if path in plan.data.copies.values() else ():
+            yield f"container {container.name} also mounts {name}, and will not see what flota's services write"
+    networks = {network for container in facts.own for network in container.networks} - {"bridge", "host", "none"}
+    for network in sorted(networks):
+        if names := [other.name for other in facts.others if other.is_running and network in other.networks]:
+            yield (
+                f"network {network} also connects {', '.join(names)}. Until their projects are taken over too, "
+                "they and this stack reach each other only through published ports"
+            )
+
+
+def _unique(texts: list[str]) -> list[str]:
+    return list(dict.fromkeys(texts))

@@ -1,0 +1,83 @@
+"""A lab node on which a real Docker runs Compose projects beside flota."""
+
+import os
+import shlex
+import signal
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+
+from flota.lab import Lab, machine
+from tests.cluster.dockerd import daemon_command
+from tests.cluster.waiting import wait_until
+from tests.needs import TOOLS
+from tests.storm import image
+
+PSQL = "psql -U postgres -qAt"
+
+
+class DockerHost:
+    """The node m1. Each project is a folder of `folder`."""
+
+    def __init__(self, lab: Lab, folder: Path) -> None:
+        self.lab = lab
+        self.node = lab.nodes["m1"]
+        self.folder = folder
+        (folder / "bin").mkdir()
+        (folder / "bin/docker").symlink_to(TOOLS["docker"])
+        (folder / "config/cli-plugins").mkdir(parents=True)
+        (folder / "config/cli-plugins/docker-compose").symlink_to(TOOLS["compose-newest"])
+        self._start_docker()
+        self.sh(f"docker load -q -i {image.archive('guide')}")
+
+    def _start_docker(self) -> None:
+        programs = [Path(TOOLS[tool]).parent for tool in ("dockerd", "runc")]
+        # dockerd writes to /etc/docker and /opt, so it gets its own.
+        private = "for each in /etc/docker /opt; do [ ! -d $each ] || mount -t tmpfs none $each; done"
+        script = shlex.quote(f"{private}; {daemon_command(self.lab.name, programs)} --dns 127.0.0.1")
+        self.sh(f"setsid -f unshare --mount sh -c {script} </dev/null >>dockerd.log 2>&1")
+        wait_until(lambda: self.run("docker version").returncode == 0, "Docker answers")
+
+    def reboot(self) -> None:
+        self.lab.kill("m1")
+        self.lab.start("m1")
+        self._start_docker()
+        wait_until(lambda: "Ready" in self.node.flota("node", "ls", check=False), "flota is back")
+
+    def _command(self, line: str, project: str) -> list[str]:
+        variables = (
+            f"PATH={self.folder}/bin:$PATH DOCKER_CONFIG={self.folder}/config DOCKER_HOST=unix:///run/docker.sock"
+        )
+        return ["sh", "-c", f"export {variables}; cd {self.folder / project} || exit\n{line}"]
+
+    def run(self, line: str, project: str = "", timeout: float = 180) -> subprocess.CompletedProcess[str]:
+        """Run a shell line on the node, in a project's folder."""
+        return self.node.exec(self._command(line, project), check=False, timeout=timeout)
+
+    def sh(self, line: str, project: str = "", timeout: float = 180) -> str:
+        """Run a shell line that must succeed, and return its output."""
+        return self.node.exec(self._command(line, project), timeout=timeout).stdout.strip()
+
+    def interrupt(self, line: str, project: str, after: Sequence[str], sent: int = signal.SIGKILL) -> str:
+        """Send a signal to a command once it has printed lines with these beginnings, in order. Return its output."""
+        argv = machine.entering(self.node.pid, self._command(f"exec {line}", project))
+        awaited = list(after)
+        lines = []
+        with subprocess.Popen(
+            argv,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            env=self.node.variables(),
+            start_new_session=True,
+        ) as process:
+            assert process.stdout is not None
+            for printed in process.stdout:
+                lines.append(printed)
+                if awaited and printed.startswith(awaited[0]):
+                    del awaited[0]
+                    if not awaited:
+                        os.killpg(process.pid, sent)
+        assert not awaited, f"the command did not print {awaited[0]!r}:\n{''.join(lines)}"
+        return "".join(lines)

@@ -1,0 +1,162 @@
+"""`stack deploy --take-over` beside a real Docker. tests/unit/cli/take_over has the decisions, and every kill point."""
+
+import signal
+from collections.abc import Callable
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from flota.lab import Lab
+from tests.cluster.stacks.docker_host import PSQL, DockerHost
+from tests.cluster.waiting import wait_until
+
+# Appends each committed row to a file of the bind folder.
+WRITER = f"""
+trap exit INT
+while sleep 0.1; do
+  {PSQL} -h db -c 'create table if not exists rows (id serial)' -c 'insert into rows default values returning id' \\
+    >>/acknowledged/rows 2>/dev/null
+done
+"""
+COMPOSE = """
+services:
+  db:
+    image: postgres:17
+    restart: always
+    environment: {POSTGRES_PASSWORD: secret}
+    volumes: ["db:/var/lib/postgresql/data"]
+    deploy: {update_config: {monitor: 1s}}
+  writer:
+    build: .
+    restart: unless-stopped
+    user: root
+    depends_on: [db]
+    environment: {PGPASSWORD: secret, PGCONNECT_TIMEOUT: 2, PEER: "${COMPOSE_PROJECT_NAME}-db-1"}
+    volumes: ["./acknowledged:/acknowledged", "/notes"]
+    deploy: {update_config: {monitor: 1s}}
+  web:
+    image: postgres:17
+    restart: on-failure:3
+    entrypoint: sh -c "${WEB:-echo hello >/tmp/index.html; exec httpd -f -p 8000 -h /tmp}"
+    stop_signal: SIGKILL
+    ports: ["PORT:8000"]
+    networks: [shared]
+    deploy: {update_config: {monitor: 1s}}
+networks:
+  shared: SHARED
+volumes:
+  db:
+"""
+TAKE_OVER = "flota stack deploy --take-over --yes"
+RUNNING = {"db-1": "true always", "web-1": "true on-failure", "writer-1": "true unless-stopped"}
+STOPPED = dict.fromkeys(RUNNING, "false no")
+
+
+class Project:
+    def __init__(self, host: DockerHost, name: str, port: int, shared: str) -> None:
+        self.host, self.name, self.port = host, name, port
+        self.file = host.folder / name / "compose.yml"
+        self.file.parent.mkdir()
+        self.file.write_text(COMPOSE.replace("PORT", str(port)).replace("SHARED", shared))
+        self.file.with_name("write").write_text(WRITER)
+        self.file.with_name("Dockerfile").write_text('FROM postgres:17\nCOPY write /\nENTRYPOINT ["sh", "/write"]\n')
+        self.sh(f"DOCKER_BUILDKIT=0 docker build -q -t {name}-writer . && docker compose up -d --no-build --pull never")
+        self.sh(f"docker exec {name}-writer-1 sh -c 'echo first >/notes/file; chmod 3775 /notes'")
+
+    def sh(self, line: str) -> str:
+        return self.host.sh(line, self.name)
+
+    def name_the_anonymous_volume(self) -> None:
+        self.file.write_text(self.file.read_text().replace('"/notes"', '"writer-notes:/notes"') + "  writer-notes:\n")
+
+    def in_docker(self) -> dict[str, str]:
+        template = "{{.State.Running}} {{.HostConfig.RestartPolicy.Name}}"
+        names = " ".join(f"{self.name}-{name}" for name in RUNNING)
+        return dict(zip(RUNNING, self.sh(f"docker inspect -f '{template}' {names}").splitlines(), strict=True))
+
+    def acknowledged(self) -> list[str]:
+        return (self.file.parent / "acknowledged/rows").read_text().split()
+
+    def wait_for_writes(self) -> None:
+        before = len(self.acknowledged())
+        wait_until(lambda: len(self.acknowledged()) > before + 2, f"{self.name} commits rows")
+
+    def check_serves(self, in_database: str) -> None:
+        """Check that the project answers on its port, and has every acknowledged row."""
+        self.wait_for_writes()
+        acknowledged = self.acknowledged()
+        assert len(set(acknowledged)) == len(acknowledged), "an older state has served"
+        assert set(acknowledged) <= set(self.sh(f"{in_database} {PSQL} -c 'select id from rows'").split())
+        wait_until(lambda: self.page() == b"hello\n", f"{self.name} answers")
+
+    def page(self) -> bytes:
+        with suppress(OSError), closing(HTTPConnection(self.host.node.address, self.port, timeout=2)) as connection:
+            connection.request("GET", "/")
+            return connection.getresponse().read()
+        return b""
+
+
+@pytest.mark.slow
+@pytest.mark.needs("dockerd", "docker", "runc", "compose-newest")
+@pytest.mark.timeout(600)
+def test_a_docker_host_moves_in_and_back(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    host = DockerHost(make_lab(managers=1, workers=0), tmp_path)
+    blog = Project(host, "blog", 8081, "{name: shared}")
+    shop = Project(host, "shop", 8080, "{external: true}")
+    shop.wait_for_writes()
+
+    refused = host.run(f"{TAKE_OVER} shop", "shop")
+    assert refused.returncode == 1
+    assert 'mount "writer-notes:/notes"' in refused.stderr
+    shop.name_the_anonymous_volume()
+    blog.name_the_anonymous_volume()
+    plan = host.run("flota stack deploy --take-over --dry-run shop", "shop")
+    print(plan.stdout, plan.stderr)
+    assert plan.returncode == 2
+    for text in ("shop-db-1", "loaded from Docker", "the anonymous volume", "shop/acknowledged", "8080/tcp"):
+        assert text in plan.stdout
+    assert "network shared also connects blog-web-1" in plan.stderr
+    assert "uses the container name shop-db-1" in plan.stderr
+    assert "add --yes" in host.run("flota stack deploy --take-over shop", "shop").stderr
+    assert host.node.flota("volume", "ls", "-q") == ""
+
+    # The command is killed in each step. After the last copy has begun, not even a reboot starts Docker's writers.
+    for step in (["Loading image"], ["Copying volume"], ["Stopping"], ["Stopping", "Copying"]):
+        host.interrupt(f"{TAKE_OVER} shop", "shop", step)
+    host.interrupt(f"{TAKE_OVER} shop", "shop", ["Creating service"])
+    host.reboot()
+    assert (shop.in_docker(), blog.in_docker()) == (STOPPED, RUNNING)
+    ending = shop.sh(f"{TAKE_OVER} shop")
+    print(ending)
+    shop.check_serves("flota exec shop_db")
+    assert shop.sh("flota exec shop_writer sh -c 'echo second >>/notes/file; stat -c %a /notes'") == "3775"
+    assert shop.sh(f"{TAKE_OVER} shop").startswith("Nothing changed")
+    blog.check_serves("docker exec blog-db-1")
+
+    # A failed deploy, and Ctrl-C, bring Docker's containers back. No row is written meanwhile: Docker would lack it.
+    blog.sh("docker stop blog-writer-1")
+    without_writer = RUNNING | {"writer-1": "false unless-stopped"}
+    blog.file.with_name("idle.yml").write_text("services: {writer: {deploy: {replicas: 0}}}")
+    idle = f"{TAKE_OVER} -c compose.yml -c idle.yml blog"
+    failed = host.run(f"WEB=false {idle}", "blog")
+    print(failed.stdout, failed.stderr)
+    assert failed.returncode == 1
+    assert "blog_web does not converge" in failed.stderr.splitlines()[-1]
+    assert blog.in_docker() == without_writer
+    assert "Docker runs blog as before" in host.interrupt(idle, "blog", ["Creating service"], signal.SIGINT)
+    assert blog.in_docker() == without_writer
+    assert host.node.flota("stack", "ls", "--format", "{{.Name}}").split() == ["shop"]
+    blog.sh("docker start blog-writer-1")
+    blog.check_serves("docker exec blog-db-1")
+    print(blog.sh(f"{TAKE_OVER} blog"))
+    blog.check_serves("flota exec blog_db")
+    assert shop.sh("flota exec shop_web wget -qO- http://blog_web:8000") == "hello"
+
+    # The printed way back carries the rows that flota's database has committed.
+    shop.sh(ending.partition("by then:\n")[2].partition("To free")[0])
+    assert shop.in_docker() == RUNNING
+    shop.check_serves("docker exec shop-db-1")
+    assert shop.sh("docker exec shop-writer-1 sh -c 'cat /notes/file; stat -c %a /notes'") == "first\nsecond\n3775"
+    assert "volume shop_db already has data" in host.run(f"{TAKE_OVER} shop", "shop").stderr
