@@ -57,6 +57,6 @@ async def left_in_docker(session: Session, stack: Stack) -> list[Finding]:
 def _warning(volume: str, node: str) -> Finding:
     return Finding(
         f"volume {volume} starts empty, but Docker on {node} has a volume of that name",
-        remedy="to keep its data, first copy it with `flota volume import`",
+        remedy="to keep its data, use `flota stack deploy --take-over` on that node, or `flota volume import`",
         key="volumes",
     )

@@ -22,4 +22,4 @@ def test_a_deploy_names_the_take_over(working, flota, tmp_path, in_docker, state
             working.node_volumes.silent.add(node.id)
     done = flota("stack", "deploy", "--resolve-image", "never", "-c", f"{tmp_path}/compose.yml", flag, "shop")
     assert done.status == status
-    assert ("volume shop_data starts empty, but Docker on" in done.err, "volume import" in done.err) == (warns, warns)
+    assert ("volume shop_data starts empty, but Docker on" in done.err, "--take-over" in done.err) == (warns, warns)
