@@ -147,7 +147,13 @@ async def _refuse_namesake(call: Call, name: str, *, is_local: bool) -> None:
 
     Each scope checks its own names, and a worker also those of the swarm's networks that its containers are on.
     """
-    others = await (local_containers.swarm_networks(call) if is_local else local_containers.bridges(call))
+    try:
+        others = await (local_containers.swarm_networks(call) if is_local else local_containers.bridges(call))
+    except grpc.aio.AioRpcError as error:
+        # Neither scope depends on the other: the managers create a network while this node's worker restarts.
+        if error.code() == grpc.StatusCode.UNAVAILABLE:
+            return
+        raise
     if any(network.spec.annotations.name == name for network in others):
         raise AlreadyExists(f"network with name {name} already exists")
 
