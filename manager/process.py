@@ -34,7 +34,9 @@ from flota.manager.controllers.git_sync.builders import Builders
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.git_sync.repository import Repositories
 from flota.manager.controllers.git_sync.working_trees import WorkingTrees, may_keep_tree
+from flota.manager.controllers.job_images import JobImages
 from flota.manager.controllers.load import LoadController
+from flota.manager.controllers.prefetching import prefetch_images
 from flota.manager.controllers.sleeping import SleepingServices
 from flota.manager.dispatcher import Dispatcher
 from flota.manager.dispatcher.liveness.unreachable_nodes import UnreachableNodes
@@ -193,6 +195,14 @@ class Manager:
         self._transfers = CalledTransferNodes(self._node_calls, self._dispatcher.registry_auth)
         self._operations.measure_volumes = self._transfers.measure
         self._operations.check_task = self._transfers.check_task
+        self._job_images = JobImages(
+            self.store,
+            clock,
+            self._dispatcher.image_holders,
+            partial(prefetch_images, self._node_calls),
+            self._dispatcher.credentials,
+        )
+        self._operations.fetch_job_images = self._job_images.fetch_for_deploy
         self._moves = Moves(self.store, clock, self._transfers, rng)
         state, run = Path(config.raft_directory).parent, Path(config.socket).parent
         self._builders = Builders(self.store, self._node_calls, self._dispatcher.image_holders, config.node_id)
@@ -429,7 +439,7 @@ class Manager:
                 self._audit,
                 self._control.deploy_queues,
             ],
-            external_servicers=[self._floating_addresses, self._followed],
+            external_servicers=[self._floating_addresses, self._followed, self._job_images],
         )
         return loop_groups(self._operations, parts)
 

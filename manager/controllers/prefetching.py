@@ -146,7 +146,7 @@ class Prefetcher(KeyedController[_Key]):
             with suppress(FlotaError):
                 asked.registry_auth = await self._credentials(request.references[0]) or request.registry_auth
             try:
-                await self._nodes.ask(node_id, "/flota.v1.Agent/PrefetchImages", asked, PrefetchImagesResponse)
+                await prefetch_images(self._nodes, node_id, asked)
             except FlotaError as error:
                 # Attempts on an unreachable node do not count. The node either returns, or goes down and is skipped.
                 attempts += is_node_ready(self._store.nodes.get(node_id))
@@ -155,6 +155,11 @@ class Prefetcher(KeyedController[_Key]):
             else:
                 return ""
             await asyncio.sleep(_PAUSE)
+
+
+async def prefetch_images(nodes: NodeCalls, node_id: str, request: PrefetchImagesRequest) -> PrefetchImagesResponse:
+    """Ask a node to fetch images. Raises FlotaError."""
+    return await nodes.ask(node_id, "/flota.v1.Agent/PrefetchImages", request, PrefetchImagesResponse)
 
 
 def _request(service: Service) -> PrefetchImagesRequest:

@@ -1,7 +1,7 @@
 """Runs changes for one caller: transactions, dry runs, the registry lookups between attempts, and audit records."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from random import Random
@@ -49,6 +49,8 @@ class Operations:
     is_disk_full: Callable[[], bool] = lambda: False
     measure_volumes: Measure | None = None
     check_task: CheckTask | None = None
+    # Starts fetching the images of a deploy's scheduled jobs, and returns a function that gives the warnings.
+    fetch_job_images: Callable[[Iterable[ServiceSpec]], Callable[[], Awaitable[list[str]]]] | None = None
     claims: Claims = field(default_factory=Claims)
     # See `Operation.serialize`. Only the leader writes, so a lock in memory is enough.
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)

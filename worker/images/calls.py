@@ -113,6 +113,9 @@ class ImageCalls(EventSource):
         async def credentials() -> str:
             return request.registry_auth
 
+        if request.inspects_only:
+            check = (await self.image_store.config_of(request.references[0], request.registry_auth)).healthcheck
+            return PrefetchImagesResponse(has_health_check=check is not None and check.test[:1] not in ([], ["NONE"]))
         for reference in request.references:
             shown = credentials if same_registry(reference, request.references[0]) else no_credentials
             await self.image_store.refresh(reference, shown)

@@ -7,6 +7,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -55,6 +56,7 @@ from flota.worker.images.pull_policy import Credentials, PullPolicy, no_credenti
 from flota.worker.images.registry.client import Registries
 from flota.worker.images.registry.configuration import SwarmRegistries
 from flota.worker.images.registry.partial_blobs import KEPT, PartialBlobs
+from flota.worker.images.resolving import manifests_of
 from flota.worker.images.signatures import signatures
 from flota.worker.images.sources import Sources
 
@@ -205,6 +207,16 @@ class ImageStore:
         Raises ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
         return await self._policy.resolve(reference, auth)
+
+    async def config_of(self, reference: str, auth: str = "") -> ImageConfig:
+        """Return the configuration of this node's image, or else of the registry's. Raises like `resolve`."""
+        with suppress(ImageNotFound):
+            return self._index.catalogue.find(reference).image.config
+        name = parse_name(reference)
+        with as_api_errors():
+            async with self._registries.repository(name, auth) as repository:
+                manifest = (await manifests_of(repository, name, self._platform))[-1]
+                return ImageConfig.parse(await repository.configuration(manifest.config))
 
     async def signatures(self, reference: str, auth: str = "") -> GetSignaturesResponse:
         """Fetch the image's signatures from its registry.

@@ -54,11 +54,13 @@ class Runner:
         self._limit = _MAX_CHANGES
         # Warnings from the last wait. The next transaction adds them to the run's log.
         self._unreported: list[str] = []
+        self._job_warnings: Callable[[], Awaitable[list[str]]] | None = None
 
     async def run(self) -> None:
         """Return when the run is finished."""
         failure: Exception | None = None
         failed_in: list[str] = []
+        self._fetch_job_images()
         while (run := self._store.stack_runs.get(self._id)) is not None and not run.finished:
             if list(run.batch_ids) != failed_in:
                 # Forget the failure once the run has new batches. Otherwise a rollback would fail with the error that
@@ -77,6 +79,15 @@ class Runner:
                 if not isinstance(error, FlotaError | Stuck):
                     _log.exception("a run failed with a defect", stack=run.stack)
                 failure = error
+
+    def _fetch_job_images(self) -> None:
+        """Begin with the images of scheduled jobs, although the jobs come last: the login may end with the deploy."""
+        run, fetch = self._store.stack_runs.get(self._id), self._operations.fetch_job_images
+        if run is not None and fetch is not None:
+            batches = filter(None, map(self._store.stack_batches.get, run.batch_ids))
+            self._job_warnings = fetch(
+                one.service for batch in batches for one in batch.changes if one.HasField("service")
+            )
 
     async def _next(self, run: StackRun) -> None:
         batch = self._store.stack_batches.get(run.batch_ids[0])
@@ -393,6 +404,10 @@ class Runner:
         await self._commit(seen, step)
 
     async def _trim_history(self, seen: StackRun) -> None:
+        if self._job_warnings is not None:
+            # This is a deploy's last change, so the fetches have had the most time, and the lock is free.
+            self._unreported += await self._job_warnings()
+            self._job_warnings = None
         past, state = history.revisions(self._store, seen.stack), state_of(self._store, seen.stack)
         others = [revision for revision in self._store.stack_revisions if revision.stack != seen.stack]
         trimmed = await asyncio.to_thread(records.trim, past, state, others)

@@ -19,9 +19,11 @@ from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.operations.image_pins import Registry, resolve
 from flota.manager.store import Store, StoreError, Transaction
 from flota.rpc.errors import FlotaError, PermissionDenied
+from flota.specs.constraints import placement_selects
 from flota.specs.image_ownership import image_key, pull_receipt
 from flota.specs.rules.images import same_registry
 from flota.specs.services.hooks import steps_of
+from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.services.task_images import for_node, images_of
 from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import GetImageHoldersResponse
@@ -125,6 +127,10 @@ def _node_to_ask(store: Store, holders: ImageHolders, service_id: str, key: str)
     Its task need not have started, because the login may expire before the task is healthy.
     """
     nodes = {task.node_id for task in store.tasks.by("service", service_id) if not task.HasField("one_off")}
+    if (service := store.services.get(service_id)) is not None and is_scheduled(service):
+        # Its first task may start after the login has expired, so ask a node that may run it.
+        holding = filter(None, map(store.nodes.get, holders.nodes_with(key)))
+        nodes.update(node.id for node in holding if placement_selects(service.spec, node))
     return last_node_to_run(store, service_id, key) or min(nodes & holders.nodes_with(key), default="")
 
 

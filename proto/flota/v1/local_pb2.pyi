@@ -2102,11 +2102,8 @@ class ListVolumesRequest(_message.Message):
 
     SIZES_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
-    ASKS_DOCKER_FIELD_NUMBER: _builtins.int
     sizes: _builtins.bool
     """Include the volumes' sizes, which is slow."""
-    asks_docker: _builtins.bool
-    """Also look for `names` among the volumes of a Docker on the node."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """List only these volumes; empty = all."""
@@ -2116,11 +2113,10 @@ class ListVolumesRequest(_message.Message):
         *,
         sizes: _builtins.bool = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
-        asks_docker: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_docker", b"asks_docker", "names", b"names", "sizes", b"sizes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "sizes", b"sizes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2131,22 +2127,16 @@ class ListVolumesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUMES_FIELD_NUMBER: _builtins.int
-    HELD_BY_DOCKER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Volume]: ...
-    @_builtins.property
-    def held_by_docker(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """With asks_docker: those of `names` that Docker has. Empty if Docker does not answer, and from workers before 0.8.0."""
-
     def __init__(
         self,
         *,
         volumes: _abc.Iterable[_types_pb2.Volume] | None = ...,
-        held_by_docker: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held_by_docker", b"held_by_docker", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2690,10 +2680,13 @@ class PrefetchImagesRequest(_message.Message):
     REFERENCES_FIELD_NUMBER: _builtins.int
     REGISTRY_AUTH_FIELD_NUMBER: _builtins.int
     SERVICE_ID_FIELD_NUMBER: _builtins.int
+    INSPECTS_ONLY_FIELD_NUMBER: _builtins.int
     registry_auth: _builtins.str
     """Credentials for the registry of the first reference."""
     service_id: _builtins.str
     """The service whose images these are."""
+    inspects_only: _builtins.bool
+    """Read only the configuration of the first image. Workers before 0.8.0 fetch the images instead."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The container's image first, then those that it mounts."""
@@ -2704,10 +2697,11 @@ class PrefetchImagesRequest(_message.Message):
         references: _abc.Iterable[_builtins.str] | None = ...,
         registry_auth: _builtins.str = ...,
         service_id: _builtins.str = ...,
+        inspects_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["references", b"references", "registry_auth", b"registry_auth", "service_id", b"service_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["inspects_only", b"inspects_only", "references", b"references", "registry_auth", b"registry_auth", "service_id", b"service_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2717,12 +2711,17 @@ Global___PrefetchImagesRequest: _TypeAlias = PrefetchImagesRequest  # noqa: Y015
 class PrefetchImagesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    HAS_HEALTH_CHECK_FIELD_NUMBER: _builtins.int
+    has_health_check: _builtins.bool
+    """With `inspects_only`: the image has a HEALTHCHECK."""
     def __init__(
         self,
+        *,
+        has_health_check: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_health_check", b"has_health_check"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
