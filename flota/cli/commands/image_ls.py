@@ -34,7 +34,7 @@ _COLUMNS = (
     Column("Size", "SIZE"),
 )
 _DIGEST = Column("Digest", "DIGEST")
-_MORE = {"Digest": "DIGEST", "CreatedAt": "CREATED AT", "Platform": "PLATFORM"}
+_MORE = {"Node": "NODE", "Digest": "DIGEST", "CreatedAt": "CREATED AT", "Platform": "PLATFORM"}
 _NONE = "<none>"
 
 
@@ -88,7 +88,7 @@ async def ls(
     else:
         answers = Answers([("", await session.agent.ListImages(ListImagesRequest()))])
     rows = [
-        {"Node": node, **row} if all_nodes else row
+        {"Node": node, **row}
         for node, answer in answers.given
         for image in sorted(answer.images, key=lambda image: image.created_at.ToNanoseconds(), reverse=True)
         if _passes(image, wanted)

@@ -15,6 +15,8 @@ from flota.cli.session import Session, reads, with_session
 from flota.client.names import suggestion_from
 
 _FILTERS = ("id", "label", "mode", "name")
+# The table has these columns only if a stack needs them. Other formats always have the fields.
+_MORE = {key: key.upper() for key in ("Commit", "State", "Looked", "Note")}
 
 
 @click.command(cls=Command, examples=["flota stack ls", "flota stack ls --format '{{.Name}}: {{.Services}}'"])
@@ -40,11 +42,10 @@ async def ls(session: Session, form: str | None, filters: Filters, quiet: bool) 
     by_hand = [name for name in counts if name not in from_git]
     releases = zip(by_hand, await session.gather(*(release_of(session, name) for name in by_hand)), strict=True)
     notes = {name: dict(zip(("State", "Note"), stack_releases.shown(one), strict=True)) for name, one in releases}
+    rows = [row | shown(from_git.get(row["Name"])) | notes.get(row["Name"], {}) for row in rows]
     if from_git or any(one["State"] for one in notes.values()):
-        keys = ("Commit", "State", "Looked", "Note") if from_git else ("State", "Note")
-        columns += [Column(key, key.upper()) for key in keys]
-        rows = [row | shown(from_git.get(row["Name"])) | notes.get(row["Name"], {}) for row in rows]
-    print_rows(columns, filters.rows(rows), form, quiet, key="Name")
+        columns += [Column(key, key.upper()) for key in (_MORE if from_git else ("State", "Note"))]
+    print_rows(columns, filters.rows(rows), form, quiet, _MORE, key="Name")
 
 
 @click.command(

@@ -20,7 +20,7 @@ COLUMNS = (
     Column("Image", "IMAGE"),
     Column("Ports", "PORTS"),
 )
-# Tables and JSON have these columns only if a listed service has a schedule. Templates always have them.
+# The table has these columns only if a listed service has a schedule. Other formats always have the fields.
 _RUN_COLUMNS = (Column("NextRun", "NEXT RUN"), Column("LastResult", "LAST RESULT"))
 
 
@@ -33,12 +33,9 @@ def print_services(
 ) -> None:
     """Print `services`, sorted by name; `statuses` are by service id. Raises BadFlag for a bad template."""
     ordered = sorted(services, key=lambda service: natural(service.spec.annotations.name))
-    rows = [_row(service, statuses.get(service.id, ServiceStatus()), no_trunc) for service in ordered]
-    if any(map(is_scheduled, ordered)) or "{{" in (form or "").replace("{{json .}}", ""):
-        rows = [row | _runs(service) for row, service in zip(rows, ordered, strict=True)]
-        print_rows((*COLUMNS, *_RUN_COLUMNS), rows, form, quiet)
-    else:
-        print_rows(COLUMNS, rows, form, quiet)
+    rows = [_row(service, statuses.get(service.id, ServiceStatus()), no_trunc) | _runs(service) for service in ordered]
+    columns = (*COLUMNS, *_RUN_COLUMNS) if any(map(is_scheduled, ordered)) else COLUMNS
+    print_rows(columns, rows, form, quiet, dict(_RUN_COLUMNS))
 
 
 def _runs(service: Service) -> dict[str, str]:

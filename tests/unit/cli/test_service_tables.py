@@ -33,7 +33,7 @@ def test_service_ls_shows_running_and_desired_replicas(swarm: Daemon, flota: Flo
     assert flota("service", "ls", "--format", "{{.Name}} {{.Replicas}}").lines == ["agent 1/1", "web 1/3"]
     assert json.loads(flota("service", "ls", "--filter", "name=we", "--format", "json").out) == {
         "ID": web[:12], "Name": "web", "Mode": "replicated", "Replicas": "1/3", "Image": "registry:5000/web:1.2",
-        "Ports": "",
+        "Ports": "", "NextRun": "", "LastResult": "",
     }  # fmt: skip
 
 

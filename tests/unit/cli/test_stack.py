@@ -319,8 +319,8 @@ def test_ls_services_and_ps(working: Daemon, flota: Flota, shop: Path) -> None:
     deploy(flota, shop, "-q", name="other")
     assert flota("stack", "ls").out == "NAME      SERVICES\nother     2\nshop      2\n"
     assert [json.loads(line) for line in flota("stack", "ls", "--format", "json").lines] == [
-        {"Name": "other", "Services": "2"},
-        {"Name": "shop", "Services": "2"},
+        {"Name": name, "Services": "2", "Commit": "", "State": "", "Looked": "", "Note": ""}
+        for name in ("other", "shop")
     ]
     done = flota("stack", "services", "shop")
     assert done.lines[0].split() == ["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"]
