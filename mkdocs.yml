@@ -46,6 +46,7 @@ nav:
           - guides/rollback.md
           - guides/canaries.md
           - guides/git.md
+          - guides/ci.md
           - guides/from-compose.md
           - guides/images.md
           - guides/secrets.md

@@ -25,6 +25,7 @@ TOOLS: dict[str, Path | str] = {
     "chromium": "chromium-headless-shell",
     "compose-1": "docker-compose",
     "compose-newest": CACHE / "compose/bin/docker-compose",
+    "curl": "curl",
     "docker": CACHE / "docker/docker",
     "docker-newest": CACHE / "buildx/bin/docker",
     "docker-registry": "docker-registry",

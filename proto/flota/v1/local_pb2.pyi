@@ -2102,8 +2102,11 @@ class ListVolumesRequest(_message.Message):
 
     SIZES_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
+    ASKS_DOCKER_FIELD_NUMBER: _builtins.int
     sizes: _builtins.bool
     """Include the volumes' sizes, which is slow."""
+    asks_docker: _builtins.bool
+    """Also look for `names` among the volumes of a Docker on the node."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """List only these volumes; empty = all."""
@@ -2113,10 +2116,11 @@ class ListVolumesRequest(_message.Message):
         *,
         sizes: _builtins.bool = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
+        asks_docker: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "sizes", b"sizes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_docker", b"asks_docker", "names", b"names", "sizes", b"sizes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2127,16 +2131,22 @@ class ListVolumesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUMES_FIELD_NUMBER: _builtins.int
+    HELD_BY_DOCKER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Volume]: ...
+    @_builtins.property
+    def held_by_docker(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With asks_docker: those of `names` that Docker has. Empty if Docker does not answer, and from workers before 0.8.0."""
+
     def __init__(
         self,
         *,
         volumes: _abc.Iterable[_types_pb2.Volume] | None = ...,
+        held_by_docker: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held_by_docker", b"held_by_docker", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

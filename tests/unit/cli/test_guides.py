@@ -35,6 +35,8 @@ def words_of(line: str) -> list[str]:
 def typed(guide: Path) -> Iterator[list[str]]:
     """The arguments of each command in the page's code blocks."""
     code = "\n".join(FENCED.findall(guide.read_text())).replace("\\\n", " ")
+    # A script's variable may stand for a number.
+    code = re.sub(r"\$\{\w+:\?[^}]*\}", "1", code)
     return map(words_of, re.findall(r"(?:^(?:[$#] )?|[|&] )(?:[A-Z_]+=\S+ )*flota (.+)", code, re.MULTILINE))
 
 
