@@ -94,8 +94,8 @@ NEEDED = _table(_VIEWER, _OPERATOR, _ADMIN)
 NEEDED_HERE = _table(_VIEWER_HERE, _OPERATOR_HERE, _ADMIN_HERE)
 
 
-# Calls in the audit log: those that change something, and those that return a key.
-_READ_ONLY = ("List", "Check", "Resolve", "GetDiskUsage", "GetImportState")
+# Calls in the audit log: those that change something, and those that return a key. A waiting deploy's polls are not.
+_READ_ONLY = ("List", "Check", "Resolve", "GetDiskUsage", "GetImportState", "QueueForStack")
 RECORDED = frozenset(
     path
     for path, role in (NEEDED | NEEDED_HERE).items()
