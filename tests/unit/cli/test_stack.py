@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.manager.store.schema import KINDS
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NodeState, TaskState
@@ -188,6 +189,10 @@ REFUSED = [
 ]
 
 
+def stored_objects(swarm: Daemon) -> list[object]:
+    return [stored for kind in KINDS.values() for stored in swarm.cluster.store.table(kind.message)]
+
+
 @pytest.mark.parametrize(("second", "said"), REFUSED, ids=[keys for keys, _ in REFUSED])
 def test_a_deploy_with_one_refused_object_changes_nothing(
     swarm: Daemon, flota: Flota, tmp_path: Path, second: str, said: str
@@ -195,7 +200,7 @@ def test_a_deploy_with_one_refused_object_changes_nothing(
     assert flota("service", "create", "-d", "--name", "other", "-p", "80:80", "web").status == 0
     assert flota("network", "create", "taken").status == 0
     assert flota("config", "create", "taken", str(write(tmp_path, "text", "page"))).status == 0
-    before = swarm.cluster.store.index
+    before = stored_objects(swarm)
     file = write(
         tmp_path,
         "services:\n  first: {image: web, ports: ['81:80'], secrets: [key], networks: [default, back]}\n"
@@ -215,7 +220,7 @@ def test_a_deploy_with_one_refused_object_changes_nothing(
     assert names_of(swarm, "services") == {"other"}
     assert names_of(swarm, "networks") == {"flota", "ingress", "taken"}
     assert not names_of(swarm, "secrets")
-    assert swarm.cluster.store.index == before
+    assert stored_objects(swarm) == before
 
 
 @pytest.mark.usefixtures("either_level")
