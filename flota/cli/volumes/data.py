@@ -110,7 +110,8 @@ def report(session: Session, start: ImportStart, result: ImportResult, form: str
         print_objects([shape], form)
     else:
         changes = f"; {listed_size(result.written_bytes)} had changed" if result.is_repeat else ""
-        size = f"{result.files:,} files, {listed_size(result.bytes)}{changes}"
+        files = "1 file" if result.files == 1 else f"{result.files:,} files"
+        size = f"{files}, {listed_size(result.bytes)}{changes}"
         echo(f"Imported volume {start.name} on {result.hostname} ({size}).")
         if result.kept:
             echo(f"Its former data is kept as volume {result.kept}.")

@@ -53,7 +53,7 @@ class DataCalls:
         requests = aiter(requests)
         start = (await anext(requests, ImportRequest())).start
         if not start.name:
-            raise InvalidArgument("the first message of an import must be its start, with the volume's name")
+            raise InvalidArgument("an import needs the name of a volume")
         await self._store.catch_up()
         if start.directory and not is_admin(caller := current_caller()):
             raise needs_role(caller, "an import from a node's directory")
