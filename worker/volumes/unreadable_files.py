@@ -147,6 +147,9 @@ def _read_on(root: Path, path: str, offset: int) -> int | None:
             if offset >= status.st_size or not (count := os.preadv(file, [buffer], offset)):
                 return None
             offset += count
+            # The end of a growing file is not aligned, so a direct read from there would fail.
+            if offset >= status.st_size:
+                return None
         return offset
 
 

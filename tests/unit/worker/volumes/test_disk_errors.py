@@ -8,6 +8,7 @@ import pytest
 
 from flota.base import file_systems
 from flota.base.background import cancel
+from flota.worker.volumes import unreadable_files
 from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.store import Volume, Volumes
 from flota.worker.volumes.transfer import system
@@ -50,6 +51,26 @@ async def test_a_file_is_listed_while_its_reads_fail(volumes, monkeypatch, end):
 
 
 async def test_one_failed_read_lists_nothing(volumes):
+    volumes.unreadable_files.suspect(["data"], "tables/rows")
+    assert await reported(volumes) == {}
+
+
+async def test_a_file_that_grows_during_its_check_is_not_listed(volumes, monkeypatch):
+    rows = volumes.mountpoint("data") / "tables/rows"
+    rows.write_bytes(b"x" * 100)
+    preadv = os.preadv
+
+    def read_directly(descriptor, buffers, offset):
+        # open(2): O_DIRECT refuses an offset that is not aligned.
+        if offset % 512:
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+        count = preadv(descriptor, buffers, offset)
+        with rows.open("ab") as log:
+            log.write(b"x" * 100)
+        return count
+
+    monkeypatch.setattr(os, "preadv", read_directly)
+    monkeypatch.setattr(unreadable_files, "_READS_IN_STEP", 1)
     volumes.unreadable_files.suspect(["data"], "tables/rows")
     assert await reported(volumes) == {}
 
