@@ -20,11 +20,12 @@ from flota.v1.volume_data_pb2 import (
     ImportState,
 )
 from flota.worker.runtime.container import ContainerError
-from flota.worker.volumes import import_records
+from flota.worker.volumes import disk_errors, import_records
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.data import exports, workspaces
 from flota.worker.volumes.data.imports import Imports
+from flota.worker.volumes.transfer.sessions import DiskError
 from flota.worker.volumes.transfer.tree import TransferError
 
 _log = structlog.get_logger("volumes")
@@ -79,7 +80,7 @@ class DataCalls(volume_data_pb2_grpc.VolumeDataServicer):
 
     async def ExportVolume(self, request: ExportRequest, context: Any) -> AsyncIterator[ExportResponse]:
         """Yield a volume's files as a tar archive."""
-        with self._explained():
+        with self._explained(), disk_errors.noted(self._volumes, [request.name]):
             async with aclosing(exports.export(self._volumes, self._take_snapshot, request)) as parts:
                 async for part in parts:
                     yield part
@@ -88,7 +89,7 @@ class DataCalls(volume_data_pb2_grpc.VolumeDataServicer):
     def _explained(self) -> Iterator[None]:
         try:
             yield
-        except (FailedPrecondition, ContainerError, TransferError, OSError) as error:
+        except (FailedPrecondition, DiskError, ContainerError, TransferError, OSError) as error:
             raise FailedPrecondition(f"on {self._hostname}: {error}") from None
 
 

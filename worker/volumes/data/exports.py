@@ -5,16 +5,18 @@ blocks no task: the export fails if a task starts and writes meanwhile.
 """
 
 import asyncio
+import json
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from pathlib import Path
 
 from flota.base import programs
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_data_pb2 import ExportRequest, ExportResponse
 from flota.worker.volumes.data.workspaces import workspace
 from flota.worker.volumes.store import VolumeNotFound, Volumes, is_container
+from flota.worker.volumes.transfer import sessions
 
 # Copies volumes into new directories under one freeze, which lasts at most the given number of seconds.
 TakeSnapshot = Callable[[Mapping[str, Path], float], Awaitable[None]]
@@ -43,4 +45,13 @@ async def export(
                     yield ExportResponse(data=chunk)
             reason = (await child.stderr.read_all()).decode(errors="replace").strip()
             if status := await child.wait():
-                raise FailedPrecondition(reason or f"the export's process was ended (status {status})")
+                raise _failure(reason or f"the export's process was ended (status {status})")
+
+
+def _failure(reason: str) -> FlotaError:
+    """Return the error that the helper process has printed. It prints no JSON if it crashes."""
+    try:
+        report = json.loads(reason)
+    except ValueError:
+        return FailedPrecondition(reason)
+    return sessions.failure(report) if "disk" in report else FailedPrecondition(report["error"])

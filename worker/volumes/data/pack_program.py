@@ -2,7 +2,7 @@
 
     python -m flota.worker.volumes.data.pack_program DIRECTORY
 
-A line of JSON with the files' size precedes the archive. An error is one line on standard error, with exit status 1.
+A line of JSON with the files' size precedes the archive. An error is a line of JSON on standard error.
 The end marker is written only if no file has changed meanwhile, so that an inconsistent archive counts as truncated.
 
 The format is pax (pax(1)), with GNU tar's records for extended attributes, ACLs and holes (sparse format 1.0). tarfile
@@ -66,6 +66,7 @@ def pack(root: Path, output: BinaryIO) -> None:
                 finally:
                     os.close(pinned)
             except OSError as error:
+                tree.raise_if_unreadable(error, path)
                 reason = f"{path[:200]!r} cannot be read: {error.strerror}"
                 raise TransferError(_CHANGED if error.errno in tree.GONE else reason) from None
     if changes.has_changed(root, began):
@@ -198,4 +199,4 @@ if __name__ == "__main__":
         with open(sys.stdout.fileno(), "wb", _CHUNK) as stdout:
             pack(Path(sys.argv[1]), stdout)
     except helper.FAILURES as failure:
-        sys.exit(helper.words(failure))
+        sys.exit(json.dumps(helper.report(failure)))

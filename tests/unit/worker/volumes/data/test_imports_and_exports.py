@@ -1,6 +1,7 @@
 """Imports and exports on one node, with the real helper processes (docs/reference/volume-import.md)."""
 
 import asyncio
+import errno
 import gzip
 import io
 import os
@@ -18,13 +19,14 @@ from flota.worker.runtime.container import ContainerError
 from flota.worker.volumes import import_records, storage_markers
 from flota.worker.volumes.backups.swap import swap
 from flota.worker.volumes.copy_store import Copies
-from flota.worker.volumes.data import acls, directory_import, reading_program
+from flota.worker.volumes.data import acls, directory_import, exports, reading_program
 from flota.worker.volumes.data.calls import DataCalls
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import applier, frames
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.mirror import Mirror
 from flota.worker.volumes.transfer.tree import TransferError
+from tests.unit.worker.volumes.bad_blocks import spoil
 from tests.unit.worker.volumes.transfer.trees import account, write_at
 
 pytestmark = [pytest.mark.needs("root"), pytest.mark.slow, pytest.mark.usefixtures("synced")]
@@ -285,6 +287,25 @@ async def test_a_source_that_is_missing_too_large_or_the_volumes_own_is_refused(
     with pytest.raises(NotFound):
         await node.export()
     assert node.entries() == []
+
+
+@pytest.mark.parametrize(("number", "listed"), [(errno.EIO, ["rows"]), (errno.EACCES, [])])
+async def test_an_export_that_meets_a_disk_error_has_the_file_listed(node, monkeypatch, number, listed):
+    failing = f"""if True:
+        import os, runpy
+        def fail(*arguments):
+            raise OSError({number}, os.strerror({number}))
+        os.pread = fail
+        runpy.run_module({exports._PROGRAM[-1]!r}, run_name="__main__")"""
+    monkeypatch.setattr(exports, "_PROGRAM", (*exports._PROGRAM[:-2], "-c", failing))
+    await node.volumes.create("db", Driver(), {})
+    (node.data / "rows").write_text("row")
+    spoil(monkeypatch, node.data / "rows", 0)
+    with pytest.raises(FailedPrecondition, match=f"on w1: 'rows' cannot be read: {os.strerror(number)}$"):
+        async for _ in node.calls.ExportVolume(ExportRequest(name="db"), None):
+            pass
+    await node.volumes.unreadable_files.check()
+    assert node.volumes.unreadable_files.paths("db") == listed
 
 
 async def test_an_export_during_which_a_task_writes_has_no_end_marker(node):
