@@ -6,13 +6,12 @@ call (read(2)). Only a read of no bytes is the end.
 
 import errno
 import os
+from collections.abc import Callable
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import TypeVar
 
-# The errno module has this name only on Linux.
-_EUCLEAN = 117
-# How a read fails on a bad block or on damaged metadata. ext4 and XFS report corruption as EUCLEAN or EBADMSG.
-DISK_ERRORS = (errno.EIO, errno.EBADMSG, _EUCLEAN)
+T = TypeVar("T")
 
 # The errno module has this name only on Linux.
 _EUCLEAN = 117
@@ -33,6 +32,19 @@ def write_at(descriptor: int, data: bytes | memoryview, offset: int) -> None:
     written = os.pwrite(descriptor, data, offset)
     while written < len(data):
         written += os.pwrite(descriptor, data[written:], offset + written)
+
+
+def retried(read: Callable[[], T]) -> T:
+    """Return the result of `read`, which is called again after a disk error. Raises OSError.
+
+    Use it for records whose absence has a meaning, so that one failed call does not make a volume look lost.
+    """
+    try:
+        return read()
+    except OSError as error:
+        if error.errno not in DISK_ERRORS:
+            raise
+    return read()
 
 
 def raise_if_disk_error(error: BaseException | None) -> None:

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from flota.base import small_files
+from flota.base.complete_io import retried
 from flota.v1.process_pb2 import StoredVersion
 
 M = TypeVar("M", bound=Message)
@@ -58,7 +59,7 @@ def check(place: object, found: int, known: int, writer: str = "") -> None:
 def read_json(path: Path, version: int = 1) -> dict[str, Any] | None:
     """Read a JSON document, or return None if the file does not exist. Raises Unreadable."""
     try:
-        text = small_files.read(path)
+        text = retried(lambda: small_files.read(path))
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:

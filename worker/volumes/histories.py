@@ -12,6 +12,7 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
+from flota.base.complete_io import retried
 from flota.base.durable_files import sync_directory, write_durably
 from flota.base.format_versions import existing, json_text
 from flota.specs.volumes.history import advanced, beginning, head, merged
@@ -76,7 +77,7 @@ def supersede(former: Path, restored: Path) -> None:
 
 def _attribute_of(data: Path) -> bytes:
     with suppress(OSError):
-        return os.getxattr(data, attribute())
+        return retried(lambda: os.getxattr(data, attribute()))
     return b""
 
 

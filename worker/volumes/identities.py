@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
+from flota.base.complete_io import retried
 from flota.base.durable_files import write_durably
 from flota.base.format_versions import Unreadable, parse_message
 from flota.specs.volumes.lineage import OLDER_THAN_COPY, difference, is_removed
@@ -154,8 +155,12 @@ class Identities:
 
 def _inspect(directory: Path) -> tuple[str, bool]:
     """Return (storage fault, is empty). Healthy storage with only an image's seed files counts as empty."""
-    try:
+
+    def inspect() -> tuple[str, bool]:
         fault = storage_markers.fault(directory)
         return fault, not fault and (storage_markers.has_only_seed(directory) or not has_data(directory / "_data"))
+
+    try:
+        return retried(inspect)
     except OSError as error:
         return f"cannot be read: {os.strerror(error.errno or 0)}", False
