@@ -48,7 +48,8 @@ def test_the_pipeline_deploys_rolls_back_and_can_be_retried(make_lab, tmp_path, 
     registry.push(image("good"), "shop:good")
     registry.push(image("unmigrated", migration="false"), "shop:unmigrated")
     registry.push(image("broken", is_healthy=False), "shop:broken")
-    registry.push(image("backup", Healthcheck={"Test": ["CMD", "false"]}), "backup:1")
+    backup = image("backup", Healthcheck={"Test": ["CMD", "false"]})
+    registry.push(backup, "backup:1")
 
     files = dict(steps(GUIDE.read_text()))
     for name in ("compose.yml", "deploy.sh"):
@@ -84,7 +85,7 @@ def test_the_pipeline_deploys_rolls_back_and_can_be_retried(make_lab, tmp_path, 
     assert deployed.returncode == 0
     assert "scheduled job shop_backup has the health check of its image" in deployed.stderr
     assert "the image of scheduled job shop_lost could not be fetched" in deployed.stderr
-    wait_until(lambda: "/backup" in m1.flota("image", "ls"), "the node has the job's image")
+    wait_until(lambda: backup.id in m1.flota("image", "ls", "-q", "--no-trunc"), "the node has the job's image")
     registry.stop()
     ran = on_runner("flota service run shop_backup")
     assert (ran.returncode, ran.stdout.strip()) == (0, "backup")
