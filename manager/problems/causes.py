@@ -23,6 +23,7 @@ SAME_OBJECT: dict[str, tuple[str, ...]] = {
     "route-no-backend": ("service-crashing",),
     "port-no-backend": ("service-crashing", "route-no-backend"),
     "volume-copies-behind": ("volume-home-behind", "volume-file-unreadable"),
+    "volume-move-failed": ("volume-file-unreadable",),
     "commit-failed": ("rollback-failed",),
     "manager-unreachable": ("node-down", "node-disk-full", "node-disk-read-only"),
     "node-disconnected": ("manager-unreachable",),

@@ -31,6 +31,13 @@ def test_a_chain_is_listed_under_its_root_cause():
     ]
 
 
+def test_a_failed_move_is_listed_under_an_unreadable_file_of_the_same_volume():
+    cause = problem("volume-file-unreadable", "data")
+    moves = [problem("volume-move-failed", name) for name in ("data", "other")]
+    causes.link([cause, *moves])
+    assert [move.cause for move in moves] == [cause.id, ""]
+
+
 @pytest.mark.parametrize("flag", ["pending", "admin_only"])
 def test_a_pending_or_admin_only_cause_does_not_hide_its_consequences(flag):
     cause, outage = problem("service-crashing"), problem("service-replicas", severity=CRITICAL)
