@@ -9,6 +9,7 @@ COMMITS = {
     "0.4.0": "b2f4fab",
     "0.5.0": "80e6eb0",
     "0.6.0": "234966e",
+    "0.7.0": "fc71190",
 }
 # The release that an upgrade to the current code usually starts from.
 PREVIOUS = list(COMMITS)[-1]
