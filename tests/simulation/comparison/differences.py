@@ -39,9 +39,12 @@ class Comparison:
             return f"WORSE {text}"
         return f"worse, with a reason, {text}"
 
-    def summary(self) -> str:
+    def counts(self) -> str:
         counts = f"{self.played} histories, {self.better} better, {self.worse} worse"
-        lines = [f"{self.subject.name} against {self.release}: {counts}, {len(self.unexplained)} without a reason"]
+        return f"{self.subject.name} against {self.release}: {counts}"
+
+    def summary(self) -> str:
+        lines = [f"{self.counts()}, {len(self.unexplained)} without a reason"]
         lines += [f"{count:5}  {reason}" for reason, count in self.reasons.most_common()]
         return "\n".join(lines)
 

@@ -1,7 +1,7 @@
 """The sets of histories that are compared with earlier releases. This module imports nothing from flota."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tests.simulation.lifecycle import enumeration
 from tests.simulation.volumes import enumeration as volume_histories
@@ -26,25 +26,28 @@ class Subject:
     # The differences that count as chance.
     tolerances: Outcome
 
+    def against(self, releases: Sequence[str]) -> "Subject":
+        """Return the subject with only these of its releases."""
+        return replace(self, releases=[release for release in self.releases if release in releases])
 
-SUBJECTS = (
-    Subject(
-        name="lifecycle",
-        player="tests.simulation.lifecycle.outcomes",
-        files=[f"lifecycle/{name}.py" for name in ("outcomes", "commands", "swarm", "record", "programs")],
-        histories=enumeration.HISTORIES,
-        in_ci=enumeration.IN_CI,
-        releases=("0.6.0", "0.5.0"),
-        tolerances={"seconds without an answer": 4},
-    ),
-    Subject(
-        name="volumes",
-        player="tests.simulation.volumes.outcomes",
-        files=["volumes/outcomes.py", "volumes/snapshots.py"],
-        histories=volume_histories.HISTORIES,
-        in_ci=volume_histories.IN_CI,
-        releases=("0.6.0",),
-        # A pass takes up to 2.5 s, and a task writes two rows a second.
-        tolerances={"seconds down": 4, "rows lost": 5},
-    ),
+
+LIFECYCLE = Subject(
+    name="lifecycle",
+    player="tests.simulation.lifecycle.outcomes",
+    files=[f"lifecycle/{name}.py" for name in ("outcomes", "commands", "swarm", "record", "programs")],
+    histories=enumeration.HISTORIES,
+    in_ci=enumeration.IN_CI,
+    releases=("0.7.0", "0.6.0", "0.5.0"),
+    tolerances={"seconds without an answer": 4},
 )
+VOLUMES = Subject(
+    name="volumes",
+    player="tests.simulation.volumes.outcomes",
+    files=["volumes/outcomes.py", "volumes/snapshots.py"],
+    histories=volume_histories.HISTORIES,
+    in_ci=volume_histories.IN_CI,
+    releases=("0.7.0", "0.6.0"),
+    # A pass takes up to 2.5 s, and a task writes two rows a second.
+    tolerances={"seconds down": 4, "rows lost": 5},
+)
+SUBJECTS = (LIFECYCLE, VOLUMES)

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.simulation.comparison import trees
+from tests.simulation.comparison import port_settings, trees
 from tests.simulation.comparison.differences import Comparison
 from tests.simulation.comparison.reasons import REASONS
-from tests.simulation.comparison.subjects import SUBJECTS, Subject
+from tests.simulation.comparison.subjects import LIFECYCLE, SUBJECTS, Subject
 
 
 @pytest.mark.slow
@@ -19,6 +19,13 @@ def test_no_outcome_is_worse_than_the_recorded_ones(subject):
         for history, outcome in outcomes.items():
             comparison.add(history, recorded[history], outcome)
         assert not comparison.unexplained, "\n".join(comparison.unexplained)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", port_settings.VALUES)
+def test_each_value_of_wait_for_ports_keeps_its_promise(value):
+    broken = [text for _, _, texts in port_settings.play(value, LIFECYCLE.in_ci[::3]) for text in texts]
+    assert not broken, "\n".join(broken)
 
 
 @pytest.mark.parametrize(

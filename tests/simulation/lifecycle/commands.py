@@ -23,7 +23,7 @@ from flota.v1.types_pb2 import Mount, NodeAvailability, UpdateConfig
 from tests.simulation import virtual_time
 from tests.simulation.lifecycle.guarantees import REST
 from tests.simulation.lifecycle.histories import NODES, History
-from tests.simulation.lifecycle.programs import behaviour_of
+from tests.simulation.lifecycle.programs import BROKEN, DAMAGED, behaviour_of
 from tests.simulation.lifecycle.record import Command, Record
 from tests.simulation.lifecycle.swarm import PEER, SERVICE, LifecycleSwarm, now
 
@@ -301,12 +301,24 @@ class Operator:
     async def corrupt(self, *slots):
         """Make the current version crash in these slots, now and at each start."""
         for slot in slots:
-            self._swarm.broken.add((self._service.spec.task.container.image, slot))
+            self._swarm.broken[self._service.spec.task.container.image, slot] = BROKEN
             await self.crash(slot)
+
+    async def damage(self, slot):
+        """Make the current version crash in this slot, now and some seconds after each start."""
+        self._swarm.broken[self._service.spec.task.container.image, slot] = DAMAGED
+        await self.crash(slot)
 
     async def hang(self):
         """Make the current version hang at each later start, as after a migration of its database."""
         self._record.hung_since[self._service.spec.task.container.image] = now()
+
+    async def debug(self, slot):
+        """Open the published port of a slot's worker for 8 seconds."""
+        run = next(run for run in reversed(self._record.runs) if run.slot in (slot, f"n{slot}"))
+        run.has_debugger = True
+        await asyncio.sleep(8)
+        run.has_debugger = False
 
     async def power_cut(self):
         """All nodes lose power. The command `recover` then waits for the service."""

@@ -4,7 +4,7 @@ The changes to a bad version are played in every layout. The other histories tak
 """
 
 from collections.abc import Iterator, Sequence
-from itertools import cycle, product
+from itertools import chain, cycle, product
 from random import Random
 
 from tests.simulation.lifecycle.programs import BEHAVIOURS, UNUSUAL
@@ -52,6 +52,32 @@ def _after_a_bad_version() -> Iterator[str]:
         yield _history("needs-peer", layout, ["corrupt 1 2 3; sleep 3", "update {program}"])
 
 
+def _with_misleading_ports() -> Iterator[str]:
+    sequences = (
+        # A published port that is never open, or only for a moment.
+        ("worker", "update worker", "rollback"),
+        ("worker", "debug 1", "sleep 20", "update worker", "rollback"),
+        ("debugged-worker", "sleep 40", "update worker"),
+        ("debugged-worker", "sleep 40", "update debugged-worker"),
+        # One version alone opens it.
+        ("worker", "update crashes", "update worker"),
+        ("worker", "update crashes-late", "rollback", "update worker"),
+        ("worker", "update quick", "rollback"),
+        ("worker", "update quick", "update worker"),
+        # A second port opens late, and a version may drop it.
+        ("late-port", "sleep 40", "update late-port"),
+        ("late-port", "sleep 40", "update quick"),
+    )
+    for (program, *steps), layout in product(sequences, _LAYOUTS[:4]):
+        yield _history(program, layout, steps)
+
+
+def _scale_downs() -> Iterator[str]:
+    faults = ("damage 1; sleep 20", "damage 3; sleep 20", "power-off n1 2000 &; sleep 30", "crash 1; sleep 7")
+    for fault, layout in product(faults, ("--publish --volume-per-slot", "--volume-per-slot", "--publish")):
+        yield _history("quick", f"--replicas=3 {layout}", [fault, "scale 2 &", "sleep 60"])
+
+
 def _each_program() -> Iterator[str]:
     layouts = cycle(_SERVICES["quick"][:-1])
     for name, behaviour in (BEHAVIOURS | UNUSUAL).items():
@@ -77,5 +103,6 @@ def _sample() -> Iterator[str]:
         yield _history(program, layout, rng.choices(choices, k=3 + seed % 2))
 
 
-HISTORIES = tuple(dict.fromkeys([*_after_a_bad_version(), *_each_program(), *_each_pair(), *_sample(), *_CHOSEN]))
+_GROUPS = (_after_a_bad_version(), _with_misleading_ports(), _scale_downs(), _each_program(), _each_pair(), _sample())
+HISTORIES = tuple(dict.fromkeys(chain(*_GROUPS, _CHOSEN)))
 IN_CI = HISTORIES[::5]

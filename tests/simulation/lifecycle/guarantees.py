@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from tests.simulation.comparison.reasons import reason_for
 from tests.simulation.lifecycle.histories import NODES
-from tests.simulation.lifecycle.programs import behaviour_of
+from tests.simulation.lifecycle.programs import Behaviour, behaviour_of
 from tests.simulation.lifecycle.record import Claim, Command, Record, Run
 from tests.simulation.lifecycle.swarm_rules import MONITOR_TIME, RESTART_DELAY, TICK, Program, SwarmModel
 
@@ -299,7 +299,7 @@ def rollbacks_avoid_failed_versions(record: Record) -> Violations:
 def never_worse_than_swarm(record: Record) -> Violations:
     for command in _comparable_changes(record):
         start, end = command.start, min(command.end, record.end)
-        version = None if command.words[0] == "recover" else behaviour_of(record.claim_at(start + 0.005).image)
+        version = None if command.words[0] == "recover" else _wanted_version(record, start)
         # The model plays on after a command that gave up early.
         duration = end - start + (_SOON if command.status == 0 else 300)
         allowed = SwarmModel(record.flags, _programs_at(record, start)).outage(version, duration)
@@ -353,7 +353,11 @@ def comes_to_rest(record: Record) -> Violations:
         yield end, "the update neither ends nor says what blocks it"
     if claim.image and not behaviour_of(claim.image).is_good:
         return
-    if "paused" in claim.update_state or _placeable(record, end) < _wanted(record, end):
+    if _placeable(record, end) < _wanted(record, end):
+        return
+    if "paused" in claim.update_state:
+        if not _has_reason_to_pause(record):
+            yield end, f"the change to a good version is paused: {claim.update_message}"
         return
     if is_unfinished or is_awaited or record.last_write > end - REST:
         yield end, f"the swarm does not come to rest: {claim.message}"
@@ -417,7 +421,15 @@ def _is_routed(record: Record, run: Run, time: float) -> bool:
     return any(routing.start <= time < routing.end for routing in record.routings_to(run))
 
 
+def _wanted_version(record: Record, time: float) -> Behaviour:
+    """Return how new tasks behave after the change that begins at `time`."""
+    image = record.claim_at(time + 0.005).image
+    return behaviour_of("never-listens" if record.hung_since.get(image, inf) <= time else image)
+
+
 def _is_answered(record: Record, time: float) -> bool:
+    if any(run.behaviour.is_worker and run.answers(time) for run in record.runs):
+        return True
     current = [routing.targets | routing.starting for routing in record.routings if routing.start <= time < routing.end]
     return any(ports.get(run.task_id) == run.port for run in record.runs if run.answers(time) for ports in current)
 
@@ -447,6 +459,17 @@ def _programs_at(record: Record, time: float) -> Iterator[Program]:
             )
         elif "unusual" in record.flags:
             yield Program(run.behaviour, RESTART_DELAY)
+
+
+def _has_reason_to_pause(record: Record) -> bool:
+    """Whether a task of the last change has failed or could not listen, or the change lacked a node."""
+    paused = _transitions(record, record.claims[-1].update_state)[-1]
+    began = _last_change(record, paused.start, *_ATTEMPTS)
+    new = [run for run in record.runs if run.image == paused.image and began < run.ended and run.started < paused.start]
+    has_failed = any(run.failed <= paused.start or run.answers_from > paused.start for run in new)
+    moments = (claim.start for claim in record.claims if began <= claim.start <= paused.start)
+    lacked_node = any(_placeable(record, time) < _wanted(record, time) for time in moments)
+    return has_failed or lacked_node
 
 
 def _is_quorum(record: Record) -> bool:
@@ -594,8 +617,19 @@ def _wanted(record: Record, time: float) -> int:
 def _placeable(record: Record, time: float) -> int:
     """Return how many of the wanted replicas are sure to have a node. Simulated volumes do not move."""
     closed = _closed_nodes(record, time)
-    has_volume = "volume" in record.flags or "volume_per_slot" in record.flags
-    return 0 if len(closed) == len(NODES) or (closed and has_volume) else _wanted(record, time)
+    wanted = _wanted(record, time)
+    if len(closed) == len(NODES):
+        return 0
+    if "global" in record.flags or not {"volume", "volume_per_slot"} & record.flags.keys():
+        return wanted
+    earlier = [run for run in record.runs if run.created <= time]
+    stranded = {run.slot for run in earlier if run.node in closed}
+    if stranded and "volume" in record.flags:
+        # A new slot may have to run beside the service's volume.
+        stranded |= {str(slot) for slot in range(1, wanted + 1)} - {run.slot for run in earlier}
+    if "volume_per_slot" in record.flags:
+        stranded = {slot for slot in stranded if int(slot) <= wanted}
+    return max(0, wanted - len(stranded))
 
 
 def _transitions(record: Record, state: str) -> list[Claim]:

@@ -131,9 +131,9 @@ def is_valid(history: History) -> bool:
     words = " ".join(history).split()
     if "--unusual" in words:
         return "crashes" not in words and ("retarget" not in words or bool({"--publish", "--route"} & set(words)))
-    if {*UNUSUAL, "corrupt", "hang", "retarget", "move-port", "recover"} & set(words) or not BEHAVIOURS[
-        words[1]
-    ].is_good:
+    if {*UNUSUAL, "corrupt", "damage", "hang", "debug", "retarget", "move-port", "recover"} & set(
+        words
+    ) or not BEHAVIOURS[words[1]].is_good:
         return False
     if "--global" in words and "scale" in words:
         return False

@@ -5,7 +5,7 @@ from math import inf
 
 from tests.simulation.lifecycle.commands import play
 from tests.simulation.lifecycle.histories import NODES, parse
-from tests.simulation.lifecycle.programs import UNUSUAL, behaviour_of
+from tests.simulation.lifecycle.programs import DAMAGED, UNUSUAL, behaviour_of
 from tests.simulation.lifecycle.record import Command, Record, Run
 
 # Histories differ in length, so an outage that remains at the end counts until this time.
@@ -16,7 +16,10 @@ _CHANGES = ("update", "rollback", "restart", "start", "scale")
 
 
 def outcome(history: str) -> dict[str, float]:
-    record = play(parse(f"{history}; settle"))
+    return measure(play(parse(f"{history}; settle")))
+
+
+def measure(record: Record) -> dict[str, float]:
     periods = list(_answering_periods(record))
     answering = {run.slot for start, end, run in periods if start <= record.end < end}
     changes = [change for change in record.during(0, inf, *_CHANGES) if _has_own_result(record, change)]
@@ -43,7 +46,10 @@ def _can_succeed(record: Record, change: Command) -> bool:
 def _answering_periods(record: Record) -> Iterator[tuple[float, float, Run]]:
     """Yield the periods in which a working program got traffic. A crash loop's few answers do not count."""
     for run in record.runs:
-        if not _works(run.image):
+        if not _works(run.image) or run.behaviour is DAMAGED:
+            continue
+        if run.behaviour.is_worker:
+            yield run.answers_from, run.answers_until, run
             continue
         is_recycled = run.failed < inf and run.failed > run.started + run.behaviour.exits_after - 0.001
         for routing in record.routings:

@@ -23,6 +23,10 @@ class Behaviour:
     ignores_sigterm: bool = False
     # If set, the program works on all other nodes.
     only_on: str = ""
+    # A worker takes its work from a queue. It answers that without listening, and whether or not it gets traffic.
+    is_worker: bool = False
+    # The period in which a worker has its published port open, as for a debugger.
+    debugged: tuple[float, float] = (inf, inf)
 
     @property
     def is_good(self) -> bool:
@@ -56,11 +60,16 @@ UNUSUAL = {
     "needs-lock": Behaviour(needs="lock"),
     "recycles": Behaviour(listens_after=3, exits_after=17, exit_code=0),
     "recycles-with-1": Behaviour(listens_after=3, exits_after=17),
+    "late-port": Behaviour(other_port=9101, other_port_after=25),
+    "worker": Behaviour(is_worker=True),
+    "debugged-worker": Behaviour(is_worker=True, debugged=(10, 18)),
 }
 # A bad version that only its history tells from a server which exits by design. Random histories leave it out.
 _DECEPTIVE = {"crashes-later": Behaviour(listens_after=3, exits_after=16)}
 # What the command `corrupt` makes of a program.
 BROKEN = Behaviour(listens_after=inf, exits_after=0.1)
+# What the command `damage` makes of it: it seems to work for some seconds of each run.
+DAMAGED = Behaviour(exits_after=7)
 JOB = Behaviour(listens_after=inf, exits_after=20, exit_code=0)
 
 

@@ -33,6 +33,8 @@ class Run:
     is_rerun: bool = False
     # When it had the peer or the lock that it needs.
     unblocked: float = 0.0
+    # Whether somebody has opened a worker's port.
+    has_debugger: bool = False
 
     def __str__(self) -> str:
         return f"{self.image} in slot {self.slot} on {self.node}"
@@ -47,6 +49,12 @@ class Run:
 
     def answers(self, time: float) -> bool:
         return self.answers_from <= time < self.answers_until
+
+    def has_port_open(self, time: float) -> bool:
+        if not self.behaviour.is_worker:
+            return time >= self.answers_from
+        start, end = self.behaviour.debugged
+        return self.has_debugger or start <= time - self.started < end
 
     def is_alive(self, time: float) -> bool:
         return self.started <= time < self.ended

@@ -21,7 +21,7 @@ from flota.v1.target_ports import routed_port, target_port
 from flota.v1.types_pb2 import OnLoss, UpdateStatus
 from flota.worker.runtime.container import Running
 from flota.worker.runtime.processes import Completed
-from tests.simulation.lifecycle.programs import BROKEN, behaviour_of
+from tests.simulation.lifecycle.programs import behaviour_of
 from tests.simulation.lifecycle.record import Claim, Command, Record, Routing, Run
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.machines import Kernel, Machine
@@ -50,8 +50,8 @@ class ProgramKernel(Kernel):
         task, node = self._tasks[container_id], self._machine.name
         container = task.spec.container
         behaviour = behaviour_of(container.image).on(node)
-        if (container.image, str(task.slot or node.removeprefix("n"))) in self._world.broken:
-            behaviour = BROKEN
+        if broken := self._world.broken.get((container.image, str(task.slot or node.removeprefix("n")))):
+            behaviour = broken
         elif container.image in self._world.record.hung_since:
             behaviour = behaviour_of("never-listens")
         port = int(dict(variable.split("=") for variable in container.env).get("PORT", 0))
@@ -122,7 +122,7 @@ class ProgramKernel(Kernel):
         if run is None:
             return set()
         other_port = run.behaviour.other_port if now() >= run.started + run.behaviour.other_port_after else 0
-        return {other_port, run.port if now() >= run.answers_from else 0} - {0}
+        return {other_port, run.port if run.has_port_open(now()) else 0} - {0}
 
     async def execute(self, container_id, argv, *, limit):
         run = self.programs.get(container_id)
@@ -266,8 +266,8 @@ class LifecycleSwarm(FaultySwarm):
     def __post_init__(self):
         self.record = Record()
         self.service_id = ""
-        # The (image, slot) pairs whose programs crash at their start.
-        self.broken = set()
+        # The behaviour of the programs that keep crashing, by image and slot.
+        self.broken = {}
         super().__post_init__()
         self.control = Control(self.store, self.clock, self.rng, list)
 

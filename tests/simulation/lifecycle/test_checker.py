@@ -9,6 +9,7 @@ from tests.simulation.comparison.reasons import REASONS
 from tests.simulation.lifecycle.commands import play
 from tests.simulation.lifecycle.guarantees import CHECKS, violations
 from tests.simulation.lifecycle.histories import parse, shrink
+from tests.simulation.lifecycle.port_settings import hung_versions_that_pass, worse_than_swarm
 from tests.simulation.lifecycle.programs import Behaviour
 from tests.simulation.lifecycle.swarm import ProgramKernel
 
@@ -49,6 +50,31 @@ def test_each_check_rejects_a_forged_record(check):
     for entry in getattr(record, entries)[selection]:
         setattr(entry, field, value)
     assert check in violations(record), record.timeline()
+
+
+def test_a_good_version_may_not_stay_paused():
+    record = play(parse(ONE), until_rest=True)
+    record.claims[-1].update_state = "paused"
+    assert "is paused" in violations(record)["comes_to_rest"]
+
+
+def test_success_is_checked_for_the_volumes_that_are_not_on_a_drained_node():
+    record = play(parse("create quick --volume-per-slot; drain n1; update quick"))
+    assert record.runs[0].node != "n1"
+    assert not violations(record)
+    record.runs[-1].image = "quick:1"
+    assert "success_is_true" in violations(record)
+
+
+@pytest.mark.parametrize(
+    ("check", "script"),
+    [
+        (worse_than_swarm, "create quick --unusual --publish; update worker"),
+        (hung_versions_that_pass, "create never-listens --unusual --publish"),
+    ],
+)
+def test_the_default_breaks_the_promises_of_the_other_port_settings(check, script):
+    assert list(check(play(parse(script))))
 
 
 def test_a_longer_outage_than_in_swarm_passes_only_as_far_as_it_is_listed(monkeypatch):
