@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from tests.simulation.comparison.reasons import reason_for
 from tests.simulation.lifecycle.histories import NODES
-from tests.simulation.lifecycle.programs import Behaviour, behaviour_of
+from tests.simulation.lifecycle.programs import UNUSUAL, Behaviour, behaviour_of
 from tests.simulation.lifecycle.record import Claim, Command, Record, Run
 from tests.simulation.lifecycle.swarm_rules import MONITOR_TIME, RESTART_DELAY, TICK, Program, SwarmModel
 
@@ -305,7 +305,9 @@ def never_worse_than_swarm(record: Record) -> Violations:
         allowed = SwarmModel(record.flags, _programs_at(record, start)).outage(version, duration)
         if allowed is None:
             continue
-        if command.status != 0:
+        # The model has no health, and completes the update to a version that crashes after the monitor time.
+        is_faulty = version is not None and not version.is_good and version not in UNUSUAL.values()
+        if command.status != 0 and not is_faulty:
             yield end, f"`{command}` works in Swarm, but exits with {command.status}: {command.output}"
         stopped = [run for run in record.runs if start <= run.signalled < end]
         for old, new in combinations(stopped, 2):
