@@ -76,14 +76,19 @@ def _expected(task: Task) -> set[int]:
 
 
 def _of_failed_versions(service: Service, task: Task, tasks: Collection[Task]) -> Iterator[Task]:
-    """Yield the tasks of the versions that were given up before their update had completed, for a fault."""
+    """Yield the tasks of the versions that were given up for a fault.
+
+    A version whose update has completed may exit by design, so its faults count only in a rollback from it.
+    """
     completed = {other.id for other in serving.of_completed_version(service, tasks)}
     versions: dict[bytes, list[Task]] = {}
     for other in tasks:
-        if other.id not in completed and other.spec != task.spec and is_another(other.spec, service.spec.task):
+        if other.spec != task.spec and is_another(other.spec, service.spec.task):
             versions.setdefault(other.spec.SerializeToString(deterministic=True), []).append(other)
     for version in versions.values():
         has_fault = any(monitor(other, 0.0, now=0.0, strict=True).result is Result.FAILED for other in version)
         has_started = any(other.HasField("running_since") for other in version)
-        if has_fault or not has_started or is_rolling_back(service):
+        if has_fault and is_rolling_back(service):
             yield from version
+        elif has_fault or not has_started or is_rolling_back(service):
+            yield from (other for other in version if other.id not in completed)

@@ -66,6 +66,7 @@ from flota.specs.rollout.monitoring import is_crash_looping, ran_since, stopped_
 from flota.specs.rollout.updates import is_open
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import ended_as_expected
+from flota.specs.syntax.wait_for_ports import declared_ports
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, RolloutCause, TaskState, UpdateConfig, UpdateStatus
@@ -131,6 +132,9 @@ class _Step:
         self.seeking_peers = {
             key for key in self.busy if quorum.may_seek_peers(self.verdicts[key].task, live, self.plan, world, decision)
         }
+        if declared_ports(service.spec.wait_for_ports) == set():
+            # Nothing shows whether a task that runs has found its peers.
+            self.seeking_peers |= self._first_batch() - self.busy
         # Empty slots that this decision fills. Their tasks are evaluated by the next decision.
         self.filled = decision.added_slots(live)
 
