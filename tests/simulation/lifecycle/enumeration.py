@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, cycle, product
 from random import Random
 
-from tests.simulation.lifecycle.programs import BEHAVIOURS, UNUSUAL
+from tests.simulation.lifecycle.programs import BEHAVIOURS, MISLEADING, UNUSUAL
 
 _SIZES = ("--replicas=2", "--replicas=1", "--global")
 _LAYOUTS = tuple(f"{size} --publish{order}" for order in ("", " --start-first") for size in _SIZES)
@@ -62,11 +62,14 @@ def _with_misleading_ports() -> Iterator[str]:
         # One version alone opens it.
         ("worker", "update crashes", "update worker"),
         ("worker", "update crashes-late", "rollback", "update worker"),
+        ("worker", "update crashes-late", "sleep 40", "rollback", "update worker"),
         ("worker", "update quick", "rollback"),
         ("worker", "update quick", "update worker"),
         # A second port opens late, and a version may drop it.
         ("late-port", "sleep 40", "update late-port"),
         ("late-port", "sleep 40", "update quick"),
+        ("proxied", "sleep 40", "update proxied"),
+        ("proxied", "sleep 40", "update quick"),
     )
     for (program, *steps), layout in product(sequences, _LAYOUTS[:4]):
         yield _history(program, layout, steps)
@@ -81,6 +84,8 @@ def _scale_downs() -> Iterator[str]:
 def _each_program() -> Iterator[str]:
     layouts = cycle(_SERVICES["quick"][:-1])
     for name, behaviour in (BEHAVIOURS | UNUSUAL).items():
+        if name in MISLEADING:
+            continue
         health = " --health" if behaviour.sick_after < behaviour.exits_after else ""
         for _ in range(2):
             yield _history("quick", next(layouts) + health, [f"update {name}"])
@@ -103,6 +108,6 @@ def _sample() -> Iterator[str]:
         yield _history(program, layout, rng.choices(choices, k=3 + seed % 2))
 
 
-_GROUPS = (_after_a_bad_version(), _with_misleading_ports(), _scale_downs(), _each_program(), _each_pair(), _sample())
-HISTORIES = tuple(dict.fromkeys(chain(*_GROUPS, _CHOSEN)))
+_GROUPS = (_after_a_bad_version(), _each_program(), _each_pair(), _sample(), _CHOSEN)
+HISTORIES = tuple(dict.fromkeys(chain(*_GROUPS, _with_misleading_ports(), _scale_downs())))
 IN_CI = HISTORIES[::5]

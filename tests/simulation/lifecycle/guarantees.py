@@ -271,7 +271,7 @@ def commands_warn(record: Record) -> Violations:
                 yield command.end, f"`{command}` does not say that {run} was killed"
             is_routed = any(routing.start < command.end < routing.end - _LATENCY for routing in record.routings_to(run))
             is_deaf = is_routed and record.is_exposed and run.started < command.end < run.answers_from
-            if is_deaf and "listen" not in command.output:
+            if is_deaf and not run.behaviour.is_proxy and "listen" not in command.output:
                 yield command.end, f"`{command}` does not say that {run} does not listen"
 
 
@@ -311,7 +311,7 @@ def never_worse_than_swarm(record: Record) -> Violations:
             yield end, f"`{command}` works in Swarm, but exits with {command.status}: {command.output}"
         stopped = [run for run in record.runs if start <= run.signalled < end]
         for old, new in combinations(stopped, 2):
-            if old.slot == new.slot and new.created >= start:
+            if old.slot == new.slot and new.created >= start and new.behaviour.sick_after == inf:
                 yield new.signalled, f"{new} is stopped, whereas Swarm lets it run"
         # The runs of a program that exits by design may end together by chance.
         exits = [run for run in record.runs if run.answers_from < run.failed and start < run.failed < end]

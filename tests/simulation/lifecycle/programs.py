@@ -14,6 +14,8 @@ class Behaviour:
     # A port that the program opens besides, and on which it answers no client.
     other_port: int = 0
     other_port_after: float = 0.0
+    # It opens its published port at once, and passes requests on to its other port, as nginx does.
+    is_proxy: bool = False
     # It listens only after it has reached a "peer" on its other port, or only while it holds a "lock".
     needs: str = ""
     exits_after: float = inf
@@ -51,6 +53,13 @@ BEHAVIOURS = {
     "turns-unhealthy": Behaviour(sick_after=1),
     "hangs": Behaviour(sick_after=1, ignores_sigterm=True),
 }
+# Programs whose ports say little about when they work.
+MISLEADING = {
+    "late-port": Behaviour(other_port=9101, other_port_after=25),
+    "worker": Behaviour(is_worker=True),
+    "debugged-worker": Behaviour(is_worker=True, debugged=(10, 18)),
+    "proxied": Behaviour(listens_after=20, other_port=9000, other_port_after=20, is_proxy=True),
+}
 # Programs that work under Swarm's rules, although they look faulty to a scheduler that guesses.
 UNUSUAL = {
     "migrates": Behaviour(listens_after=130, other_port=9404),
@@ -60,9 +69,7 @@ UNUSUAL = {
     "needs-lock": Behaviour(needs="lock"),
     "recycles": Behaviour(listens_after=3, exits_after=17, exit_code=0),
     "recycles-with-1": Behaviour(listens_after=3, exits_after=17),
-    "late-port": Behaviour(other_port=9101, other_port_after=25),
-    "worker": Behaviour(is_worker=True),
-    "debugged-worker": Behaviour(is_worker=True, debugged=(10, 18)),
+    **MISLEADING,
 }
 # A bad version that only its history tells from a server which exits by design. Random histories leave it out.
 _DECEPTIVE = {"crashes-later": Behaviour(listens_after=3, exits_after=16)}

@@ -52,7 +52,7 @@ class Run:
 
     def has_port_open(self, time: float) -> bool:
         if not self.behaviour.is_worker:
-            return time >= self.answers_from
+            return self.behaviour.is_proxy or time >= self.answers_from
         start, end = self.behaviour.debugged
         return self.has_debugger or start <= time - self.started < end
 

@@ -124,6 +124,12 @@ class ProgramKernel(Kernel):
         other_port = run.behaviour.other_port if now() >= run.started + run.behaviour.other_port_after else 0
         return {other_port, run.port if run.has_port_open(now()) else 0} - {0}
 
+    async def inner_connections(self, task):
+        run = self.programs.get(task.id)
+        return (
+            {run.behaviour.other_port} if run is not None and run.behaviour.is_proxy and run.answers(now()) else set()
+        )
+
     async def execute(self, container_id, argv, *, limit):
         run = self.programs.get(container_id)
         if run is not None and run.started + run.behaviour.sick_after <= now() < run.signalled:

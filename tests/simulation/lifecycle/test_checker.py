@@ -78,12 +78,13 @@ def test_the_default_breaks_the_promises_of_the_other_port_settings(check, scrip
 
 
 def test_a_longer_outage_than_in_swarm_passes_only_as_far_as_it_is_listed(monkeypatch):
-    record = play(parse("create port-on-demand --unusual --publish; sleep 7; update quick"), until_rest=True)
+    record = play(parse("create proxied --unusual --publish; sleep 40; update quick"), until_rest=True)
     assert not violations(record)
     with monkeypatch.context() as patch:
         patch.delitem(REASONS, "lifecycle")
         assert "never_worse_than_swarm" in violations(record)
-    record.runs[1].unblocked = record.runs[1].started + 20
+    record.runs[1].unblocked = record.runs[1].started + 45
+    record.commands[-1].end = record.runs[1].unblocked
     assert "never_worse_than_swarm" in violations(record)
 
 

@@ -56,6 +56,7 @@ HISTORIES = [
     "create debug-port --unusual --publish; update recycles",
     "create debug-port --unusual --replicas=2; update recycles",
     "create very-slow --replicas=2 --publish --start-first --on-failure=continue; sleep 7; update crashes-late",
+    "create needs-peer --unusual --replicas=2 --publish --wait-for-ports=none; corrupt 1 2; sleep 3; update needs-peer",
     "create port-on-demand --unusual --start-first; sleep 7; update migrates; rollback",
 ]
 
@@ -135,6 +136,13 @@ def test_late_crashes_are_normal_only_after_a_version_has_completed_with_them(fi
 )
 def test_a_rollback_accepts_the_late_crashes_only_of_a_completed_version(first, steps, status):
     record = play(parse(f"create {first} --unusual --publish --replicas=6; {steps}"))
+    assert record.commands[-1].status == status, record.timeline()
+
+
+@pytest.mark.parametrize(("first", "status"), [("worker", 0), ("quick; hang", 1)])
+def test_a_rollback_from_late_crashes_needs_only_the_ports_of_the_earlier_version(first, status):
+    create = f"create {first};".replace(";", " --unusual --publish --replicas=2;", 1)
+    record = play(parse(f"{create} update crashes-later; sleep 40; rollback"))
     assert record.commands[-1].status == status, record.timeline()
 
 
