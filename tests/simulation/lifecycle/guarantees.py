@@ -403,11 +403,11 @@ CHECKS = (
 
 def violations(record: Record) -> dict[str, str]:
     """Return the first violation of each check, by the check's name. Those in reasons.toml are left out."""
-    firsts = {check.__name__: min(filterfalse(_is_listed, check(record)), default=None) for check in CHECKS}
+    firsts = {check.__name__: min(filterfalse(is_listed, check(record)), default=None) for check in CHECKS}
     return {name: f"at {first[0]:.2f} s, {first[1]}" for name, first in firsts.items() if first}
 
 
-def _is_listed(violation: Violation) -> bool:
+def is_listed(violation: Violation) -> bool:
     if not isinstance(violation, LongerOutage):
         return False
     measure = "seconds without an answer"

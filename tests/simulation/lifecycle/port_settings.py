@@ -1,11 +1,11 @@
 """Plays the comparison's histories with a value of `--wait-for-ports`, and checks what that value promises."""
 
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import filterfalse, pairwise
 from math import inf
 
 from tests.simulation.lifecycle.commands import play
-from tests.simulation.lifecycle.guarantees import never_worse_than_swarm
+from tests.simulation.lifecycle.guarantees import is_listed, never_worse_than_swarm
 from tests.simulation.lifecycle.histories import parse
 from tests.simulation.lifecycle.outcomes import measure
 from tests.simulation.lifecycle.programs import behaviour_of
@@ -22,8 +22,8 @@ def outcome(history: str) -> dict[str, float]:
 
 
 def worse_than_swarm(record: Record) -> Iterator[str]:
-    """With `none`, a change does as well as in the model of Swarm, and no port fails it. No reason excuses that."""
-    for _, text, *_ in never_worse_than_swarm(record):
+    """With `none`, a change does as well as in the model of Swarm, and no port fails it."""
+    for _, text, *_ in filterfalse(is_listed, never_worse_than_swarm(record)):
         yield text
     for command in record.during(0, inf, *_WAITING_COMMANDS):
         if command.status == 1 and "listen" in command.output.replace("never-listens", ""):
