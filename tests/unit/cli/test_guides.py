@@ -85,6 +85,8 @@ def test_a_manager_accepts_the_commands(
 def _create_what_the_page_assumes(swarm: Daemon, flota: Flota, commands: list[list[str]]) -> None:
     text = "\n".join(map(" ".join, commands))
     swarm.run(swarm.cluster.add_node("w1"))
+    if "--wait old" in text:
+        swarm.run(swarm.cluster.add_node("old"))
     node = copy.deepcopy(swarm.cluster.node("w1"))
     node.description.subnets.append("10.0.0.0/24")
     swarm.run(swarm.cluster.put(node))
