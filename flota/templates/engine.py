@@ -265,11 +265,13 @@ def _applied(name: str, function: Callable[..., object], arguments: Sequence[obj
 
 
 def _field(value: object, names: tuple[str, ...]) -> object:
+    """Follow a path. Below a nil pointer, where Go fails, pointers, structs and times have no value."""
+    is_unset = False
     for name in names:
-        if value is None or value is _NOTHING:
-            return _NOTHING
         if isinstance(value, Nil):
-            value = value.target(None)
+            value, is_unset = value.target(None), True
+        if value is None or value is _NOTHING or (is_unset and not isinstance(value, Mapping)):
+            return _NOTHING
         if isinstance(value, Struct):
             value = value.field(name, _NOTHING)
         elif not isinstance(value, Mapping):
@@ -283,7 +285,7 @@ def _field(value: object, names: tuple[str, ...]) -> object:
             raise TemplateError(f"can't evaluate field {name}{_did_you_mean(name, value)}")
         else:
             return getattr(value, "missing", _NOTHING)
-    return value
+    return _NOTHING if is_unset and (value or isinstance(value, Nil)) else value
 
 
 class Row(dict[str, Any]):
@@ -353,7 +355,11 @@ def _index(value: Any, *keys: Any) -> object:
 
 
 def _equal(first: object, *others: object) -> bool:
-    return any(first == other for other in others)
+    return any(first == other or (_is_nil(first) and _is_nil(other)) for other in others)
+
+
+def _is_nil(value: object) -> bool:
+    return value is None or isinstance(value, Absent)
 
 
 def _join(items: Sequence[object] | None, separator: str = "") -> str:
@@ -415,7 +421,7 @@ _FUNCTIONS: dict[str, Callable[..., object]] = {
     "slice": _slice,
     "not": lambda value: not _truth(value),
     "eq": _equal,
-    "ne": lambda one, other: one != other,
+    "ne": lambda one, other: not _equal(one, other),
     "lt": lambda one, other: one < other,
     "le": lambda one, other: one <= other,
     "gt": lambda one, other: one > other,

@@ -43,19 +43,13 @@ EMBEDDED = ""
 
 
 class Nil(Absent):
-    """A nil pointer. Its fields have the zero values of the type that it points to, where Go would fail."""
+    """A nil pointer to the type `target`."""
 
     def __init__(self, target: Type) -> None:
         self.target = target
 
     def __bool__(self) -> bool:
         return False
-
-    def __eq__(self, other: object) -> bool:
-        return other is None or isinstance(other, Nil)
-
-    def __hash__(self) -> int:
-        return hash(None)
 
     def __str__(self) -> str:
         return "<nil>"

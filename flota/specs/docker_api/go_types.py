@@ -133,7 +133,7 @@ def _spec(fields: Mapping[str, Type]) -> Type:
 
 _SERVICE_SPEC = _message(ServiceSpec.DESCRIPTOR)
 _PORTS = slice_of(_message(PortConfig.DESCRIPTOR))
-_TLS_INFO = struct(each_of(data, "CertIssuerSubject CertIssuerPublicKey") | {"TrustRoot": text})
+_TLS_INFO = struct(each_of(text, "CertIssuerSubject CertIssuerPublicKey TrustRoot"))
 _POOLS = slice_of(struct({**each_of(text, "Subnet IPRange Range Gateway"), "AuxiliaryAddresses": string_map}))
 
 _SERVICE = _object(
@@ -171,8 +171,9 @@ _TASK = _object(
             {
                 "Timestamp": time,
                 **each_of(text, "State Message Err"),
+                # ExitCode has no entry: its zero value would report success for a task that has no container.
                 "ContainerStatus": pointer(
-                    struct({"ContainerID": text, "OOMKilled": flag} | each_of(number, "PID ExitCode LocalRestarts"))
+                    struct({"ContainerID": text, "OOMKilled": flag} | each_of(number, "PID LocalRestarts"))
                 ),
                 "PortStatus": struct({"Ports": _PORTS}),
             }

@@ -27,6 +27,11 @@ def rendered(template, kind, shape):
         ("{{C.TTY}} [{{C.User}}] {{C.Env}} {{len C.Mounts}} {{C.Sysctls}} {{C.Init}}", "false [] [] 0 map[] <nil>"),
         ("[{{.UpdateStatus.State}}] {{.Spec.TaskTemplate.Resources.Limits.Pids}}", "[] 0"),
         ("{{C.Privileges.NoNewPrivileges}} {{.Spec.Stopped}} {{json C.Env}}", "false false null"),
+        # Nothing below a nil pointer is true.
+        ("{{if or .JobStatus.LastExecution .JobStatus.JobIteration .PreviousSpec.Mode}}set{{end}}", ""),
+        ("{{.Spec.Mode.Replicated.Replicas}} {{.UpdateStatus.CompletedAt.Unix}}", "<no value> <no value>"),
+        # A missing map or slice equals nil.
+        ("{{eq C.Env nil}} {{ne C.Sysctls nil}} {{eq .Spec.Labels nil}} {{eq .Spec nil}}", "true false false false"),
         # Maps behave as in Go, and a field that does not exist still has no value.
         ('[{{index .Spec.Labels "a"}}] [{{index C.Labels "a"}}] {{.Spec.Labels.a}}', "[] [] <no value>"),
         ("{{.Spec.Nme}} {{.Spec.Annotations.Name}}", "<no value> agent"),
@@ -45,9 +50,19 @@ def test_a_service_has_gos_types(template, text):
 
 def test_tasks_and_nodes_have_zero_values():
     task = "[{{.Status.Err}}] {{.Slot}} {{.Status.ContainerStatus.ExitCode}} {{len .NetworksAttachments}}"
-    assert rendered(task, "task", responses.task(Task())) == "[] 0 0 0"
+    assert rendered(task, "task", responses.task(Task())) == "[] 0 <no value> 0"
     node = "{{.ManagerStatus.Leader}} {{if .ManagerStatus}}manager{{else}}worker{{end}}"
     assert rendered(node, "node", responses.node(Node())) == "false worker"
+
+
+@pytest.mark.parametrize(("status", "text"), [({}, "false"), ({"container": {}}, "true")])
+def test_only_a_task_with_a_container_has_an_exit_code(status, text):
+    assert rendered("{{eq .Status.ContainerStatus.ExitCode 0}}", "task", responses.task(Task(status=status))) == text
+
+
+def test_a_certificates_bytes_stay_in_base64():
+    shape = {"Description": {"TLSInfo": {"CertIssuerPublicKey": "/2E="}}}
+    assert rendered('{{printf "%s" .Description.TLSInfo.CertIssuerPublicKey}}', "node", shape) == "/2E="
 
 
 def test_only_printf_decodes_a_configs_data():
