@@ -1,6 +1,6 @@
 """The filters of the list, prune and events endpoints, with their predicates. Pure.
 
-The tables that the command line shares are in flota.specs.docker_api.swarm_filters. Endpoints resolve values first:
+The tables that the command line shares are in flota.specs.docker_api. Endpoints resolve values first:
 `before=CONTAINER` to the container's creation time, `ancestor=IMAGE` to the ids of derived images, and an id prefix to
 the full id.
 """
@@ -15,11 +15,11 @@ from flota.docker_api import re2
 from flota.docker_api.translation import container
 from flota.docker_api.translation.events import Event
 from flota.rpc.errors import InvalidArgument
+from flota.specs.docker_api import image_filters
 from flota.specs.docker_api.filters import FilterValues, Table
 from flota.specs.docker_api.swarm_filters import NETWORKS, VOLUMES, AnyNetwork
 from flota.specs.docker_api.values import parse_moment
 from flota.v1.container_labels import container_labels
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetBuildCacheResponse, Image
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Task
@@ -152,17 +152,6 @@ def _ports(key: str, value: str) -> list[str]:
 # GET /images/json, POST /images/prune
 
 
-def _image_labels(wanted: FilterValues, image: Image) -> bool:
-    """Match an image's labels. `label=KEY!=VALUE` is equivalent to `label!=KEY=VALUE`."""
-    for text in wanted.get("label"):
-        name, equals, value = text.partition("=")
-        is_there = name.removesuffix("!") in image.labels
-        is_so = is_there and (not equals or image.labels[name.removesuffix("!")] == value)
-        if is_so == name.endswith("!"):
-            return False
-    return True
-
-
 def references(wanted: FilterValues, names: Iterable[str]) -> list[str]:
     """The image's names that match, with or without their tag or registry. Raises InvalidArgument."""
     if "reference" not in wanted:
@@ -173,15 +162,9 @@ def references(wanted: FilterValues, names: Iterable[str]) -> list[str]:
             asked.append(re2.of_path(value))
         except ValueError as error:
             raise InvalidArgument.of("filter reference", value, f"a pattern with * and ? is needed: {error}") from None
-    return [name for name in names if any(each.is_in(form) for each in asked for form in _forms(name))]
-
-
-def _forms(name: str) -> tuple[str, ...]:
-    try:
-        known = ImageReference.parse(name)
-    except ValueError:
-        return (name,)
-    return known.familiar, known.familiar_name, str(known), known.name
+    return [
+        name for name in names if any(each.is_in(form) for each in asked for form in image_filters.name_forms(name))
+    ]
 
 
 def _image_made(image: Image) -> int:
@@ -190,8 +173,7 @@ def _image_made(image: Image) -> int:
 
 IMAGES: Table[Image] = {
     "before": lambda wanted, image: _older(wanted, "before", _image_made(image)),
-    "dangling": lambda wanted, image: wanted.flag("dangling") == (not image.references),
-    "label": _image_labels,
+    **image_filters.IMAGE_PROPERTIES,
     "label!": lambda wanted, image: wanted.unlabelled("label!", image.labels),
     "reference": lambda wanted, image: bool(references(wanted, [*image.references, *image.digests])),
     "since": lambda wanted, image: _newer(wanted, "since", _image_made(image)),
@@ -200,7 +182,7 @@ IMAGES: Table[Image] = {
 IMAGES_PRUNE: Table[Image] = {
     # `dangling=false` includes images that have names.
     "dangling": lambda wanted, image: wanted.flag("dangling") is False or not image.references,
-    "label": _image_labels,
+    "label": IMAGES["label"],
     "label!": IMAGES["label!"],
     "until": IMAGES["until"],
 }
@@ -241,9 +223,9 @@ def _of(kind: str) -> Callable[[FilterValues, Event], bool]:
 def _event_image(wanted: FilterValues, event: Event) -> bool:
     """Match the `image` filter: by image name, with or without its tag, and for image events also by id."""
     if event.type == "image":
-        return wanted.equals("image", event.id, *_forms(event.attributes.get("name", "")))
+        return wanted.equals("image", event.id, *image_filters.name_forms(event.attributes.get("name", "")))
     name = event.attributes.get("image", "")
-    return event.type == "container" and bool(name) and wanted.equals("image", name, *_forms(name))
+    return event.type == "container" and bool(name) and wanted.equals("image", name, *image_filters.name_forms(name))
 
 
 EVENTS: Table[Event] = {

@@ -7,7 +7,7 @@ from typing import Any
 
 from flota.cli.failures import BadFlag
 from flota.cli.output.screen import echo
-from flota.specs.docker_api.filters import FilterValues
+from flota.specs.docker_api.filters import FLAGS, FilterValues
 
 _BY_PREFIX = ("id", "name", "route", "run", "image", "url")
 
@@ -37,6 +37,12 @@ class Filters(FilterValues):
     def invalid(self, key: str, value: str, allowed: str) -> BadFlag:
         """Return the error for a filter's value."""
         return BadFlag(f"invalid --filter {f'{key}={value}'!r}: {allowed}")
+
+    def flag(self, key: str) -> bool | None:
+        """Return the value of a boolean filter, or None if it is absent or has both values."""
+        self.one_of(key, tuple(FLAGS))
+        values = {FLAGS[value.lower()] for value in self.get(key)}
+        return values.pop() if len(values) == 1 else None
 
     def rows(self, rows: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
         """Return the rows of a table that match. A key is the name of a field in lower case, or its singular."""

@@ -16,6 +16,7 @@ from flota.cli.output.screen import echo
 from flota.client import lookup
 from flota.specs.docker_api.filters import Table, check, select
 from flota.specs.docker_api.swarm_filters import SERVICES, TASKS
+from flota.specs.patterns import Pattern
 from flota.v1.objects_pb2 import Service, Task
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ def matching_names(
     A plain value is taken literally, and `by_prefix` only at the beginning, because scripts remove what they list.
     If that finds nothing, a note on standard error names what Docker would find.
     """
+    wanted = _without_invalid_patterns(wanted)
     literal = copy.deepcopy(wanted)
     for key in _PATTERN_KEYS:
         literal.put(key, [_pattern(value, by_prefix) for value in wanted.get(key)])
@@ -76,6 +78,23 @@ def matching_names(
         rule = "matches only at the beginning" if by_prefix else "is not a regular expression"
         echo(f"Note: a plain {key} {rule}. Docker would list {shown}, as --filter '{key}=.*{value}' does", err=True)
     return found
+
+
+def _without_invalid_patterns(wanted: Filters) -> Filters:
+    """Return a copy in which an invalid regular expression matches nothing, as in Docker. Prints a warning for each."""
+    valid = copy.deepcopy(wanted)
+    for key in _PATTERN_KEYS:
+        valid.put(key, [_valid_pattern(key, value) for value in wanted.get(key)])
+    return valid
+
+
+def _valid_pattern(key: str, value: str) -> str:
+    try:
+        Pattern(value)
+    except ValueError as error:
+        echo(f"Warning: --filter {f'{key}={value}'!r} matches nothing: invalid regular expression: {error}", err=True)
+        return "^$"
+    return value
 
 
 def _pattern(value: str, by_prefix: bool) -> str:

@@ -74,6 +74,8 @@ async def ls(
     wanted = Filters([*filters, *([f"reference={reference}"] if reference else [])], _FILTERS)
     wanted.flag("dangling")
     from flota.cli.swarm.all_nodes import Answers, ask_all
+    from flota.specs.docker_api.filters import passes
+    from flota.specs.docker_api.image_filters import IMAGE_PROPERTIES
     from flota.v1.disks_pb2 import NodeDiskRequest
     from flota.v1.local_pb2 import ListImagesRequest
 
@@ -91,7 +93,7 @@ async def ls(
         {"Node": node, **row}
         for node, answer in answers.given
         for image in sorted(answer.images, key=lambda image: image.created_at.ToNanoseconds(), reverse=True)
-        if _passes(image, wanted)
+        if passes(IMAGE_PROPERTIES, wanted, image)
         for row in _rows(image, wanted, no_trunc)
     ]
     if quiet and not form:
@@ -103,22 +105,15 @@ async def ls(
     answers.require_all()
 
 
-def _passes(image: Image, wanted: Filters) -> bool:
-    return wanted.labels("label", image.labels) and wanted.is_flag("dangling", not image.references)
-
-
 def _rows(image: Image, wanted: Filters, no_trunc: bool) -> Iterator[dict[str, str]]:
     """One row for each name that passes the filters."""
-    from fnmatch import fnmatchcase
-
     from flota.client.formatting import since
     from flota.specs.docker_api.values import iso_time
 
-    patterns = wanted.get("reference")
     digest = image.digests[0].rpartition("@")[2] if image.digests else _NONE
     for reference in image.references or [""]:
         repository, tag = _parts(reference)
-        if patterns and not any(fnmatchcase(text, each) for each in patterns for text in (repository, reference)):
+        if "reference" in wanted and not _is_named(reference, wanted):
             continue
         yield {
             "Repository": repository or _NONE,
@@ -130,6 +125,17 @@ def _rows(image: Image, wanted: Filters, no_trunc: bool) -> Iterator[dict[str, s
             "CreatedAt": iso_time(image.created_at) if image.HasField("created_at") else "",
             "Platform": f"{image.platform.os}/{image.platform.architecture}",
         }
+
+
+def _is_named(reference: str, wanted: Filters) -> bool:
+    """Whether a name matches the filter `reference`: as a pattern for the listed name, or exactly in any form."""
+    from fnmatch import fnmatchcase
+
+    from flota.specs.docker_api.image_filters import name_forms
+
+    listed = (_parts(reference)[0], reference)
+    is_match = any(fnmatchcase(text, pattern) for pattern in wanted.get("reference") for text in listed)
+    return is_match or wanted.equals("reference", *name_forms(reference))
 
 
 def _parts(reference: str) -> tuple[str, str]:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from flota.specs.patterns import Pattern
 
 T = TypeVar("T")
-_FLAGS = {"0": False, "false": False, "1": True, "true": True}
+FLAGS = {"true": True, "false": False, "1": True, "0": False}
 
 
 class FilterValues(ABC):
@@ -93,7 +93,7 @@ class FilterValues(ABC):
 
     def flag(self, key: str) -> bool | None:
         """Return the value of a boolean filter, or None if it is absent."""
-        values = {_FLAGS[value.lower()] for value in self.get(key) if value.lower() in _FLAGS}
+        values = {FLAGS[value.lower()] for value in self.get(key) if value.lower() in FLAGS}
         if len(values) != 1 and key in self:
             raise self.invalid(key, ", ".join(self.get(key)), "true or false is needed")
         return values.pop() if values else None

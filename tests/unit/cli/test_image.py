@@ -42,6 +42,10 @@ def test_ls_has_a_row_for_each_name(daemon: Daemon, images: list[Image], flota: 
     assert flota("image", "ls", *names, "--filter", "reference=shop/*").lines == ["shop/web:1.1"]
     assert flota("image", "ls", *names, "--filter", "dangling=true").lines == ["<none>:<none>"]
     assert flota("image", "ls", *names, "--filter", "label=team=other").lines == []
+    assert flota("image", "ls", *names, "--filter", "label=team!=shop").lines == ["<none>:<none>"]
+    assert len(flota("image", "ls", "-q", "--filter", "dangling=true", "--filter", "dangling=false").lines) == 2
+    assert flota("image", "ls", *names, "docker.io/shop/web").lines == ["shop/web:1.1"]
+    assert flota("image", "ls", *names, "docker*").lines == []
     row = json.loads(flota("image", "ls", "--format", "json", "shop/web").out)
     assert (row["ID"], row["Size"], row["Digest"]) == ("a1a1a1a1a1a1", "4.26MB", "sha256:" + "0" * 64)
     assert flota("image", "ls", "--digests").lines[0].split() == [

@@ -17,6 +17,7 @@ from flota.v1.objects_pb2 import Config, Network, Task
         ("^shop$", "shop", ""),
         ("proxy$", "shop_proxy", ""),
         ("nosuch", "", ""),
+        ("*shop*", "", "matches nothing: invalid regular expression"),
         # Scripts remove what they list, so a plain value finds no more than a prefix does.
         ("proxy", "", "Docker would list shop_proxy, as --filter 'name=.*proxy' does"),
         ("shop.proxy", "", "Docker would list shop_proxy"),
