@@ -338,6 +338,10 @@ class Network:
         """See AttachedTasks.hold_closed_ports."""
         await self._attached.hold_closed_ports(task.id, is_held)
 
+    async def hold_inner_connections(self, task: Task, ports: Collection[int]) -> None:
+        """See AttachedTasks.hold_inner_connections."""
+        await self._attached.hold_inner_connections(task.id, ports)
+
     def resolving_itself(self, task: Task, *, is_checked: bool) -> AbstractContextManager[None]:
         """See Resolver.with_own_name."""
         return self._attached.dns.resolver.with_own_name(task, is_checked=is_checked)

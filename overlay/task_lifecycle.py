@@ -8,7 +8,7 @@ import asyncio
 import copy
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -151,6 +151,12 @@ class AttachedTasks:
         """Set whether a starting task drops connections to closed ports. Raises OverlayError, OSError."""
         if task_id in self.tasks:
             rules = firewall.remove_table("flota-closing") + (firewall.closing_rules() if is_held else "")
+            await self.threads.inside(task_namespace(self.run_directory, task_id), lambda: libnftables.load(rules))
+
+    async def hold_inner_connections(self, task_id: str, ports: Collection[int]) -> None:
+        """Set the closed ports to which a starting task's own connections wait. Raises OverlayError, OSError."""
+        if task_id in self.tasks:
+            rules = firewall.remove_table("flota-inner-hold") + (firewall.inner_hold_rules(ports) if ports else "")
             await self.threads.inside(task_namespace(self.run_directory, task_id), lambda: libnftables.load(rules))
 
     async def detach(self, task_id: str) -> None:

@@ -557,6 +557,7 @@ def _differs(old: Task | None, new: Task | None) -> bool:
         or old.declares_ports != new.declares_ports
         or old.awaited_ports != new.awaited_ports
         or old.front_port_lead != new.front_port_lead
+        or old.late_ports != new.late_ports
         or old.predecessor_ports != new.predecessor_ports
         # Any change resends an open confirmation request: a newer status may have replaced the worker's queued answer.
         or is_asked(old)

@@ -85,9 +85,12 @@ def _following_predecessors(service: Service, tasks: Collection[Task], world: Wo
             if ports := retargeted(served, exposed_ports(old), exposed_ports(task)):
                 changed = copy.deepcopy(task)
                 changed.served_ports[:] = sorted(ports)
-        if not task.HasField("running_since") and old.status.container.front_port_lead > task.front_port_lead:
+        seen = old.status.container
+        is_behind = seen.front_port_lead > task.front_port_lead or not set(seen.late_ports).issubset(task.late_ports)
+        if is_behind and not task.HasField("running_since"):
             changed = copy.deepcopy(changed)
-            changed.front_port_lead = old.status.container.front_port_lead
+            changed.front_port_lead = max(seen.front_port_lead, task.front_port_lead)
+            changed.late_ports.update(seen.late_ports)
         if changed is not task:
             yield changed
 

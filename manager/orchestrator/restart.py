@@ -82,6 +82,7 @@ def link_replacement(successor: Task, task: Task) -> None:
     successor.former_node_id = task.node_id if was_assigned(task) and task.node_id else task.former_node_id
     successor.replaces_running = should_keep_running(task)
     successor.front_port_lead = task.status.container.front_port_lead
+    successor.late_ports.update(task.status.container.late_ports)
     successor.restarts.SetInParent()
     if successor.spec_version == task.spec_version:
         successor.restarts.attempts = task.restarts.attempts

@@ -376,6 +376,19 @@ def remove_table(name: str = "flota") -> str:
     return f"table inet {name} {{}}\ndelete table inet {name}\n"
 
 
+def inner_hold_rules(ports: Iterable[int]) -> str:
+    """Return rules that drop, instead of refuse, a task's connections to these closed ports of its own."""
+    listed = ", ".join(map(str, ports))
+    return f"""
+table inet flota-inner-hold {{
+    chain output {{
+        type filter hook output priority filter; policy accept;
+        oifname "lo" tcp sport {{ {listed} }} tcp flags & (rst | ack) == rst | ack tcp sequence 0 drop
+    }}
+}}
+"""
+
+
 def closing_rules() -> str:
     """Return rules for a stopping task's namespace that drop, instead of refuse, connections to closed ports.
 

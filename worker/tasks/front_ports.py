@@ -3,10 +3,12 @@
 A container may start nginx before its application. A version that has dropped a debug port looks the same, and must get
 traffic at once. So each task measures by how long its front port leads, and its successor waits for twice that time.
 Only a port to which the task itself connects counts: nginx connects to its application, but not to a metrics port.
+An nginx without requests has not connected either. So its successor gets clients, but its own connections to such a
+port wait for the same time, instead of being refused.
 """
 
 import math
-from collections.abc import Set
+from collections.abc import Mapping, Set
 
 from flota.v1.listening_ports import EPHEMERAL_PORTS, UDP
 from flota.v1.types_pb2 import ContainerStatus
@@ -59,6 +61,13 @@ class FrontPort:
 
     def decide(self, now: float, expected_lead: float, *, may_defer: bool) -> None:
         """Update `defers_traffic`. `may_defer`: an unpublished port is awaited, and connections can wait."""
-        self.defers_traffic = may_defer and 0 <= now - self._opened_at < min(2 * expected_lead, _MAX_LEAD)
+        self.defers_traffic = may_defer and self._is_early(now, expected_lead)
         if self.defers_traffic:
             self._deferred_until = now
+
+    def held_ports(self, now: float, late_ports: Mapping[str, float], expected_lead: float) -> set[int]:
+        """Return the predecessor's `late_ports` that are not yet overdue, and for which clients do not wait."""
+        return {int(port) for port, lead in late_ports.items() if lead > expected_lead and self._is_early(now, lead)}
+
+    def _is_early(self, now: float, lead: float) -> bool:
+        return 0 <= now - self._opened_at < min(2 * lead, _MAX_LEAD)

@@ -115,6 +115,7 @@ class PortMonitor:
         self._held_until = -math.inf
         # None if an earlier worker may have held ports.
         self._held = None if known.pid else False
+        self._held_inside: set[int] | None = None if known.pid else set()
         self.are_served_closed = known.served_ports_closed
         # Set if the task counted as started only because the wait timed out.
         self.warning = ""
@@ -175,6 +176,7 @@ class PortMonitor:
         finally:
             self._is_waiting = False
         await self._hold(False)
+        await self._hold_inside(set())
 
     async def _wait(self, report: Callable[[str, str], None], is_checked: bool) -> None:
         now = asyncio.get_running_loop().time
@@ -200,6 +202,7 @@ class PortMonitor:
                 )
                 return
             if self._is_waiting or waited >= _QUICK_START:
+                await self._hold_inside(missing)
                 await self._hold(True)
                 self._is_waiting = True
             report(AWAITS_PORTS + named, f"{AWAITS_PORTS}{named}; {state}" if waited >= _SLOW_START else "")
@@ -232,6 +235,21 @@ class PortMonitor:
             self._held = held
             try:
                 await listeners.hold_closed_ports(task, held)
+            except _ERRORS as error:
+                _log.warning("cannot change the held ports of a starting task", task=task.id, reason=str(error))
+
+    async def _hold_inside(self, missing: set[int]) -> None:
+        """Let the task's own connections wait for those missing ports that may be its application's."""
+        task, listeners = self._task(), self._parts.listeners
+        assert listeners is not None
+        if not task.late_ports:
+            return
+        ports = self._front.held_ports(asyncio.get_running_loop().time(), task.late_ports, task.front_port_lead)
+        ports = ports & missing if not task.declares_ports and self._holds_connections() else set()
+        if ports != self._held_inside:
+            self._held_inside = ports
+            try:
+                await listeners.hold_inner_connections(task, ports)
             except _ERRORS as error:
                 _log.warning("cannot change the held ports of a starting task", task=task.id, reason=str(error))
 

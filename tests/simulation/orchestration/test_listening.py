@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import math
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -162,6 +163,25 @@ async def test_a_single_replica_gets_no_traffic_before_the_application_behind_it
                 assert world.machines[0].balanced <= world.listening()
             (program,) = world.programs(web)
             assert (program.task.spec.container.image, world.machines[0].balanced) == (image, {program.task.id})
+
+
+@virtual
+async def test_a_front_port_that_has_had_no_request_gets_clients_while_its_own_connections_wait(monkeypatch):
+    hold = AsyncMock()
+    monkeypatch.setattr(SlowMachine, "kernel_kind", FrontedKernel)
+    monkeypatch.setattr(FrontedKernel, "holds_connections", lambda *_: True)
+    monkeypatch.setattr(FrontedKernel, "inner_connections", AsyncMock(return_value=set()))
+    monkeypatch.setattr(FrontedKernel, "hold_inner_connections", hold)
+    async with SlowWeather(1).alive(nodes=1) as world:
+        spec = world.spec("web")
+        spec.endpoint.ports.add(target_port=80, published_port=8080)
+        web = await world.deploy(spec)
+        await asyncio.sleep(2 * LISTENS_AFTER)
+        await world.set_image(web, "app:2")
+        await world.until(lambda: world.machines[0].balanced - world.listening(), 20)
+        assert [call.args[1] for call in hold.mock_calls] == [{9000}]
+        await asyncio.sleep(2 * LISTENS_AFTER)
+        assert [call.args[1] for call in hold.mock_calls] == [{9000}, set()]
 
 
 class DebuggedKernel(SlowKernel):

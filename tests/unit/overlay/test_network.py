@@ -189,3 +189,15 @@ async def test_a_connection_of_a_task_to_itself_is_found_after_it_has_closed(tes
     web.listen(9100, "0.0.0.0")
     (await node.overlay.connect(web.task, "127.0.0.1", 9000)).close()
     assert await node.overlay.inner_connections(web.task) & {9000, 9100} == {9000}
+
+
+@in_testbed
+async def test_a_task_s_own_connections_wait_only_for_held_ports(testbed):
+    node = await testbed.node(APP)
+    web = await node.run(task("web5", APP))
+    await node.overlay.hold_inner_connections(web.task, {9000, 9001})
+    for address in ("127.0.0.1", "127.0.0.2", "::1", "10.0.1.5"):
+        assert web.is_dropped(address, 9000)
+        assert web.reaches(address, 9100) == REFUSED
+    await node.overlay.hold_inner_connections(web.task, set())
+    assert web.reaches("127.0.0.1", 9000) == REFUSED

@@ -133,6 +133,9 @@ class Node:
     async def hold_closed_ports(self, task: Task, is_held: bool) -> None:
         """Do nothing: the fake has no connections to hold."""
 
+    async def hold_inner_connections(self, task: Task, ports: Collection[int]) -> None:
+        """Do nothing, as in `hold_closed_ports`."""
+
     def resolving_itself(self, task: Task, *, is_checked: bool) -> AbstractContextManager[None]:
         return nullcontext()
 

@@ -201,6 +201,40 @@ async def test_only_a_late_port_to_which_the_task_connects_has_a_lead(connection
 
 
 @pytest.mark.parametrize(
+    ("fields", "holds", "is_held"),
+    [
+        ({}, True, True),
+        # Clients wait instead, and a script that waits for the application must not be slowed down.
+        ({"front_port_lead": 5}, True, False),
+        ({"declares_ports": True}, True, False),
+        # Another task answers the clients.
+        ({}, False, False),
+    ],
+)
+@pytest.mark.parametrize("opens", [False, True])
+@virtual
+async def test_a_task_s_own_connections_wait_for_a_late_port_that_was_unused(fields, holds, is_held, opens):
+    node, held = Node(), set()
+
+    async def hold(task, ports):
+        held.clear()
+        held.update(ports)
+
+    node.holds_connections, node.hold_inner_connections = lambda task: holds, hold
+    life = Life(node, task_with(**SERVER | {"awaited_ports": [80, 9000], "late_ports": {"9000": 5}} | fields))
+    await asyncio.sleep(20)
+    assert not held
+    node.listening = {80}
+    await asyncio.sleep(4)
+    assert held == ({9000} if is_held else set())
+    assert life.controller.status.container.defers_traffic is bool(fields)
+    if opens:
+        node.listening = {80, 9000}
+    await asyncio.sleep(1 if opens else 8)
+    assert not held
+
+
+@pytest.mark.parametrize(
     ("closed_for", "end", "has_stopped"), [(0, "stop", True), (10, "", True), (10, "crash", False), (60, "crash", True)]
 )
 @virtual
