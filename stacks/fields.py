@@ -54,7 +54,7 @@ _FORMS: Mapping[str, _Form] = {
     "OPTION": _Form("texts", simple_values.addresses, list, list),
     "PERCENT": _Form("text"),
     "SIZE": _Form("amount", simple_values.size),
-    "auto|none|PORTS": _Form("scalar_or_texts"),
+    "auto|none|PORTS": _Form("scalar_or_texts", simple_values.awaited_ports),
     "batch size": _number(),
     "command line": _Form("text_or_texts"),
     "duration or never": _DURATION,

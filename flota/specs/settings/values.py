@@ -98,6 +98,7 @@ def _swappiness(number: int) -> int | None:
 
 
 _TEXT = Syntax(_unchanged)
+WAIT_FOR_PORTS = Syntax(parse_wait_for_ports, lambda text: text or AUTO)
 # Keyed by a setting's `syntax`, or else by its `value`. Click has already converted INTEGER and FLOAT to numbers.
 _SYNTAXES: Mapping[str, Syntax] = {
     "": Syntax(_unchanged, lambda _: "true"),
@@ -117,7 +118,7 @@ _SYNTAXES: Mapping[str, Syntax] = {
     "PORT": Syntax(lambda text: port_number(text, text, zero=True)),
     "SIZE": Syntax(units.parse_size),
     "STEPS": Syntax(rollout.parse_steps, rollout.steps_text),
-    "auto|none|PORTS": Syntax(parse_wait_for_ports, lambda text: text or AUTO),
+    "auto|none|PORTS": WAIT_FOR_PORTS,
     "command line": Syntax(split_words, shlex.join),
     "domain without dots": Syntax(lambda text: text.strip(".")),
     "duration or never": Syntax(lambda text: None if text in ("", "0") else _duration(text), _duration_text),

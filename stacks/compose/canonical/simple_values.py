@@ -14,8 +14,9 @@ from typing import Any
 
 from flota.specs.errors import BadValue
 from flota.specs.settings.row import Setting
-from flota.specs.settings.values import Syntax, not_one_of
+from flota.specs.settings.values import WAIT_FOR_PORTS, Syntax, not_one_of
 from flota.specs.syntax.units import format_cpus, format_duration, parse_cpus, parse_duration, parse_size
+from flota.specs.syntax.wait_for_ports import NONE
 from flota.stacks.compose.confidential import derived
 from flota.stacks.compose.tree import Items, Map, Normalized, SourceLocation, text_of
 from flota.stacks.compose.value_warnings import NO_BREAK, WEB_SPACE, note, note_quotes
@@ -118,6 +119,13 @@ def in_syntax(syntax: Syntax) -> Reader:
         return syntax.show(_parsed(given, location, syntax.parse))
 
     return read
+
+
+def awaited_ports(value: Any, location: SourceLocation) -> Any:
+    """The value of `wait_for_ports`. An empty list names no port, whereas an unset variable leaves the default."""
+    if isinstance(value, Items) and not value:
+        return NONE
+    return in_syntax(WAIT_FOR_PORTS)(value, location)
 
 
 def size(value: Any, location: SourceLocation) -> str:

@@ -27,6 +27,11 @@ def test_each_key_is_a_field_of_the_spec() -> None:
     assert (job.total_completions, job.max_concurrent) == (9, 2)
 
 
+@pytest.mark.parametrize(("value", "stored"), [("[]", "none"), ("''", ""), ("auto", ""), ("[53/udp, 80]", "80,53/udp")])
+def test_an_empty_list_waits_for_no_port(value: str, stored: str) -> None:
+    assert spec(f"x-flota: {{wait_for_ports: {value}}}").wait_for_ports == stored
+
+
 def test_a_service_that_sleeps_needs_a_route() -> None:
     said = "x-flota: {routes: [shop.example.com], sleep_after: 90s}"
     made = spec(said)
