@@ -95,6 +95,11 @@ def is_last_resort(task: Task) -> bool:
     )
 
 
+def lacks_listed_port(task: Task) -> bool:
+    """Whether a task that has started is not ready, because a port of its service's `wait_for_ports` is closed."""
+    return task.declares_ports and classify(task) is Phase.PORTS_CLOSED
+
+
 def is_paced_by_ports(task: Task) -> bool:
     """Whether the task waits for ports that are only a guess. Its worker ends that wait, so no deadline applies."""
     return awaits_ports(task) and not task.status.container.served_ports_closed and not task.declares_ports

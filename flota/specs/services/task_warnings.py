@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from flota.specs.ownership import STACK
 from flota.specs.rollout import status
-from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.rollout.lifecycle import Phase, classify, lacks_listed_port
 from flota.specs.rollout.slots import Nodes, Slot, name_of
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
@@ -42,8 +42,12 @@ def about_killed(killed: Sequence[Task], nodes: Nodes) -> Iterator[str]:
 
 
 def about_closed_ports(service: Service, slots: Iterable[Slot], nodes: Nodes) -> Iterator[str]:
-    """Yield one warning if running tasks do not listen on a published or routed TCP port."""
-    spec = service.spec
+    """Yield one warning if running tasks do not listen on a listed port, or on a published or routed TCP port."""
+    spec, slots = service.spec, list(slots)
+    if unready := [slot.task for slot in slots if lacks_listed_port(slot.task)]:
+        setting = f"--wait-for-ports {spec.wait_for_ports}"
+        yield f"{_named(unready, nodes)}: is not ready, because it does not listen on all the ports of {setting}"
+        return
     ports = {backend_port(route) for route in spec.routes if not route.maintenance} - {0}
     ports |= {port.target_port for port in spec.endpoint.ports if port.protocol == PortConfig.PROTOCOL_TCP}
     if not ports or status.monitor_time(service) < _MIN_MONITOR_TIME:

@@ -15,7 +15,14 @@ from flota.manager.problems.rules.nodes import DOWN
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
-from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_last_resort, is_started_and_wanted
+from flota.specs.rollout.lifecycle import (
+    Phase,
+    classify,
+    ended_by_itself,
+    is_last_resort,
+    is_started_and_wanted,
+    lacks_listed_port,
+)
 from flota.specs.rollout.monitoring import is_crash_looping, stopped_at
 from flota.specs.rollout.port_setting import override_hint
 from flota.specs.services.restart_policy import delay_of
@@ -127,6 +134,9 @@ def replicas(view: View, service: Service) -> Findings:
         text = f"service {name} has {ready} of {wanted} replicas: {starting} in the health check's start period"
     elif unready:
         text = f"service {name} has {ready} of {wanted} replicas ready: the health check fails in {unready}"
+    elif closed and any(map(lacks_listed_port, tasks)):
+        text = f"service {name} has {ready} of {wanted} replicas ready: "
+        text += f"a port of --wait-for-ports {service.spec.wait_for_ports} is closed in {closed}"
     elif closed:
         text = f"service {name} has {ready} of {wanted} replicas ready: the served ports are closed in {closed}"
         text += next((override_hint(task) for task in tasks if classify(task) is Phase.PORTS_CLOSED), "")

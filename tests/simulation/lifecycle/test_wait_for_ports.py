@@ -66,6 +66,15 @@ def test_with_a_list_a_dropped_port_of_earlier_tasks_is_not_awaited():
     assert duration(record.commands[-1]) < 10
 
 
+@pytest.mark.parametrize("flags", ["--publish", ""])
+def test_a_command_warns_of_running_tasks_that_lack_a_newly_listed_port(flags):
+    changes = [f"configure --wait-for-ports={value}" for value in ("80,81", "80")]
+    _, wrong, right = play([f"create quick --unusual {flags}", *changes]).commands
+    assert "does not listen on all the ports of --wait-for-ports 80,81" in wrong.output
+    assert "published or routed" not in wrong.output
+    assert "does not listen" not in right.output
+
+
 def test_a_change_of_the_setting_replaces_no_task():
     changes = [f"configure --wait-for-ports={value}" for value in ("80", "none", "81", "auto")]
     record = play([WEB, *changes, "update never-listens"])
