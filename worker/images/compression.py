@@ -12,6 +12,11 @@ from zlib_ng import zlib_ng
 
 _CHUNK = 256 << 10
 MAX_MAGIC = 6
+_GZIP_MAGIC = b"\x1f\x8b"
+# Some compressors write a skippable frame first (RFC 8878, 3.1.2).
+_ZSTD_MAGICS = (b"\x28\xb5\x2f\xfd", *(bytes((number, 0x2A, 0x4D, 0x18)) for number in range(0x50, 0x60)))
+# Four bytes of zstd can stand for 128 KiB, so this much input gives at most 32 MiB.
+_ZSTD_STEP = 1024
 
 
 class Readable(Protocol):
@@ -24,13 +29,16 @@ class Damaged(Exception):
     """Compressed data that cannot be decompressed. The message is for users."""
 
 
-def plain(source: Readable) -> Readable:
-    """The content of `source`, decompressed; reading it may raise Damaged."""
+def plain(source: Readable, *, exact: bool = False) -> Readable:
+    """The content of `source`, decompressed; reading it may raise Damaged.
+
+    `exact` is for data without a digest: a truncated zstd frame and data after a gzip stream are then damage too.
+    """
     begin = b""
     while len(begin) < MAX_MAGIC and (more := source.read(MAX_MAGIC - len(begin))):
         begin += more
     whole = _Whole(begin, source)
-    for magic, opener in _FORMATS:
+    for magic, opener in (*_EXACT_FORMATS, *_FORMATS) if exact else _FORMATS:
         if begin.startswith(magic):
             return opener(whole)
     return whole
@@ -89,6 +97,46 @@ class _Inflate:
         return self._zlib.decompress(data or self._zlib.unconsumed_tail, max_length)
 
 
+class _ZstdFrame:
+    """Adapts zstandard's decompressor of one frame to the `_Decoder` interface.
+
+    Unlike the library's reader it knows where a frame ends. It cannot limit its output, so it gets little input at once.
+    """
+
+    def __init__(self) -> None:
+        import zstandard
+
+        self._error = zstandard.ZstdError
+        self._zstd = zstandard.ZstdDecompressor().decompressobj()
+        self._input = memoryview(b"")
+        self._output = bytearray()
+
+    @property
+    def eof(self) -> bool:
+        return self._zstd.eof and not self._output
+
+    @property
+    def needs_input(self) -> bool:
+        return not (self._input or self._output)
+
+    @property
+    def unused_data(self) -> bytes:
+        return self._zstd.unused_data + self._input
+
+    def decompress(self, data: bytes, max_length: int = _CHUNK) -> bytes:
+        if data:
+            self._input = memoryview(data)
+        try:
+            while self._input and not self._zstd.eof and len(self._output) < max_length:
+                self._output += self._zstd.decompress(self._input[:_ZSTD_STEP])
+                self._input = self._input[_ZSTD_STEP:]
+        except self._error as error:
+            raise ValueError(error) from None
+        result = bytes(self._output[:max_length])
+        del self._output[:max_length]
+        return result
+
+
 class _Streams:
     """Decompresses concatenated streams, as gzip, xz and bzip2 allow. Trailing zeros are padding.
 
@@ -108,7 +156,7 @@ class _Streams:
             while not self._ended:
                 data = b""
                 if self._decoder.eof:
-                    data = (self._decoder.unused_data or self._source.read(_CHUNK)).lstrip(b"\0")
+                    data = self._after_padding()
                     if not data or not self._magic.startswith(data[: len(self._magic)]):
                         self._ended = True
                         break
@@ -123,6 +171,13 @@ class _Streams:
             return b""
         except (zlib_ng.error, lzma.LZMAError, OSError, ValueError) as error:  # type: ignore[misc]  # a wrong stub
             raise Damaged(f"the {self._what} data is damaged: {error}") from None
+
+    def _after_padding(self) -> bytes:
+        """Return the input that follows the finished stream and its zeros; b"" at EOF."""
+        data = self._decoder.unused_data.lstrip(b"\0")
+        while not data and (chunk := self._source.read(_CHUNK)):
+            data = chunk.lstrip(b"\0")
+        return data
 
 
 class _Zstd:
@@ -145,11 +200,14 @@ class _Zstd:
             raise Damaged(f"the zstd data is damaged: {error}") from None
 
 
-_FORMATS: tuple[tuple[bytes, Callable[[Readable], Readable]], ...] = (
-    (b"\x1f\x8b", lambda source: _Streams("gzip", source, _Inflate, b"\x1f\x8b")),
-    (b"\x28\xb5\x2f\xfd", _Zstd),
-    # Skippable frames (RFC 8878, 3.1.2), which some compressors write first.
-    *((bytes((number, 0x2A, 0x4D, 0x18)), _Zstd) for number in range(0x50, 0x60)),
+_Formats = tuple[tuple[bytes, Callable[[Readable], Readable]], ...]
+_EXACT_FORMATS: _Formats = (
+    (_GZIP_MAGIC, lambda source: _Streams("gzip", source, _Inflate)),
+    *((magic, lambda source: _Streams("zstd", source, _ZstdFrame)) for magic in _ZSTD_MAGICS),
+)
+_FORMATS: _Formats = (
+    (_GZIP_MAGIC, lambda source: _Streams("gzip", source, _Inflate, _GZIP_MAGIC)),
+    *((magic, _Zstd) for magic in _ZSTD_MAGICS),
     (b"\xfd7zXZ\x00", lambda source: _Streams("xz", source, lzma.LZMADecompressor)),
     (b"BZh", lambda source: _Streams("bzip2", source, bz2.BZ2Decompressor)),
 )

@@ -171,7 +171,7 @@ def unpack(source: Readable, directory: Path) -> dict[str, int]:
 
     def decompress() -> None:
         try:
-            tar = plain(source)
+            tar = plain(source, exact=True)
             while chunk := tar.read(CHUNK):
                 chunks.put(chunk)
         except (Damaged, OSError) as error:

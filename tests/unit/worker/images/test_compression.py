@@ -1,18 +1,49 @@
 """A layer's compression is detected from its first bytes."""
 
+import bz2
+import gzip
 import io
+import lzma
+import random
 import struct
 
+import pytest
 import zstandard
 
-from flota.worker.images.compression import is_compressed, plain
+from flota.worker.images.compression import Damaged, is_compressed, plain
+
+CONTENT = random.Random(0).randbytes(300_000) + bytes(300_000)
+COMPRESSORS = {
+    "gzip": gzip.compress,
+    "zstd": zstandard.ZstdCompressor(write_checksum=True).compress,
+    "xz": lambda data: lzma.compress(data, preset=0),
+    "bzip2": bz2.compress,
+}
 
 
-def test_zstd_with_skippable_frames_is_detected_and_decompressed() -> None:
+def content_of(data, exact):
+    reader = plain(io.BytesIO(data), exact=exact)
+    parts = list(iter(lambda: reader.read(50_000), b""))
+    assert max(map(len, parts)) <= 50_000
+    return b"".join(parts)
+
+
+@pytest.mark.parametrize("exact", [False, True])
+def test_zstd_with_skippable_frames_is_detected_and_decompressed(exact) -> None:
     skipped = struct.pack("<II", 0x184D2A55, 3) + b"abc"
     data = skipped + zstandard.compress(b"one ") + skipped + zstandard.compress(b"two")
     assert is_compressed(data)
-    reader, found = plain(io.BytesIO(data)), b""
-    while part := reader.read(100):
-        found += part
-    assert found == b"one two"
+    assert content_of(data, exact) == b"one two"
+
+
+@pytest.mark.parametrize("name", COMPRESSORS)
+def test_an_exact_read_takes_only_whole_streams_and_padding(name) -> None:
+    whole, padding = COMPRESSORS[name](CONTENT), bytes(600_000)
+    assert content_of(whole + whole + padding, exact=True) == CONTENT * 2
+    for damaged in (whole[:-1], whole[:-4], whole + whole[:8], whole + b"garbage", whole + padding + b"garbage"):
+        with pytest.raises(Damaged):
+            content_of(damaged, exact=True)
+
+
+def test_data_after_the_gzip_stream_of_a_layer_is_ignored() -> None:
+    assert content_of(gzip.compress(b"layer") + b"signature", exact=False) == b"layer"

@@ -261,6 +261,8 @@ BAD_ARCHIVES = {
     "cut in the end marker": (WHOLE[:3584], "ends too early"),
     "cut gzip": (gzip.compress(WHOLE)[:-4], "gzip data ends too early"),
     "cut zstd": (zstandard.compress(WHOLE)[:-20], "cannot import the archive"),
+    "zstd without its checksum": (zstandard.ZstdCompressor(write_checksum=True).compress(WHOLE)[:-4], "ends too early"),
+    "a tar after gzip": (gzip.compress(WHOLE) + WHOLE, "gzip data is damaged"),
     "damaged header": (WHOLE[:1536] + b"?" + WHOLE[1537:], "damaged after byte 1536"),
     "two archives": (WHOLE + WHOLE, "damaged after byte 3072"),
     "parent": (archive_of("../outside"), "lead out of the volume"),
