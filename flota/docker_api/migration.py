@@ -22,7 +22,6 @@ from flota.docker_api.translation.fields import Fields
 from flota.rpc.errors import FlotaError
 from flota.specs.errors import SpecError
 from flota.specs.ineffective import clean_overlay, clean_service
-from flota.specs.networks.port_conflicts import ingress_ports
 from flota.specs.rules.images import check_insecure_registry, check_mirror
 from flota.specs.syntax.traefik import follow_labels, web_port
 from flota.specs.volumes.missing_source import has_docker_socket
@@ -243,8 +242,6 @@ def _service(given: Json, source: DockerSwarm, here: ThisSwarm, networks: Mappin
         return Step("service", name, service, notes=tuple(notes))
     service.stopped = True
     notes.insert(0, f"it is created stopped: {'; '.join(dict.fromkeys(hold.reasons))}")
-    if ingress_ports(service.endpoint.ports):
-        notes.append("until it starts, its published ports are closed on this swarm's nodes, also for Docker")
     return Step("service", name, service, notes=tuple(notes), commands=hold.commands(name))
 
 

@@ -44,6 +44,7 @@ from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Transaction, tasks_of
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
 from flota.specs.defaults import MONITOR_SECONDS, UPDATE_CONFIGS, mode_of, omits_defaults, with_defaults
+from flota.specs.networks.port_conflicts import defers_ports, ingress_ports, is_published_by_docker
 from flota.specs.ownership import HOOK_SERVICE
 from flota.specs.rollout.canaries import comparison
 from flota.specs.rollout.port_setting import keep_choice
@@ -101,6 +102,9 @@ def create_service(
     if is_job(service):
         _begin_run(service, op.now())
     service.restored = has_passed
+    if service.spec.stopped:
+        ports = ingress_ports(service.spec.endpoint.ports)
+        service.defers_ports = any(is_published_by_docker(port, tx.nodes) for port in ports)
     if not has_passed:
         gate_status.close(service)
     _note_follower(tx, op, service, None)
@@ -147,6 +151,7 @@ def update_service(
     changed = Service()
     changed.CopyFrom(stored)
     changed.spec.CopyFrom(with_defaults(spec))
+    changed.defers_ports = defers_ports(stored) and spec.stopped
     _note_explicit_monitors(tx, changed, spec, {*stored.explicit_monitors, *explicit_monitors})
     changed.spec.task.container.registry_auth = login_for(spec, stored.spec)
     _complete(tx, op, changed.spec, stored.spec)

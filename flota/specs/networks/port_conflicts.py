@@ -6,7 +6,7 @@ from itertools import islice
 from flota.specs.enum_names import word
 from flota.specs.node_names import node_name
 from flota.v1.node_ports import DNS_PORT, is_loopback, kept_addresses
-from flota.v1.objects_pb2 import Node, NodeListener
+from flota.v1.objects_pb2 import Node, NodeListener, Service
 from flota.v1.types_pb2 import NodeState, PortConfig
 
 _MAX_NAMED = 3
@@ -43,6 +43,11 @@ def is_published_by_docker(port: PortConfig, nodes: Iterable[Node]) -> bool:
         for listener in node.description.listeners
         if listener.program in _DOCKER_PROGRAMS
     )
+
+
+def defers_ports(service: Service) -> bool:
+    """Whether the nodes leave the service's ports to Docker, which they do only until its first start."""
+    return service.defers_ports and service.spec.stopped
 
 
 def _effect(port: PortConfig, listener: NodeListener, node: Node) -> str:

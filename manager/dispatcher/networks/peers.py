@@ -17,6 +17,7 @@ from flota.v1.listening_ports import exposed_ports, reported_ports, tcp_ports, w
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.port_ranges import first_ports
+from flota.specs.networks.port_conflicts import defers_ports
 from flota.v1.target_ports import peer_target_ports
 from flota.v1.task_states import is_canary, is_presumed_lost, is_replica, task_name
 from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
@@ -145,7 +146,7 @@ def services_of(service: Service, ingress: str) -> Iterator[NetworkService]:
             aliases=aliases.get(network_id, ()),
             virtual_ip=next((address for address in addresses if ":" not in address), ""),
             virtual_ipv6=next((address for address in addresses if ":" in address), ""),
-            ports=endpoint.ports,
+            ports=() if defers_ports(service) else endpoint.ports,
             mode=endpoint.spec.mode,
             balance=service.spec.balance,
             routes=service.spec.routes if network_id == ingress else (),

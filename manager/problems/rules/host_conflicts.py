@@ -18,7 +18,7 @@ from flota.manager.problems.model import (
 from flota.manager.store import Store, tasks_of
 from flota.specs.enum_names import word
 from flota.specs.networks.bypassed_firewalls import bypasses, has_firewall
-from flota.specs.networks.port_conflicts import ingress_ports, is_published_by_docker, port_conflicts, short_list
+from flota.specs.networks.port_conflicts import defers_ports, ingress_ports, is_published_by_docker, port_conflicts, short_list
 from flota.specs.networks.subnets import bridges_of, collisions, overlap, subnets_of
 from flota.specs.node_names import node_name
 from flota.specs.problems import FIREWALL_BYPASSED_CODE, SUBNET_CONFLICT_CODE
@@ -80,6 +80,8 @@ async def _hidden_listeners(store: Store, nodes: Iterable[Node]) -> AsyncIterato
         for listener in node.description.listeners:
             listening.setdefault(listener.port, {})[node.id] = node
     async for service in each(list(store.services) if listening else []):
+        if defers_ports(service):
+            continue
         shared = list(ports_at(port_ranges(service.endpoint), listening.keys()))
         for number in {port.published_port for port in shared}:
             ports = [port for port in shared if port.published_port == number]

@@ -106,11 +106,3 @@ def test_a_directory_gets_no_second_writer(mount, expected):
 def test_what_has_run_to_its_end_does_not_run_again(given, states, is_stopped):
     tasks = [{"ServiceID": "db", "Status": {"State": state}} for state in states]
     assert bool(commands(given, tasks=tasks)) == is_stopped
-
-
-def test_the_plan_says_that_a_stopped_service_takes_its_ports():
-    for mounts, is_said in (([BIND], True), ([], False)):
-        given = service(*mounts)
-        given["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 5432, "PublishedPort": 5432}]}
-        [step] = plan(DockerSwarm(services=[given]), ThisSwarm(), {}).steps
-        assert any("published ports are closed" in note for note in step.notes) == is_said

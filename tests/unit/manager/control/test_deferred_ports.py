@@ -1,0 +1,45 @@
+"""A service that is created stopped leaves a port to Docker until its first start."""
+
+import copy
+
+import pytest
+
+from flota.manager.dispatcher.networks.peers import services_of
+from flota.manager.operations import services
+
+PORT = "endpoint { ports { published_port: 8080 target_port: 80 } }"
+
+
+async def listen(cluster, program):
+    node = copy.deepcopy(cluster.node("m1"))
+    node.description.listeners.add(port=8080, program=program)
+    await cluster.put(node)
+
+
+def is_published(cluster):
+    service = copy.deepcopy(cluster.service("web"))
+    service.endpoint.ports.extend(service.spec.endpoint.ports)
+    return any(entry.ports for entry in services_of(service, "ingress"))
+
+
+async def set_stopped(cluster, swarm, is_stopped):
+    spec = copy.deepcopy(cluster.service("web").spec)
+    spec.stopped = is_stopped
+    await swarm.do("", services.update_service, "web", spec)
+
+
+async def test_docker_keeps_the_port_until_the_first_start_and_never_gets_it_back(cluster, swarm):
+    await listen(cluster, "dockerd")
+    await swarm.create("", "web", f"stopped: true {PORT}")
+    await swarm.update("", "web", "task { force_update: 1 }")
+    assert not is_published(cluster)
+    for is_stopped in (False, True):
+        await set_stopped(cluster, swarm, is_stopped)
+        assert is_published(cluster)
+
+
+@pytest.mark.parametrize(("program", "stopped"), [("dockerd", "false"), ("nginx", "true")])
+async def test_other_services_take_their_ports_at_once(cluster, swarm, program, stopped):
+    await listen(cluster, program)
+    await swarm.create("", "web", f"stopped: {stopped} {PORT}")
+    assert is_published(cluster)
