@@ -100,7 +100,7 @@ class _Inflate:
 class _ZstdFrame:
     """Adapts zstandard's decompressor of one frame to the `_Decoder` interface.
 
-    Unlike the library's reader it knows where a frame ends. It cannot limit its output, so it gets little input at once.
+    Unlike the library's reader, it knows where a frame ends. It cannot limit its output, so it gets its input in steps.
     """
 
     def __init__(self) -> None:

@@ -199,7 +199,8 @@ async def _this_swarm(session: Session) -> ThisSwarm:
     services = (await session.control.ListServices(control.ListServicesRequest())).services
     nodes = (await session.control.ListNodes(control.ListNodesRequest())).nodes
     names = {
-        "volume": {volume.name for node in nodes for volume in node.description.volumes},
+        # An empty volume, as from `volume create` or a trial, does not have Docker's data.
+        "volume": {volume.name for node in nodes for volume in node.description.volumes if not volume.is_empty},
         MIRROR: {each.rstrip("/") for each in swarm.registry_mirrors},
         INSECURE: set(swarm.insecure_registries),
         "network": {each.spec.annotations.name for each in networks},

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from flota.client import volume_data
 from flota.specs.findings import Finding
 from flota.specs.node_names import node_name
 from flota.specs.volumes.writers import lasting_volumes
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from flota.client.session import Session
     from flota.stacks.model import Stack
     from flota.v1.objects_pb2 import Node
+    from flota.v1.types_pb2 import Volume
 
 # Seconds for all nodes together. Each node gives its Docker two.
 _TIMEOUT = 4.0
@@ -27,7 +29,7 @@ _MAX_CONCURRENT = 32
 
 
 async def left_in_docker(session: Session, stack: Stack) -> list[Finding]:
-    """Return a warning for each new volume of the stack that Docker has. Nodes that do not answer are skipped."""
+    """Return a warning for each new or empty volume of the stack that Docker has. Unreachable nodes are skipped."""
     mounts = (mount for spec in stack.services for mount in lasting_volumes(spec.task.container.mounts))
     names = {mount.source for mount in mounts if not mount.volume_driver.options and "{{" not in mount.source}
     if not names:
@@ -40,18 +42,31 @@ async def left_in_docker(session: Session, stack: Stack) -> list[Finding]:
         with suppress(grpc.aio.AioRpcError):
             async with limit:
                 answer = await session.volumes.ListVolumes(ListNodeVolumesRequest(node_id=node.id, request=request))
-            # A volume that has just been imported may still be missing from its node's description.
-            names.difference_update(volume.name for volume in answer.volumes)
+            for volume in answer.volumes:
+                if not await _awaits_data(session, node, volume):
+                    names.discard(volume.name)
             for name in answer.held_by_docker:
                 holders.setdefault(name, []).append(node_name(node))
 
     with suppress(TimeoutError, grpc.aio.AioRpcError):
         async with asyncio.timeout(_TIMEOUT):
             nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
-            names -= {volume.name for node in nodes for volume in node.description.volumes}
+            names -= {volume.name for node in nodes for volume in node.description.volumes if not volume.is_empty}
             ready = [node for node in nodes if node.status.state == NodeState.NODE_STATE_READY]
             await asyncio.gather(*map(ask, ready if names else ()))
     return [_warning(name, min(holders[name])) for name in sorted(names & holders.keys())]
+
+
+async def _awaits_data(session: Session, node: Node, volume: Volume) -> bool:
+    """Whether an existing volume is empty, and neither deployed nor imported from a directory."""
+    # A volume that has just been imported may still be missing from its node's description.
+    is_empty = any(reported.name == volume.name and reported.is_empty for reported in node.description.volumes)
+    if not is_empty or volume.services:
+        return False
+    with suppress(grpc.aio.AioRpcError):
+        state = await volume_data.import_state(session, volume.name, node_id=node.id)
+        return not (state.has_data or state.source)
+    return True
 
 
 def _warning(volume: str, node: str) -> Finding:

@@ -8,6 +8,7 @@ from flota.manager.confirmations import is_asked
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.specs.networks.packet_filters import can_filter
 from flota.specs.networks.policy import enforced_allow_from
+from flota.specs.networks.port_conflicts import defers_ports
 from flota.specs.ownership import STACK
 from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify
 from flota.specs.services.replicas import has_one_replica
@@ -17,7 +18,6 @@ from flota.v1.listening_ports import exposed_ports, reported_ports, tcp_ports, w
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.port_ranges import first_ports
-from flota.specs.networks.port_conflicts import defers_ports
 from flota.v1.target_ports import peer_target_ports
 from flota.v1.task_states import is_canary, is_presumed_lost, is_replica, task_name
 from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey

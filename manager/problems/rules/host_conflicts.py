@@ -18,7 +18,13 @@ from flota.manager.problems.model import (
 from flota.manager.store import Store, tasks_of
 from flota.specs.enum_names import word
 from flota.specs.networks.bypassed_firewalls import bypasses, has_firewall
-from flota.specs.networks.port_conflicts import defers_ports, ingress_ports, is_published_by_docker, port_conflicts, short_list
+from flota.specs.networks.port_conflicts import (
+    defers_ports,
+    ingress_ports,
+    is_published_by_docker,
+    port_conflicts,
+    short_list,
+)
 from flota.specs.networks.subnets import bridges_of, collisions, overlap, subnets_of
 from flota.specs.node_names import node_name
 from flota.specs.problems import FIREWALL_BYPASSED_CODE, SUBNET_CONFLICT_CODE

@@ -46,6 +46,7 @@ from flota.v1.control_pb2 import WatchMessage, WatchRequest
 from flota.v1.local_pb2 import Image, InfoResponse
 from flota.v1.types_pb2 import NodeRole, Peer, Platform, TaskState, Volume
 from flota.v1.upgrades_pb2 import NodeRelease, Package, PackagePart, Upgrade
+from flota.v1.volume_data_pb2 import ImportState
 from tests.simulation.orchestration.world import Agent as SimulatedAgent
 from tests.simulation.orchestration.world import Faults, World
 from tests.unit.manager.control.cluster import ControlPlane
@@ -280,6 +281,7 @@ class NodeVolumes(volumes_pb2_grpc.NodeVolumesServicer):
         self.there: dict[str, list[Volume]] = {}
         # The names of the volumes that the nodes' Docker has.
         self.in_docker: dict[str, set[str]] = {}
+        self.import_state = ImportState()
         self._agent = agent
 
     def _note(self, request: Any) -> Any:
@@ -299,6 +301,9 @@ class NodeVolumes(volumes_pb2_grpc.NodeVolumesServicer):
             if asked.asks_docker
             else (),
         )
+
+    async def GetImportState(self, request: Any, context: Any) -> ImportState:
+        return self.import_state
 
     async def RemoveVolume(self, request: Any, context: Any) -> local_pb2.RemoveVolumeResponse:
         self._note(request)

@@ -1,5 +1,6 @@
 """`flota migrate` between a stand-in for Docker's API and a real leader."""
 
+import copy
 import json
 import os
 import re
@@ -101,6 +102,19 @@ def test_a_second_run_names_changes_and_the_remaining_steps(swarm, docker, migra
         "~ service web: is here already and stays, but Docker's differs in image, env",
         "= service db: is here already",
     ]
+
+
+@pytest.mark.parametrize("is_empty", [True, False])
+def test_a_service_does_not_start_on_an_empty_volume_of_that_name(swarm, docker, migrate, is_empty):
+    docker["services"] = [service("db", Mounts=[{"Type": "volume", "Source": "data", "Target": "/a"}])]
+    docker["services"][0]["Spec"]["Mode"] = {"Global": {}}
+    docker["services"][0]["Spec"]["TaskTemplate"]["Placement"] = {"Constraints": ["node.id==moved"]}
+    docker["volumes"] = {"Volumes": [{"Name": "data"}]}
+    node = copy.deepcopy(swarm.cluster.node("m1"))
+    node.description.volumes.add(name="data", is_empty=is_empty)
+    swarm.run(swarm.cluster.put(node))
+    done = migrate("--apply")
+    assert (stored(swarm)["db"].stopped, "flota volume import data " in done.out) == (is_empty, is_empty)
 
 
 def test_the_plan_names_local_images_and_quotes_labels(docker, migrate):

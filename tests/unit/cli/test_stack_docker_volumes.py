@@ -1,5 +1,7 @@
 """A deploy warns of a volume that would start empty while Docker has one of that name."""
 
+import copy
+
 import pytest
 
 from flota.v1.types_pb2 import Volume
@@ -23,3 +25,17 @@ def test_a_deploy_names_the_take_over(working, flota, tmp_path, in_docker, state
     done = flota("stack", "deploy", "--resolve-image", "never", "-c", f"{tmp_path}/compose.yml", flag, "shop")
     assert done.status == status
     assert ("volume shop_data starts empty, but Docker on" in done.err, "--take-over" in done.err) == (warns, warns)
+
+
+@pytest.mark.parametrize(("state", "warns"), [("empty", True), ("filled", False), ("imported", False), ("used", False)])
+def test_a_volume_that_was_only_created_is_no_data(working, flota, tmp_path, state, warns):
+    (tmp_path / "compose.yml").write_text(FILE)
+    node = copy.deepcopy(working.cluster.node("w1"))
+    node.description.volumes.add(name="shop_data", is_empty=state != "filled")
+    working.run(working.cluster.put(node))
+    volumes = working.node_volumes
+    volumes.in_docker[node.id] = {"shop_data"}
+    volumes.there[node.id] = [Volume(name="shop_data", services=["shop_db"] if state == "used" else [])]
+    volumes.import_state.source = "/docker/shop_data" if state == "imported" else ""
+    done = flota("stack", "deploy", "--resolve-image", "never", "-c", f"{tmp_path}/compose.yml", "--detach", "shop")
+    assert (done.status, "volume shop_data starts empty" in done.err) == (0, warns)
