@@ -6,13 +6,13 @@ and one-line help.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from flota.cli.output.closed_streams import ignoring_closed_pipes
+from flota.cli.output.closed_streams import discard_closed_pipes, ignoring_closed_pipes
 from flota.cli.output.screen import echo
 
 if TYPE_CHECKING:
@@ -36,18 +36,33 @@ class Lazy(NamedTuple):
 class Command(click.Command):
     """A command whose help has examples to copy."""
 
-    def __init__(self, *args: Any, examples: Sequence[str] = (), streams: bool = False, **kwargs: Any) -> None:
-        """A command that `streams` may print without end, so it ends when its output is closed."""
+    def __init__(
+        self,
+        *args: Any,
+        examples: Sequence[str] = (),
+        streams: bool | Callable[[Mapping[str, Any]], bool] = False,
+        closed_status: int = 0,
+        **kwargs: Any,
+    ) -> None:
+        """A command that `streams` may print without end, so it ends with `closed_status` when its output is closed.
+
+        `streams` may be a function of the command's parameters.
+        """
         super().__init__(*args, **kwargs)
         self.examples = list(examples)
         self.streams = streams
+        self.closed_status = closed_status
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command. Unless it streams, a closed output changes neither its work nor its exit status."""
-        if self.streams:
+        if not (self.streams(ctx.params) if callable(self.streams) else self.streams):
+            with ignoring_closed_pipes():
+                return super().invoke(ctx)
+        try:
             return super().invoke(ctx)
-        with ignoring_closed_pipes():
-            return super().invoke(ctx)
+        except BrokenPipeError:
+            discard_closed_pipes()
+            raise click.exceptions.Exit(self.closed_status) from None
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Read the arguments; flags may be written --flag=true and --flag=false, as Docker's may."""

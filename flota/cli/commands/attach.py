@@ -7,6 +7,7 @@ import sys
 import click
 
 from flota.cli import completion
+from flota.cli.failures import OUTPUT_CLOSED
 from flota.cli.groups import Command
 from flota.cli.session import Session, with_session
 
@@ -14,6 +15,7 @@ from flota.cli.session import Session, with_session
 @click.command(
     cls=Command,
     streams=True,
+    closed_status=OUTPUT_CLOSED,
     examples=["flota attach web.1", "flota attach --no-stdin 3k1q8w2v0c9d", "flota attach --detach-keys ctrl-x game"],
 )
 @click.option("--no-stdin", is_flag=True, help="Do not send standard input.")

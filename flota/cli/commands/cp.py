@@ -6,7 +6,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from flota.cli import completion
-from flota.cli.failures import BadFlag
+from flota.cli.failures import OUTPUT_CLOSED, BadFlag
 from flota.cli.groups import Command
 from flota.cli.session import Session, with_session
 
@@ -19,7 +19,8 @@ def _complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> li
 
 @click.command(
     cls=Command,
-    streams=True,
+    streams=lambda given: given["destination"] == "-",
+    closed_status=OUTPUT_CLOSED,
     examples=[
         "flota cp shop_db:/tmp/dump.sql .",
         "flota cp ./fixtures web.2:/srv",

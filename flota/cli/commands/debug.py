@@ -9,6 +9,7 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.process import process_options, read_process
+from flota.cli.failures import OUTPUT_CLOSED
 from flota.cli.groups import Command
 from flota.cli.session import Session, with_session
 
@@ -16,6 +17,7 @@ from flota.cli.session import Session, with_session
 @click.command(
     cls=Command,
     streams=True,
+    closed_status=OUTPUT_CLOSED,
     examples=[
         "flota debug web.1 --image busybox",
         "flota debug web.1 --image busybox -- ls -l /proc/1/root/etc",

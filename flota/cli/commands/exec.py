@@ -9,7 +9,7 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.process import process_options, read_command, read_process
-from flota.cli.failures import CommandFailed
+from flota.cli.failures import OUTPUT_CLOSED, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, with_session
 
@@ -18,6 +18,7 @@ from flota.cli.session import Session, with_session
     "exec",
     cls=Command,
     streams=True,
+    closed_status=OUTPUT_CLOSED,
     context_settings={"allow_interspersed_args": False},
     examples=[
         "flota exec -it web sh",

@@ -11,7 +11,7 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.process import process_options, read_command, read_process
-from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.failures import OUTPUT_CLOSED, BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
@@ -27,7 +27,8 @@ _OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes", "--
 
 @click.command(
     cls=Command,
-    streams=True,
+    streams=lambda given: not given["detach"],
+    closed_status=OUTPUT_CLOSED,
     context_settings={"allow_interspersed_args": False},
     examples=[
         "flota run shop_web ./manage.py migrate",

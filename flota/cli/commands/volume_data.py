@@ -6,7 +6,7 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import label_option, quiet_option, result_format_option
-from flota.cli.failures import BadFlag
+from flota.cli.failures import OUTPUT_CLOSED, BadFlag
 from flota.cli.groups import Command
 from flota.cli.session import Session, with_session
 
@@ -62,6 +62,8 @@ async def import_(
 
 @click.command(
     cls=Command,
+    streams=lambda given: given["path"] == "-",
+    closed_status=OUTPUT_CLOSED,
     examples=["flota volume export -o shop_db.tar shop_db", "flota volume export shop_db | zstd >shop_db.tar.zst"],
 )
 @click.option(

@@ -35,14 +35,27 @@ def ignoring_closed_pipes() -> Iterator[None]:
             stream.flush()
 
 
+def discard_closed_pipes() -> None:
+    """Discard what the standard streams cannot write. Python would otherwise change the exit status to 120."""
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except BrokenPipeError:
+            _discard(stream.fileno())
+
+
+def _discard(descriptor: int) -> None:
+    with open(os.devnull, "wb") as null:
+        os.dup2(null.fileno(), descriptor)
+
+
 class _Pipe(io.FileIO):
     def write(self, data: Any, /) -> int:
         try:
             return super().write(data)
         except (BrokenPipeError, ConnectionResetError):
             # Also for the original stream, which Python flushes when it exits.
-            with open(os.devnull, "wb") as null:
-                os.dup2(null.fileno(), self.fileno())
+            _discard(self.fileno())
             return len(data)
 
 

@@ -8,11 +8,10 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import IO, Any, cast
 
-import click
 import grpc
 
 from flota.base.background import cancel
-from flota.cli.failures import OUTPUT_CLOSED, CommandFailed, ConnectionLost, discard_output
+from flota.cli.failures import CommandFailed, ConnectionLost
 from flota.cli.streams import local_archives, terminal
 from flota.cli.streams.exec_session import is_broken
 from flota.client.session import Session
@@ -139,13 +138,9 @@ async def _joined(pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
 
 
 async def _print(call: Any) -> None:
-    try:
-        while data := await _read(call):
-            sys.stdout.buffer.write(data)
-        sys.stdout.buffer.flush()
-    except BrokenPipeError:
-        discard_output()
-        raise click.exceptions.Exit(OUTPUT_CLOSED) from None
+    while data := await _read(call):
+        sys.stdout.buffer.write(data)
+    sys.stdout.buffer.flush()
 
 
 class _Received:

@@ -8,10 +8,8 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, aclosing, contextmanager, suppress
 
-import click
-
 from flota.cli.arguments.destinations import atomic_file
-from flota.cli.failures import OUTPUT_CLOSED, BadFlag, CommandFailed, discard_output
+from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.output.objects import print_objects
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
@@ -132,17 +130,13 @@ async def export_volume(session: Session, request: ExportRequest, path: str, nod
     with ExitStack() as stack:
         output = sys.stdout.buffer if path == _STDIO else stack.enter_context(atomic_file(path, 0o600))
         progress = stack.enter_context(_progress("Exporting", quiet))
-        try:
-            async with aclosing(volume_data.export(session, request, local=is_local)) as parts:
-                async for part in parts:
-                    output.write(part.data)
-                    written.bytes += len(part.data)
-                    written.total_bytes += part.total_bytes
-                    progress.show(written)
-            output.flush()
-        except BrokenPipeError:
-            discard_output()
-            raise click.exceptions.Exit(OUTPUT_CLOSED) from None
+        async with aclosing(volume_data.export(session, request, local=is_local)) as parts:
+            async for part in parts:
+                output.write(part.data)
+                written.bytes += len(part.data)
+                written.total_bytes += part.total_bytes
+                progress.show(written)
+        output.flush()
 
 
 class _Progress:

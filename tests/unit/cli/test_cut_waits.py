@@ -7,9 +7,11 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 
+from flota.cli.failures import CommandFailed
 from flota.cli.main import main
 from flota.client.session import Session
 from flota.manager.controllers.git_sync.loop import FollowedStacks
@@ -60,8 +62,23 @@ WAITS = {
     "volume move": ["data w1"],
     "volume backup restore": ["--undo data.replaced-1"],
 }
-# These wait for a real machine's daemon, or end with their program (status 141).
-OTHERS = {"recover", "node handover", "exec", "run"}
+# Commands that wait for a node's work: their arguments, and the function or call that waits.
+NODE_WAITS = {
+    "node handover": ("", "flota.client.session.Session.agent"),
+    "recover": ("", "flota.cli.recovery.run.recover"),
+    "run": ("-d web true", "flota.cli.streams.one_off.check_supported"),
+    "volume backup create": ("data", "flota.cli.volumes.backups.create"),
+    "volume export": ("-o data.tar data", "flota.cli.volumes.data.export_volume"),
+    "volume import": ("data /srv/data", "flota.client.volume_data.run_import"),
+    "cp": ("notes web:/srv", "flota.cli.streams.copying.upload"),
+}
+# The same for commands whose output is their result. They end when that is closed.
+STREAMS = {
+    "run": ("web true", "flota.cli.streams.one_off.check_supported"),
+    "volume export": ("data", "flota.cli.volumes.data.export_volume"),
+    "cp": ("web:/srv -", "flota.cli.streams.copying.download"),
+    "exec": ("web true", "flota.cli.streams.exec_session.Conversation.hold"),
+}
 # The leader applies the --timeout of this command, and no controller runs here.
 WITHOUT_OWN_TIMEOUT = {"node reboot"}
 
@@ -135,7 +152,7 @@ def interrupt_soon(monkeypatch):
 def test_the_table_has_every_waiting_command():
     options = {"detach", "stall_timeout", "limit", "wait"}
     found = {" ".join(path) for path, command in ALL.items() if options & {option.name for option in command.params}}
-    assert found <= {*WAITS, *OTHERS}
+    assert found <= {*WAITS, *NODE_WAITS, *STREAMS}
 
 
 @pytest.mark.slow
@@ -153,6 +170,39 @@ def test_a_cut_wait_is_no_success(waiting, cut, flota, monkeypatch):
     else:
         with closed_output():
             assert main([*name.split(), "--timeout", "100ms", *argv[len(name.split()) :]]) == 1
+
+
+def wait_in(target, monkeypatch, seconds):
+    """Replace a node's work with some that prints to both streams, takes `seconds`, and fails."""
+
+    async def work(*args, **kwargs):
+        for stream in (sys.stderr, sys.stdout):
+            print("working", file=stream, flush=True)
+        await asyncio.sleep(seconds)
+        raise CommandFailed("the work has failed", 7)
+
+    monkeypatch.setattr(target, SimpleNamespace(HandOver=work) if target.endswith(".agent") else work)
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments", "target", "status"),
+    [(name, *row, status) for table, status in ((NODE_WAITS, 7), (STREAMS, 141)) for name, row in table.items()],
+)
+def test_a_cut_wait_for_a_node_is_no_success(swarm, flota, monkeypatch, name, arguments, target, status):
+    argv = [*name.split(), *arguments.split()]
+    wait_in(target, monkeypatch, 0)
+    with closed_output():
+        assert main(argv) == status
+    wait_in(target, monkeypatch, 3600)
+    interrupt_soon(monkeypatch)
+    assert flota(*argv).status == 130
+
+
+def test_followed_logs_end_with_success_when_their_output_is_closed(swarm, flota, monkeypatch):
+    flota("service", "create", "-d", "--name", "web", "web")
+    wait_in("flota.cli.commands.service_logs.show_logs", monkeypatch, 3600)
+    with closed_output():
+        assert main(["service", "logs", "-f", "web"]) == 0
 
 
 def test_a_closed_output_does_not_fail_or_shorten_a_command(working, flota):
