@@ -12,7 +12,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 import apprise
@@ -25,7 +25,7 @@ from flota.manager.controllers.notifications.limits import fitted
 _MAX_LIFE = 90
 # HTTP statuses that blame the message: Bad Request, Content Too Large, URI Too Long and Unprocessable Content.
 _REJECTIONS = (400, 413, 414, 422)
-# Other client errors, and SMTP's permanent ones, may blame either the message or the notifier's URL.
+# Request Timeout, Too Early and Too Many Requests.
 _TRY_LATER = (408, 425, 429)
 _SMTP_REFUSAL = re.compile(r"\(55[0-4], ")
 _PLACEHOLDER = "flota: a message was refused", "This receiver refused a message. What is wrong: flota status"
@@ -33,6 +33,17 @@ _PLACEHOLDER = "flota: a message was refused", "This receiver refused a message.
 
 class _Final(str):
     """An error that a retry of the same message would get again."""
+
+
+class _Failure(NamedTuple):
+    error: str
+    # The HTTP status of a refusal, or 0.
+    status: int
+
+    @property
+    def is_ambiguous(self) -> bool:
+        """Whether it is a refusal that may blame either the message or the notifier's URL."""
+        return self.status not in (0, *_REJECTIONS) or bool(_SMTP_REFUSAL.search(self.error))
 
 
 class _Reasons(logging.Handler):
@@ -68,19 +79,31 @@ def answer(job: dict[str, Any]) -> str:
         return "one URL is needed"
     if "body" not in job:
         return ""
-    with _recording_statuses() as statuses:
-        if _send(receivers, asset, job):
-            return ""
-    error, status = reasons.last or "the receiver did not accept the message", statuses[-1] if statuses else 0
-    if status in _REJECTIONS:
-        return _Final(error)
-    is_refusal = (400 <= status < 500 and status not in _TRY_LATER) or _SMTP_REFUSAL.search(error)
-    if is_refusal and not job["incident"] and job.get("total"):
-        # If the receiver accepts another text, the message is at fault.
+
+    def attempt(message: dict[str, Any]) -> _Failure | None:
+        with _recording_statuses() as statuses:
+            if _send(receivers, asset, message):
+                return None
+        return _Failure(reasons.last or "the receiver did not accept the message", _deciding_status(statuses))
+
+    failure = attempt(job)
+    if failure is not None and failure.is_ambiguous and not job["incident"] and job.get("total"):
         title, body = _PLACEHOLDER
-        if _send(receivers, asset, job | {"title": title, "body": body, "entries": (), "total": 0}):
-            return _Final(error)
-    return error
+        if attempt(job | {"title": title, "body": body, "entries": (), "total": 0}) is None:
+            # The receiver accepts another text. Either the message is at fault, or an outage has just ended.
+            failure = attempt(job)
+            if failure is not None and failure.is_ambiguous:
+                return _Final(failure.error)
+    if failure is None:
+        return ""
+    return _Final(failure.error) if failure.status in _REJECTIONS else failure.error
+
+
+def _deciding_status(statuses: list[int]) -> int:
+    """Return the last failed status, or 0 if any failure is temporary. A URL may have several recipients."""
+    failed = [status for status in statuses if not 200 <= status < 400]
+    is_temporary = any(status in _TRY_LATER or not 400 <= status < 500 for status in failed)
+    return failed[-1] if failed and not is_temporary else 0
 
 
 def _send(receivers: apprise.Apprise, asset: apprise.AppriseAsset, job: dict[str, Any]) -> bool:

@@ -115,3 +115,21 @@ def test_a_refused_message_is_dropped_and_counted_but_a_failed_one_stays(scheme)
     assert status_text(after) == "ok (1 waiting) (1 dropped)"
     assert outbox.send_at(after, 10) <= 10
     assert not after.HasField("sent_at")
+
+
+@pytest.mark.parametrize("status", [401, 403, 404])
+def test_an_outage_that_ends_before_the_placeholder_loses_no_message(chat, status):
+    statuses = iter([status])
+    chat.status_for = lambda text: next(statuses, 200)
+    assert send(chat.url, *jobs(1)) == ""
+    assert "job j0" in chat.told[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "others", "is_final"), [(503, 400, False), (400, 200, True)])
+async def test_every_request_of_a_message_decides_whether_it_is_retried(chat, first, others, is_final):
+    statuses = iter([first])
+    chat.status_for = lambda text: next(statuses, others)
+    error = await delivery.deliver(f"{chat.url}&overflow=split", outbox.message_of(notifier_with(*jobs(10)), "swarm"))
+    assert error
+    assert isinstance(error, outbox.Rejection) == is_final
