@@ -28,8 +28,8 @@ from flota.v1.platforms import architecture_of
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeAvailability
 
-# A deploy ends no earlier than this many seconds after its start if a fetch is unfinished. That is enough for a
-# registry to refuse a login, or to send an image's configuration.
+# A deploy waits for a fetch until this many seconds after its start at most. That is enough for a registry to refuse a
+# login, or to send an image's configuration.
 ANSWER_SECONDS = 3.0
 # Seconds after which a fetch is repeated that has failed with a transient error, or has found no node.
 _RETRY_SECONDS = 60.0
@@ -53,6 +53,8 @@ class _Key:
 
 @dataclass
 class _Fetch:
+    # The image's configuration has been read, or the fetch is done.
+    answered: asyncio.Event = field(default_factory=asyncio.Event)
     done: asyncio.Event = field(default_factory=asyncio.Event)
     error: FlotaError | None = None
     has_health_check: bool = False
@@ -83,17 +85,21 @@ class JobImages(KeyedController[str | _Key]):
         finally:
             self._unfinished = {}
 
-    def fetch_for_deploy(self, specs: Iterable[ServiceSpec]) -> Callable[[], Awaitable[list[str]]]:
-        """Start fetching the images of the scheduled jobs. Return a function that gives the deploy's warnings."""
+    def fetch_for_deploy(self, specs: Iterable[ServiceSpec], detach: bool) -> Callable[[], Awaitable[list[str]]]:
+        """Start fetching the images of the scheduled jobs. Return a function that gives the deploy's warnings.
+
+        That function waits for layers only if they need a login, which may end with the command, and not if `detach`.
+        """
         jobs = [(spec, self._start_fetches(spec)) for spec in specs if _is_scheduled(spec)]
         deadline = asyncio.get_running_loop().time() + ANSWER_SECONDS
 
         async def warnings() -> list[str]:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
-                    for _, fetches in jobs:
+                    for spec, fetches in jobs:
+                        awaits_layers = bool(spec.task.container.registry_auth) and not detach
                         for fetch in fetches:
-                            await fetch.done.wait()
+                            await (fetch.done if awaits_layers else fetch.answered).wait()
             return [text for spec, fetches in jobs for text in self._warnings(spec, fetches)]
 
         return warnings
@@ -190,6 +196,7 @@ class JobImages(KeyedController[str | _Key]):
             asked.MergeFrom(request)
             with suppress(FlotaError):
                 fetch.has_health_check = (await self._prefetch(key.node_id, asked)).has_health_check
+                fetch.answered.set()
 
         try:
             with suppress(FlotaError):
@@ -203,6 +210,7 @@ class JobImages(KeyedController[str | _Key]):
                     fetch.error = error
         finally:
             self._unfinished.pop(key, None)
+            fetch.answered.set()
             fetch.done.set()
 
 

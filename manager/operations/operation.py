@@ -50,7 +50,7 @@ class Operations:
     measure_volumes: Measure | None = None
     check_task: CheckTask | None = None
     # Starts fetching the images of a deploy's scheduled jobs, and returns a function that gives the warnings.
-    fetch_job_images: Callable[[Iterable[ServiceSpec]], Callable[[], Awaitable[list[str]]]] | None = None
+    fetch_job_images: Callable[[Iterable[ServiceSpec], bool], Callable[[], Awaitable[list[str]]]] | None = None
     claims: Claims = field(default_factory=Claims)
     # See `Operation.serialize`. Only the leader writes, so a lock in memory is enough.
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -85,9 +85,8 @@ class Runner:
         run, fetch = self._store.stack_runs.get(self._id), self._operations.fetch_job_images
         if run is not None and fetch is not None:
             batches = filter(None, map(self._store.stack_batches.get, run.batch_ids))
-            self._job_warnings = fetch(
-                one.service for batch in batches for one in batch.changes if one.HasField("service")
-            )
+            specs = (change.service for batch in batches for change in batch.changes if change.HasField("service"))
+            self._job_warnings = fetch(specs, run.detach)
 
     async def _next(self, run: StackRun) -> None:
         batch = self._store.stack_batches.get(run.batch_ids[0])

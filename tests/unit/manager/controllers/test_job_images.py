@@ -19,10 +19,11 @@ from tests.unit.manager.control.cluster import ControlPlane
 
 
 class Nodes:
-    """Workers, for which the image `checked` has a HEALTHCHECK, `refused` fails, and `slow` never arrives."""
+    """Workers, for which the image `checked` has a HEALTHCHECK, `refused` fails, and `slow` awaits `layers`."""
 
     def __init__(self, cluster):
         self.cluster, self.pulls, self.holders = cluster, asyncio.Queue(), ImageHolders(Random(0), lambda _: "")
+        self.layers = asyncio.Event()
 
     async def prefetch(self, node_id, request):
         (image,) = request.references
@@ -34,7 +35,7 @@ class Nodes:
         if image == "refused":
             raise PermissionDenied("the registry refuses the login")
         if "slow" in image:
-            await asyncio.Event().wait()
+            await self.layers.wait()
         return PrefetchImagesResponse()
 
 
@@ -80,23 +81,40 @@ def job(image, login="", **container):
     ],
 )
 async def test_a_deploy_fetches_with_its_login_and_warns_without_waiting_for_the_image(nodes, spec, warning):
-    warnings = await nodes.images.fetch_for_deploy([spec])()
+    warnings = await nodes.images.fetch_for_deploy([spec], False)()
     assert await nodes.pulls.get() == ("w1", spec.task.container.image, spec.task.container.registry_auth)
     assert [warning in text for text in warnings] == ([True] if warning else [])
+
+
+@pytest.mark.parametrize(("login", "detach"), [("", False), ("token", True)])
+async def test_a_deploy_that_is_detached_or_has_no_login_does_not_wait_for_layers(nodes, monkeypatch, login, detach):
+    monkeypatch.setattr(job_images, "ANSWER_SECONDS", 3600)
+    warnings = await asyncio.wait_for(nodes.images.fetch_for_deploy([job("checked-slow", login)], detach)(), 10)
+    assert "health check" in warnings[0]
+    assert len(warnings) == 1 + bool(login)
+
+
+async def test_a_deploy_with_a_login_waits_for_layers_that_arrive_soon(nodes, monkeypatch):
+    monkeypatch.setattr(job_images, "ANSWER_SECONDS", 3600)
+    warnings = asyncio.ensure_future(nodes.images.fetch_for_deploy([job("slow", "token")], False)())
+    await nodes.pulls.get()
+    assert not (await asyncio.wait([warnings], timeout=0.05))[0]
+    nodes.layers.set()
+    assert await warnings == []
 
 
 async def test_only_active_scheduled_jobs_are_fetched(nodes):
     stopped, unscheduled = job("checked"), job("checked")
     stopped.stopped = True
     unscheduled.ClearField("schedule")
-    assert await nodes.images.fetch_for_deploy([stopped, unscheduled])() == []
+    assert await nodes.images.fetch_for_deploy([stopped, unscheduled], False)() == []
     assert nodes.pulls.empty()
 
 
 async def test_an_image_that_only_nodes_have_is_inspected_but_not_pulled(nodes):
     held = HeldImages(images=[{"id": "sha256:" + "a" * 64, "tags": ["docker.io/library/checked:latest"]}])
     nodes.holders.put(nodes.cluster.node("m1").id, held)
-    (warning,) = await nodes.images.fetch_for_deploy([job("checked")])()
+    (warning,) = await nodes.images.fetch_for_deploy([job("checked")], False)()
     assert "health check" in warning
     assert nodes.pulls.empty()
 
