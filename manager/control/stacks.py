@@ -73,7 +73,8 @@ class Stacks(ControlBase):
         waiting.renew(name, ticket, request.waited.ToNanoseconds() / 1e9)
         await self._store.catch_up()
         waiter = api.DeployQueue.Waiter(ticket=ticket, started_by=started_by(caller, request.client))
-        joins = request.action == request.ACTION_JOIN and features.supports(self._store.cluster, features.DEPLOY_QUEUES)
+        has_queues = features.supports(self._store.cluster, features.DEPLOY_QUEUES)
+        joins = request.action == request.ACTION_JOIN and has_queues
         if request.action == request.ACTION_LEAVE:
             await self._commit(lambda tx: queues.remove(tx, name, [ticket]))
         elif joins and not waiting.has_placed(name, waiter):
@@ -83,7 +84,8 @@ class Stacks(ControlBase):
                 # Other clients are joining. The next poll tries again, and has the same claim to its place.
                 return api.QueueForStackResponse()
         waits_for = self._waits_for(name, ticket)
-        return api.QueueForStackResponse(has_turn=not waits_for and waiting.has_settled(), waits_for=waits_for)
+        gives_turns = not has_queues or waiting.has_settled()
+        return api.QueueForStackResponse(has_turn=gives_turns and not waits_for, waits_for=waits_for)
 
     async def GetStack(self, request: api.GetStackRequest, context: Any) -> api.GetStackResponse:
         """The lock, release and history of a stack; all are empty for an unknown name. Raises PermissionDenied."""

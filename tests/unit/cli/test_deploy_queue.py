@@ -109,6 +109,8 @@ def test_a_newly_elected_leader_waits_for_the_commands_that_began_meanwhile(swar
 
 def test_no_queue_is_stored_below_its_feature_level(swarm):
     swarm.set_level(9)
+    swarm.run(swarm.cluster.add_node("m2", role=NodeRole.NODE_ROLE_MANAGER))
+    change_leader(swarm)
     assert poll(swarm, "ann").has_turn
     assert not waiting(swarm)
 
