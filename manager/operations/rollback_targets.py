@@ -51,6 +51,11 @@ def has_failed_in_replicas(tables: ReadTables, service: Service, now: float) -> 
     return Result.FAILED in results and Result.PASSED not in results
 
 
+def has_passed_replica(tables: ReadTables, service: Service, now: float) -> bool:
+    """Whether a stored replica of the current version has passed the monitor time."""
+    return Result.PASSED in _results(tables, service, now, strict=False)
+
+
 def may_be_restored(tables: ReadTables, service: Service, now: float) -> bool:
     """Whether a second rollback may undo the rollback of the current version, as in Swarm."""
     is_halted = service.gate.stage or (updates.is_paused(service) and not updates.is_rolling_back(service))

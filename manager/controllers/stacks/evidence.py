@@ -7,7 +7,12 @@ next deploy is accepted: the last moment at which they still run that revision.
 import copy
 
 from flota.manager.controllers.stacks import members
-from flota.manager.operations.rollback_targets import asks_for_tasks, has_failed_in_replicas, standing_of
+from flota.manager.operations.rollback_targets import (
+    asks_for_tasks,
+    has_failed_in_replicas,
+    has_passed_replica,
+    standing_of,
+)
 from flota.manager.store import Store, Transaction
 from flota.specs.rollout import updates
 from flota.specs.rollout.status import is_about, is_monitoring
@@ -47,11 +52,21 @@ def _has_worked(tables: Store | Transaction, service: Service, member: Release.M
     if member is not None and _has_other_tasks(tables, service, member.version):
         # It was updated by hand since. Only a version that has worked becomes a service's previous spec.
         return service.previous_spec_version.index >= member.version
-    if standing_of(tables, service) == Service.STANDING_FAILED:
+    standing = standing_of(tables, service)
+    if standing == Service.STANDING_FAILED:
         return False
-    rollout = tables.rollouts.get(service.id)
-    if updates.is_completed(service) or not asks_for_tasks(service.spec):
+    if updates.is_completed(service):
         return True
+    written = service.spec
+    if member is not None and member.version != service.spec_version.index:
+        # It was scaled or stopped since, so its rollout describes that change. No update judges a first version.
+        is_judged = bool(member.before) or not asks_for_tasks(service.spec)
+        if standing == Service.STANDING_PROVEN and (is_judged or has_passed_replica(tables, service, now)):
+            return True
+        written = members.spec_at(tables, service, member.version) or written
+    if not asks_for_tasks(service.spec):
+        return not asks_for_tasks(written)
+    rollout = tables.rollouts.get(service.id)
     if rollout is None or not is_about(rollout, service):
         return False
     is_ready = is_monitoring(rollout) or 0 < rollout.desired <= rollout.ready

@@ -84,6 +84,34 @@ def test_a_revision_that_was_repaired_by_hand_is_skipped(shop, flota):
     assert target(flota)[0] == 1
 
 
+@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("change", ["scale -d shop_web=3", "scale -d shop_web=0", "stop -d shop_web"])
+def test_a_detached_revision_that_worked_counts_after_scaling(shop, working, flota, is_first, change):
+    if not is_first:
+        shop("web:1")
+    shop("web:2", "-d")
+    until_ready(working)
+    until(working, lambda service: working.cluster.store.rollouts.get(service.id).HasField("succeeded_at"))
+    # No further replica finds a node.
+    assert flota("node", "update", "--availability", "pause", "m1").status == 0
+    assert flota("service", *change.split()).status == 0
+    shop("web:3", "-d")
+    number, warnings = target(flota)
+    assert (number, "is skipped" in warnings) == (1 if is_first else 2, False)
+    assert not any(
+        revision.unproven_services for revision in working.cluster.store.stack_revisions if revision.number == number
+    )
+
+
+@pytest.mark.parametrize("change", ["scale -d shop_web=3", "scale -d shop_web=0", "stop -d shop_web"])
+def test_scaling_or_stopping_does_not_prove_a_revision(shop, flota, change):
+    shop("web:1")
+    shop("web:2", "-d", node="none")
+    assert flota("service", *change.split()).status == 0
+    shop("web:3", "-d")
+    assert target(flota)[0] == 1
+
+
 def test_a_working_stack_does_not_go_back_to_a_first_revision_that_never_ran(shop, flota):
     shop("web:1", "-d", node="none")
     shop("web:2")
