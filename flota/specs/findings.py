@@ -11,6 +11,11 @@ from flota.v1 import findings_pb2 as api
 # Fewer findings of one kind are shown separately, each with its own line number.
 _MIN_GROUP = 3
 
+# The values of `Finding.code`.
+DATA_FOLDER_NOT_COPIED = "data-folder-not-copied"
+EXTERNAL_VOLUME_MISSING = "external-volume-missing"
+PORT_HELD_BY_DOCKER = "port-held-by-docker"
+
 
 class Severity(IntEnum):
     """See findings.proto."""
@@ -38,6 +43,7 @@ class Finding(str):
     # For `grouped`: the text that all findings of this kind share, and what this one is about.
     summary: str
     item: str
+    code: str
 
     def __new__(
         cls,
@@ -51,6 +57,7 @@ class Finding(str):
         key: str = "",
         summary: str = "",
         item: str = "",
+        code: str = "",
     ) -> Finding:
         location = f"{file}:{line}" if file and line else file
         subject = f"service {service}" if service else ""
@@ -59,7 +66,7 @@ class Finding(str):
         vars(finding).update(
             text=text, severity=severity, remedy=remedy, file=file, line=line, service=service, key=key
         )
-        finding.summary, finding.item = summary, item
+        finding.summary, finding.item, finding.code = summary, item, code
         return finding
 
     @classmethod
@@ -91,6 +98,7 @@ class Finding(str):
             service=message.service,
             summary=message.summary,
             item=message.item,
+            code=message.code,
         )
 
     def to_message(self) -> api.Finding:
@@ -103,6 +111,7 @@ class Finding(str):
             service=self.service,
             summary=self.summary,
             item=self.item,
+            code=self.code,
         )
 
 
@@ -120,7 +129,7 @@ def grouped(warnings: Iterable[str]) -> list[Finding]:
     """Merge the findings of each kind into one with a list, for display."""
     kinds: dict[object, list[Finding]] = {}
     for finding in map(Finding.of, dict.fromkeys(warnings)):
-        kind = finding.severity, finding.summary or finding.text, finding.remedy, finding.file
+        kind = finding.severity, finding.summary or finding.text, finding.remedy, finding.file, finding.code
         kinds.setdefault(kind if finding.service or finding.item else finding, []).append(finding)
     return [finding for alike in kinds.values() for finding in (alike if len(alike) < _MIN_GROUP else [_merged(alike)])]
 
@@ -130,7 +139,7 @@ def _merged(alike: list[Finding]) -> Finding:
     entries = (" in ".join(filter(None, (finding.item, finding.service))) for finding in alike)
     listed = ", ".join(dict.fromkeys(entries))
     text = f"{first.summary}: {listed}" if first.summary else f"each of the services {listed}: {first.text}"
-    return Finding(text, first.severity, remedy=first.remedy, file=first.file, line=first.line)
+    return Finding(text, first.severity, remedy=first.remedy, file=first.file, line=first.line, code=first.code)
 
 
 def to_message(findings: Iterable[Finding]) -> api.Findings:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from posixpath import normpath
 
-from flota.specs.findings import Finding, Severity
+from flota.specs.findings import DATA_FOLDER_NOT_COPIED, Finding, Severity
 from flota.specs.rules.templates import escaped
 from flota.stacks.compose.canonical.mounts import RelativeSource
 from flota.stacks.compose.loading import Project
@@ -93,15 +93,17 @@ def translate_with_files(
     for path, key in keys.items():
         shown, place = data[path].shown, data[path].location.place
         _declare(tree, key, data[path], {})
-        severity = Severity.NOTE
+        severity, code = Severity.NOTE, DATA_FOLDER_NOT_COPIED
         effect = "data from a folder of that name is not copied into it"
         if not any(one.writes and one.path.is_relative_to(path) for one in binds):
-            severity = Severity.WARNING
+            severity, code = Severity.WARNING, ""
             effect = "no service writes to it, so check the path, commit its files, or fill the volume"
         text = f"{shown} has no files of the project, so it is the volume {scoped(name, key)}: {effect}"
         summary = f"each of these folders has no files of the project, so it is a volume ({effect})"
         item = f"{shown} as {scoped(name, key)}"
-        warnings.append(Finding(text, severity, file=place.file, line=place.line, summary=summary, item=item))
+        warnings.append(
+            Finding(text, severity, file=place.file, line=place.line, summary=summary, item=item, code=code)
+        )
     shipments: dict[Path, Shipment] = {}
     for bind in binds:
         if bind.path in data:

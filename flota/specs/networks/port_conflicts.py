@@ -50,6 +50,17 @@ def defers_ports(service: Service) -> bool:
     return service.defers_ports and service.spec.stopped
 
 
+def is_held_by_one_docker(port: PortConfig, nodes: Iterable[Node]) -> bool:
+    """Whether the only program that listens on this published port is the Docker of one node."""
+    holders = {
+        (node.id, listener.program in _DOCKER_PROGRAMS)
+        for node in nodes
+        for listener in node.description.listeners
+        if (listener.protocol, listener.port) == (port.protocol, port.published_port)
+    }
+    return [is_docker for _, is_docker in holders] == [True]
+
+
 def _effect(port: PortConfig, listener: NodeListener, node: Node) -> str:
     if port.host_address and listener.address not in ("", port.host_address):
         return ""

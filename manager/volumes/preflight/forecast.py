@@ -9,7 +9,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FlotaError
 from flota.specs.constraints import placement_selects
-from flota.specs.findings import Finding, Severity
+from flota.specs.findings import EXTERNAL_VOLUME_MISSING, Finding, Severity
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.services.replicas import max_replicas
@@ -201,4 +201,5 @@ def missing_external(spec: ServiceSpec, tables: ReadTables) -> Iterator[str]:
                 f"no node has the external volume {name}, so it will be created empty",
                 remedy="check its name with `flota volume ls`, or remove `external: true`",
                 key="volumes",
+                code=EXTERNAL_VOLUME_MISSING,
             )

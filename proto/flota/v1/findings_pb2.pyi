@@ -59,6 +59,7 @@ class Finding(_message.Message):
     SERVICE_FIELD_NUMBER: _builtins.int
     SUMMARY_FIELD_NUMBER: _builtins.int
     ITEM_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
     severity: Global___Finding.Severity.ValueType
     text: _builtins.str
     remedy: _builtins.str
@@ -67,6 +68,8 @@ class Finding(_message.Message):
     summary: _builtins.str
     """For showing findings of one kind as a list: the text that they share, and this one's entry in the list."""
     item: _builtins.str
+    code: _builtins.str
+    """Identifies the kind for programs, whatever its wording. Empty for most kinds, and from leaders before 0.8.0."""
     @_builtins.property
     def location(self) -> Global___FileLocation:
         """Unset if the change does not come from a file."""
@@ -81,10 +84,11 @@ class Finding(_message.Message):
         service: _builtins.str = ...,
         summary: _builtins.str = ...,
         item: _builtins.str = ...,
+        code: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["location", b"location"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["item", b"item", "location", b"location", "remedy", b"remedy", "service", b"service", "severity", b"severity", "summary", b"summary", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "item", b"item", "location", b"location", "remedy", b"remedy", "service", b"service", "severity", b"severity", "summary", b"summary", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
