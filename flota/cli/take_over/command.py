@@ -25,22 +25,30 @@ from flota.cli.take_over.docker import Docker, connect_docker
 from flota.cli.take_over.facts import Facts
 from flota.cli.take_over.journal import Journal, Journals, Phase
 from flota.cli.take_over.machine import RealMachine
-from flota.cli.take_over.plan import Plan, make_plan
+from flota.cli.take_over.plan import Plan, make_plan, stop_command, unknown_project
 from flota.cli.take_over.survey import survey
 from flota.client.errors import Missing, NotConverged
 from flota.client.lines import lines_of, multiline
 from flota.client.stacks import actions
 from flota.client.stacks.git_sync import followed
 from flota.client.stacks.reporting import Options
-from flota.specs.findings import Severity, at_least, grouped
+from flota.specs.findings import (
+    DATA_FOLDER_NOT_COPIED,
+    EXTERNAL_VOLUME_MISSING,
+    PORT_HELD_BY_DOCKER,
+    Finding,
+    Severity,
+    at_least,
+    grouped,
+)
 from flota.specs.ownership import STACK
 from flota.stacks.model import Stack
 from flota.v1.local_pb2 import InfoResponse
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import Annotations
 
-# These mark a deploy's findings about data that is left behind, and about ports that Docker holds.
-_RESOLVED = ("is not copied into it", "docker-proxy", "dockerd")
+# The plan itself shows which volumes start empty, and which ports another project holds.
+_RESOLVED = (DATA_FOLDER_NOT_COPIED, EXTERNAL_VOLUME_MISSING, PORT_HELD_BY_DOCKER)
 
 
 @dataclass(frozen=True)
@@ -59,7 +67,7 @@ class _Printer(Printer):
     """Omits the findings that a take-over resolves."""
 
     def warn(self, text: str) -> None:
-        if not any(words in text for words in _RESOLVED):
+        if Finding.of(text).code not in _RESOLVED:
             super().warn(text)
 
 
@@ -77,6 +85,8 @@ async def take_over(session: Session, stack: Stack, options: Options, flags: Fla
             # The take-over fills these volumes, so --ship-files need not insist that they exist.
             stack.local_data = {}
             plan = make_plan(facts)
+            for spec in plan.pinned:
+                spec.task.placement.constraints.append(f"node.id=={info.node_id}")
             printer = _Printer(flags.quiet)
             printer.warned.update(at_least(Severity.WARNING, stack.warnings))
             machine = RealMachine(
@@ -104,8 +114,11 @@ async def _check_machine(session: Session) -> InfoResponse:
 
 def _report_earlier_success(facts: Facts, journal: Journal) -> None:
     name = facts.stack.name
-    if running := " ".join(container.name for container in facts.own if container.is_running):
-        raise CommandFailed(f"stack {name} was taken over before, but Docker runs it too: docker stop {running}")
+    if running := [container for container in facts.own if container.is_running]:
+        raise CommandFailed(
+            f"stack {name} was taken over before, but Docker runs it too. To keep flota's data: "
+            f"{stop_command(running)}; to keep Docker's: flota stack rm {name}"
+        )
     echo(f"Nothing changed: stack {name} was taken over before. To update it, deploy without --take-over.")
     echo(*report.ending_lines(name, journal))
 
@@ -121,10 +134,8 @@ def _keep_dockers_images(facts: Facts, flags: Flags) -> None:
 async def _review(machine: RealMachine, docker: Docker, flags: Flags) -> None:
     """Show the plan, and return if it is to be executed. Raises CommandFailed, or click's Exit after a dry run."""
     plan = machine.plan
-    facts = plan.facts
-    if not facts.own and not plan.docker_volumes and not plan.only_deploys:
-        projects = ", ".join(sorted({container.project for container in facts.containers} - {""})) or "none"
-        raise CommandFailed(f"Docker has no Compose project {facts.stack.name}; its projects are: {projects}")
+    if refusal := unknown_project(plan):
+        raise CommandFailed(refusal)
     if await docker.maps_users():
         raise CommandFailed(
             "this Docker is rootless or uses userns-remap, so its files have other owners than flota's containers "

@@ -10,6 +10,7 @@ from flota.cli.take_over.containers import Container, DockerVolume
 from flota.cli.take_over.journal import Journal
 from flota.specs.syntax.units import format_size
 from flota.stacks.model import Stack
+from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import ServiceSpec
 
 
@@ -55,6 +56,8 @@ class Facts:
     flota_networks: Collection[str] = ()
     # Whether the stack has a service in flota.
     is_deployed: bool = False
+    # The node on which the command runs.
+    node: Node = field(default_factory=Node)
     has_other_nodes: bool = False
 
     @property

@@ -91,8 +91,12 @@ class Journals:
         return journal
 
     def write(self, stack: str, journal: Journal) -> None:
+        """Raises CommandFailed."""
         path = self._folder / f"{stack}.json"
-        write_durably(path, json_text(asdict(journal), before=existing(path)))
+        try:
+            write_durably(path, json_text(asdict(journal), before=existing(path)))
+        except OSError as error:
+            raise CommandFailed(f"cannot write {path}: {error.strerror}") from None
 
     def volumes_of_others(self, stack: str) -> dict[str, str]:
         """Return the volumes that the finished take-overs of other stacks have filled, each with its source."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from flota.cli.take_over.containers import NO_RESTART, Container
@@ -10,10 +10,15 @@ from flota.cli.take_over.facts import Facts, containers_of, key_of
 from flota.cli.take_over.journal import Journal, Phase
 from flota.cli.take_over.mounts import Data, match_mounts, other_writers, users_of
 from flota.cli.take_over.names import generated_name_warnings
+from flota.cli.take_over.placement import services_to_pin
+from flota.specs.enum_names import word
+from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import has_job_mode
 from flota.specs.syntax.units import format_size
+from flota.specs.volumes.writers import data_binds, is_global
 from flota.v1.network_options import PREDEFINED
-from flota.v1.types_pb2 import RestartPolicy
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import NodeAvailability, PortConfig, RestartPolicy
 
 
 @dataclass
@@ -30,6 +35,8 @@ class Plan:
     guarded: dict[str, str] = field(default_factory=dict)
     # The external networks that flota lacks.
     networks: list[str] = field(default_factory=list)
+    # The services that the deploy constrains to this node, because they could otherwise start without their data.
+    pinned: list[ServiceSpec] = field(default_factory=list)
     lost: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
@@ -60,10 +67,35 @@ def make_plan(facts: Facts) -> Plan:
         for kind, name in facts.stack.external
         if kind == "network" and name not in PREDEFINED and name not in facts.flota_networks
     ]
+    plan.pinned = services_to_pin(facts, {*plan.data.copies, *plan.shared})
     plan.refusals = _unique([*_refusals(plan), *plan.data.refusals, *other_writers(plan.guarded, facts.others)])
     plan.lost = _unique([*plan.data.lost, *_lost(plan)])
     plan.warnings = _unique([*_warnings(plan), *generated_name_warnings(facts)])
     return plan
+
+
+def unknown_project(plan: Plan) -> str:
+    """Return the refusal if Docker has no project of the stack's name, or else ""."""
+    facts = plan.facts
+    name = facts.stack.name
+    if facts.own or plan.only_deploys:
+        return ""
+    # An external volume, or one with `name:`, is found under any project name.
+    is_named = any(facts.docker_volumes[volume].project == name for volume in plan.docker_volumes)
+    of_files = {one.project for one in facts.others if not set(one.compose_files).isdisjoint(facts.compose_files)}
+    if of_files - {""} and not is_named:
+        return f"Docker has no Compose project {name}; it knows these files as: {', '.join(sorted(of_files - {''}))}"
+    if plan.docker_volumes:
+        return ""
+    projects = ", ".join(sorted({container.project for container in facts.containers} - {""})) or "none"
+    return f"Docker has no Compose project {name}; its projects are: {projects}"
+
+
+def stop_command(containers: Sequence[Container]) -> str:
+    """Return the command that stops containers, also beyond a reboot."""
+    restarting = " ".join(container.name for container in containers if container.restart != NO_RESTART)
+    stop = f"docker stop {' '.join(container.name for container in containers)}"
+    return f"docker update --restart no {restarting} && {stop}" if restarting else stop
 
 
 def stop_order(facts: Facts, containers: list[Container]) -> list[list[Container]]:
@@ -94,14 +126,30 @@ def _guarded(plan: Plan) -> dict[str, str]:
     for name, volume in plan.facts.docker_volumes.items():
         if volume.path in guarded or name in plan.data.remounted:
             guarded[volume.path] = f"volume {name}"
+    # A folder that the project already shares with another container keeps the writers that it has.
+    facts = plan.facts
+    mounted = {mount.source for container in facts.own for mount in container.mounts}
+    for spec in facts.stack.services:
+        for mount in data_binds(spec.task.container.mounts):
+            if mount.source not in mounted and facts.size_of(mount.source).has_files:
+                guarded.setdefault(mount.source, mount.source)
     return guarded
 
 
 def _has_newest_data(plan: Plan) -> bool:
     """Whether flota has all volumes, and none of Docker's containers has run since they were copied."""
+    return not (_has_docker_run(plan) or _may_docker_have_run(plan) or _not_copied(plan))
+
+
+def _has_docker_run(plan: Plan) -> bool:
     stopped = {(former.id, former.started_at) for former in plan.journal.containers}
-    has_docker_run = any(one.is_running or (one.id, one.started_at) not in stopped for one in plan.facts.own)
-    return not has_docker_run and not _not_copied(plan)
+    return any(one.is_running or (one.id, one.started_at) not in stopped for one in plan.facts.own)
+
+
+def _may_docker_have_run(plan: Plan) -> bool:
+    """Whether the last copy was made, and containers have been removed since, so that their last start is unknown."""
+    removed = {former.id for former in plan.journal.containers} - {one.id for one in plan.facts.own}
+    return plan.journal.phase is Phase.DEPLOYING and bool(removed) and not _has_docker_run(plan)
 
 
 def _not_copied(plan: Plan) -> list[str]:
@@ -113,15 +161,21 @@ def _refusals(plan: Plan) -> Iterator[str]:
     name = facts.stack.name
     if plan.only_deploys:
         start_over = f"to start again from Docker's data: flota stack rm {name}"
-        if running := " ".join(container.name for container in facts.own if container.is_running):
-            yield f"both flota and Docker run {name}. To keep flota's data: docker stop {running}; {start_over}"
+        if running := [container for container in facts.own if container.is_running]:
+            yield f"both flota and Docker run {name}. To keep flota's data: {stop_command(running)}; {start_over}"
         for volume in _not_copied(plan):
             yield f"volume {volume} was not part of the interrupted take-over: use the same files; {start_over}"
         return
     if facts.is_deployed:
         yield f"flota already has a stack {name}. If it is a trial, remove it: flota stack rm {name}"
+    if plan.pinned and facts.node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE:
+        yield (
+            f"the data of {plan.pinned[0].annotations.name} is on this node, which takes no tasks: "
+            f"flota node update --availability active {facts.node.description.hostname}"
+        )
     for volume in plan.data.copies:
-        if facts.flota_volumes.get(volume) and volume not in plan.journal.volumes:
+        is_older_than_docker = volume in plan.journal.volumes and not _may_docker_have_run(plan)
+        if facts.flota_volumes.get(volume) and not is_older_than_docker:
             yield (
                 f"flota's volume {volume} already has data. To replace it with Docker's: flota volume rm {volume}; "
                 "to run on it, deploy without --take-over"
@@ -165,10 +219,37 @@ def _warnings(plan: Plan) -> Iterator[str]:
                 yield f"Docker's project was started with {file}, which this command does not read (-c)"
     yield from _of_stopped_services(facts)
     yield from _of_other_projects(plan)
-    if facts.has_other_nodes:
-        for path, writes in plan.data.binds.items():
-            if writes and facts.size_of(path).has_files:
-                yield f"if another node has {path} too, a task may start there: pin its service with a constraint"
+    yield from _of_scaled_services(facts)
+    yield from _of_ports(facts)
+    if plan.only_deploys and (_has_docker_run(plan) or _may_docker_have_run(plan)):
+        yield (
+            "Docker may have run the project since the last copy, and what it has written is not carried over. "
+            f"To start again from Docker's data: flota stack rm {facts.stack.name}"
+        )
+    if plan.pinned:
+        yield (
+            f"this deploy pins {', '.join(key_of(spec, facts.stack) for spec in plan.pinned)} to this node, which has "
+            "the data. The next deploy removes the pin, unless the files have deploy.placement.constraints: "
+            f"[node.hostname=={facts.node.description.hostname}]"
+        )
+
+
+def _of_scaled_services(facts: Facts) -> Iterator[str]:
+    for spec in facts.stack.services:
+        running = sum(container.is_running for container in containers_of(spec, facts))
+        if not (is_global(spec) or has_job_mode(spec)) and running > max_replicas(spec):
+            yield (
+                f"service {key_of(spec, facts.stack)} has {running} containers in Docker, but {max_replicas(spec)} in "
+                f"the files: to keep them, set deploy.replicas: {running}"
+            )
+
+
+def _of_ports(facts: Facts) -> Iterator[str]:
+    ports = (port for spec in facts.stack.services for port in spec.endpoint.ports)
+    published = {(port.published_port, word(PortConfig.Protocol, port.protocol)) for port in ports}
+    for container in facts.others:
+        for number, protocol in sorted(published.intersection(container.ports)):
+            yield f"container {container.name} of another project publishes port {number}/{protocol} too"
 
 
 def _of_stopped_services(facts: Facts) -> Iterator[str]:

@@ -15,7 +15,7 @@ from flota.v1.types_pb2 import PortConfig
 
 _SHORT_ID = 12
 _MAX_COLUMN = 40
-_UNPACK = "tar -xp --numeric-owner --acls --xattrs --xattrs-include='*'"
+_UNPACK = 'tar -xp --numeric-owner --acls --xattrs --xattrs-include="*"'
 
 Row = tuple[str, str, str]
 
@@ -113,6 +113,8 @@ def ending_lines(stack: str, journal: Journal) -> Iterator[str]:
     yield ""
     yield "To go back to Docker, with what flota's services have written by then:"
     yield from (f"  {line}" for line in _joined([f"flota stack rm {stack}", *_way_back(journal)]))
+    if renamed := [name for name, source in journal.volumes.items() if not source.endswith(f"/{name}/_data")]:
+        yield f"  # Before docker compose up, undo any mount of {', '.join(renamed)} in the files: it would be empty."
     removals = [
         f"docker {command} {shlex.join(names)}"
         for command, names in (
@@ -131,7 +133,8 @@ def _way_back(journal: Journal) -> Iterator[str]:
     for volume, source in journal.volumes.items():
         yield f"data={shlex.quote(source)}"
         yield 'mv -T "$data" "$data.before-$(date +%s)" && mkdir "$data"'
-        yield f'flota volume export {volume} | {_UNPACK} -C "$data"'
+        # tar accepts an archive that ends between two files, so only the export's status shows that files are missing.
+        yield f"""bash -o pipefail -c 'flota volume export {volume} | {_UNPACK} -C "$0"' "$data\""""
     yield from restart_commands(journal)
     if not any(container.was_running for container in journal.containers):
         yield "docker compose up -d"

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Protocol
 
 from flota.cli.failures import CommandFailed
@@ -24,7 +25,8 @@ from flota.cli.take_over.plan import Plan, stop_order
 class Machine(Protocol):
     """Docker and flota on one machine."""
 
-    def save(self, journal: Journal) -> None: ...
+    def save(self, journal: Journal) -> None:
+        """Raises CommandFailed."""
 
     def say(self, text: str) -> None: ...
 
@@ -65,8 +67,12 @@ async def take_over(plan: Plan, machine: Machine) -> None:
     try:
         if journal.phase is Phase.DEPLOYING and not plan.only_deploys:
             await _withdraw(journal, machine)
+            machine.save(journal)
         await machine.prepare()
-        if not plan.only_deploys:
+        if plan.only_deploys:
+            # The user may have created the containers anew.
+            await _clear_restart_policies(plan.facts.own, machine)
+        else:
             await _move_data(plan, machine)
         await machine.deploy()
     except (Exception, asyncio.CancelledError):
@@ -82,6 +88,9 @@ async def return_to_docker(journal: Journal, machine: Machine) -> None:
     """Remove flota's services, and then restore Docker's containers. Raises what prevents that."""
     if journal.phase is Phase.DEPLOYING:
         await _withdraw(journal, machine)
+        # A full disk must not keep Docker stopped. The next run sees that Docker has run, and copies again.
+        with suppress(CommandFailed):
+            machine.save(journal)
     if journal.phase is not Phase.STOPPING:
         return
     machine.say("Starting Docker's containers again")
@@ -96,7 +105,8 @@ async def return_to_docker(journal: Journal, machine: Machine) -> None:
             failures.append(str(failure))
     if failures:
         raise CommandFailed("; ".join(failures))
-    _enter(Phase.COPYING, journal, machine)
+    with suppress(CommandFailed):
+        _enter(Phase.COPYING, journal, machine)
 
 
 async def _withdraw(journal: Journal, machine: Machine) -> None:
@@ -104,7 +114,7 @@ async def _withdraw(journal: Journal, machine: Machine) -> None:
     machine.say("Removing flota's services")
     await machine.remove_stack()
     journal.used = list(journal.volumes)
-    _enter(Phase.STOPPING, journal, machine)
+    journal.phase = Phase.STOPPING
 
 
 async def _move_data(plan: Plan, machine: Machine) -> None:
@@ -121,6 +131,8 @@ async def _move_data(plan: Plan, machine: Machine) -> None:
         raise CommandFailed(f"a program wrote to {source} although the project is stopped: stop that program")
     if any(one.is_running or stopped.get(one.id) != one.started_at for one in await _own_containers(plan, machine)):
         raise CommandFailed("a container of the project was started during the last copy: stop what starts it")
+    # The way back must not restore the copy of an earlier attempt, whose files had other volumes.
+    journal.volumes = dict(plan.data.copies)
     _enter(Phase.DEPLOYING, journal, machine)
 
 
@@ -147,12 +159,16 @@ async def _stop_docker(plan: Plan, machine: Machine) -> dict[str, str]:
     earlier = {former.id: former for former in journal.containers if journal.phase is Phase.STOPPING}
     journal.containers = [_former_state(one, earlier.get(one.id)) for group in reversed(groups) for one in group]
     _enter(Phase.STOPPING, journal, machine)
-    for container in containers:
-        if container.restart != NO_RESTART:
-            await machine.set_restart(container.id, NO_RESTART)
+    await _clear_restart_policies(containers, machine)
     for group in groups:
         await machine.stop(group)
     return {container.id: container.started_at for container in await _own_containers(plan, machine)}
+
+
+async def _clear_restart_policies(containers: Sequence[Container], machine: Machine) -> None:
+    for container in containers:
+        if container.restart != NO_RESTART:
+            await machine.set_restart(container.id, NO_RESTART)
 
 
 def _former_state(container: Container, earlier: FormerState | None) -> FormerState:

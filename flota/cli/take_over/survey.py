@@ -77,6 +77,7 @@ async def _read_flota(session: Session, facts: Facts, node_id: str) -> None:
     facts.flota_volumes = volumes
     facts.flota_networks = {network.spec.annotations.name for network in networks}
     facts.is_deployed = bool(await services_of(session, facts.stack.name))
+    facts.node = next(node for node in nodes if node.id == node_id)
     facts.has_other_nodes = len(nodes) > 1
 
 

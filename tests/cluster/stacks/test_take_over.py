@@ -117,6 +117,7 @@ def test_a_docker_host_moves_in_and_back(make_lab: Callable[..., Lab], tmp_path:
     assert plan.returncode == 2
     for text in ("shop-db-1", "loaded from Docker", "the anonymous volume", "shop/acknowledged", "8080/tcp"):
         assert text in plan.stdout
+    assert "publish another port" not in plan.stderr
     assert "network shared also connects blog-web-1" in plan.stderr
     assert "uses the container name shop-db-1" in plan.stderr
     assert "add --yes" in host.run("flota stack deploy --take-over shop", "shop").stderr

@@ -3,7 +3,11 @@
 import pytest
 
 from flota.cli.failures import CommandFailed
-from flota.cli.take_over import docker
+from flota.cli.take_over import command, docker
+from flota.specs.findings import PORT_HELD_BY_DOCKER, Finding, grouped
+from flota.specs.networks.port_conflicts import is_held_by_one_docker
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import PortConfig
 
 
 @pytest.mark.parametrize(
@@ -26,3 +30,22 @@ async def test_a_docker_that_is_remote_or_absent_is_one_clear_line(monkeypatch, 
     with pytest.raises(CommandFailed, match=message):
         async with docker.connect_docker():
             pass
+
+
+def test_only_resolved_findings_are_omitted(capsys):
+    resolved = [Finding("port", service=name, code=PORT_HELD_BY_DOCKER).to_message() for name in "abc"]
+    printer = command._Printer(quiet=True)
+    for finding in (*grouped(map(Finding.from_message, resolved)), "service dockerd is privileged"):
+        printer.warn(finding)
+    [line] = capsys.readouterr().err.splitlines()
+    assert "dockerd is privileged" in line
+
+
+@pytest.mark.parametrize(
+    ("programs", "is_resolved"),
+    [(["docker-proxy"], True), (["nginx"], False), (["dockerd", "nginx"], False), (["dockerd", "dockerd"], False)],
+)
+def test_a_port_that_another_node_or_program_holds_is_not_resolved(programs, is_resolved):
+    listeners = [{"port": 80, "program": program} for program in programs]
+    nodes = [Node(id=str(number), description={"listeners": [one]}) for number, one in enumerate(listeners)]
+    assert is_held_by_one_docker(PortConfig(published_port=80), nodes) == is_resolved

@@ -1,5 +1,6 @@
 """What a take-over carries over, warns of and refuses."""
 
+import subprocess
 from dataclasses import replace
 
 import pytest
@@ -8,16 +9,21 @@ from flota.cli.failures import CommandFailed
 from flota.cli.take_over.containers import PROJECT, Container, DockerMount, DockerVolume
 from flota.cli.take_over.facts import DockerImage, Size
 from flota.cli.take_over.journal import FormerState, Journal, Journals, Phase
-from flota.cli.take_over.plan import make_plan
+from flota.cli.take_over.plan import make_plan, unknown_project
 from flota.cli.take_over.report import ending_lines, plan_lines
 from flota.cli.take_over.survey import measure
-from flota.v1.types_pb2 import Mount
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import Mount, NodeAvailability
 from tests.unit.cli.take_over.projects import ANONYMOUS, APP, DB, FILE, container, facts, mounted, path_of
 
 COPIED = {"s_db": path_of("s_db")}
 NFS = {"type": "nfs", "device": ":/db", "o": "addr=10.0.0.9"}
 IN_ANONYMOUS = [container("db", mounted(ANONYMOUS))]
 IN_FOLDER = [container("db", DockerMount("/srv/db", "/data"))]
+STOPPED = replace(DB, is_running=False, restart="no")
+COPIED_LAST = Journal(Phase.DEPLOYING, COPIED, [], [FormerState(DB.id, DB.name, "always", True, DB.started_at)])
+WRITES_FOLDER = container("job", DockerMount("/srv/db", "/db"), project="cron")
+DRAINED = Node(spec={"availability": NodeAvailability.NODE_AVAILABILITY_DRAIN})
 
 
 def db(mounts, volumes="db: {}"):
@@ -63,6 +69,13 @@ ACCEPTED = {
         ),
         {},
     ),
+    "a folder that is already shared": (facts(db("/srv/db:/data"), [*IN_FOLDER, WRITES_FOLDER]), {}),
+    "a new reader of another's folder": (facts(db("db:/data, /srv/db:/x:ro"), [DB, WRITES_FOLDER]), COPIED),
+    "a last copy that is the newest": (
+        facts(containers=[STOPPED], journal=COPIED_LAST, flota_volumes={"s_db": True}),
+        COPIED,
+    ),
+    "a drained node whose data can move": (facts(has_other_nodes=True, node=DRAINED), COPIED),
     "a stopped container without a service": (facts(containers=[DB, container("old", is_running=False)]), COPIED),
 }
 REFUSED = {
@@ -80,6 +93,14 @@ REFUSED = {
     "volume s_db already has data": facts(flota_volumes={"s_db": True}),
     "flota volume rm s_db": facts(flota_volumes={"s_db": True}, journal=Journal(Phase.DONE, COPIED)),
     "already has data": facts(shared_volumes=COPIED, flota_volumes={"s_db": True}),
+    "writes to /srv/db: docker stop cron-job-1": facts(db("db:/data, /srv/db:/x"), [DB, WRITES_FOLDER]),
+    "to run on it, deploy without --take-over": facts(
+        containers=[], docker_volumes=with_volume(), journal=COPIED_LAST, flota_volumes={"s_db": True}
+    ),
+    "docker update --restart no s-db-1 && docker stop s-db-1;": facts(
+        containers=[DB], journal=COPIED_LAST, flota_volumes={"s_db": True}, is_deployed=True
+    ),
+    "which takes no tasks": facts(db("/srv/db:/data"), IN_FOLDER, has_other_nodes=True, node=DRAINED),
     "s-debug-1 runs, but no service": facts(containers=[DB, container("debug")]),
     "was not part of the interrupted": facts(
         containers=[replace(DB, is_running=False)], journal=Journal(Phase.DEPLOYING), is_deployed=True
@@ -96,7 +117,17 @@ WARNED = {
     'fails without restart: "no"': facts(
         containers=[DB, replace(APP, is_running=False, has_completed=True, restart="no")]
     ),
-    "if another node has /srv/db": facts(db("/srv/db:/data"), IN_FOLDER, has_other_nodes=True),
+    "pins db to this node": facts(db("/srv/db:/data"), IN_FOLDER, has_other_nodes=True),
+    "set deploy.replicas: 2": facts(containers=[DB, APP, replace(APP, id="2")]),
+    "cron-job-1 of another project publishes port 80/tcp": facts(
+        FILE.replace("image: app", "image: app, ports: ['80:8000']"), other(ports=((80, "tcp"), (81, "tcp")))
+    ),
+    "Docker may have run the project": facts(
+        containers=[replace(STOPPED, started_at="later")],
+        journal=COPIED_LAST,
+        flota_volumes={"s_db": True},
+        is_deployed=True,
+    ),
     "variable URL of service app uses the container name s-db-1": facts(
         FILE.replace("image: app", "image: app, environment: {URL: 'pg://me:pw@s-db-1:5432'}")
     ),
@@ -122,6 +153,43 @@ def test_warned(text):
     [warning] = make_plan(WARNED[text]).warnings
     assert text in warning
     assert "pw" not in warning
+
+
+def test_replicas_in_the_files_and_an_untouched_last_copy_cause_no_warning():
+    scaled = facts(FILE.replace("image: app", "image: app, scale: 2"), [DB, APP, replace(APP, id="2")])
+    continued = facts(containers=[STOPPED], journal=COPIED_LAST, flota_volumes={"s_db": True}, is_deployed=True)
+    assert make_plan(scaled).warnings == make_plan(continued).warnings == []
+
+
+@pytest.mark.parametrize(
+    ("service", "volume", "is_pinned"),
+    [
+        ("volumes: [/srv/db:/data]", {}, True),
+        ("volumes: [{type: bind, source: /srv/db, target: /d, bind: {create_host_path: true}}]", {}, True),
+        ("volumes: [db:/data]", {"driver_opts": {"type": "none", "o": "bind", "device": "/srv/db"}}, True),
+        ("volumes: [db:/data], scale: 2", {}, True),
+        ("volumes: [db:/data]", {}, False),
+        ("volumes: [db:/data]", {"driver_opts": NFS}, False),
+        ("volumes: [/srv/db:/data:ro, /srv/empty:/empty]", {}, False),
+        ("volumes: [/srv/db:/data], deploy: {mode: global}", {}, False),
+        ("volumes: [/srv/db:/data], deploy: {placement: {constraints: [node.hostname==other]}}", {}, False),
+    ],
+)
+def test_a_service_that_could_start_without_its_data_is_pinned(service, volume, is_pinned):
+    given = facts(f"services: {{db: {{image: postgres, {service}}}}}\nvolumes: {{db: {volume}}}", [DB, WRITES_FOLDER])
+    assert not make_plan(given).pinned
+    assert bool(make_plan(replace(given, has_other_nodes=True)).pinned) == is_pinned
+
+
+@pytest.mark.parametrize(
+    ("label", "files", "refusal"),
+    [("", "/c.yml", "it knows these files as: shop"), ("s", "/c.yml", ""), ("", "/other.yml", "")],
+)
+def test_a_volume_with_a_fixed_name_does_not_hide_a_mistyped_project(label, files, refusal):
+    given = facts(containers=[container("db", project="shop", compose_files=(files,))], compose_files={"/c.yml"})
+    found = unknown_project(make_plan(replace(given, docker_volumes=with_volume(project=label))))
+    assert found.rpartition("; ")[2] == refusal
+    assert unknown_project(make_plan(given)).startswith("Docker has no Compose project s")
 
 
 def test_names_that_resolve_cause_no_warning():
@@ -169,6 +237,26 @@ def test_the_printed_commands_are_quoted_and_start_only_what_ran():
     assert text.endswith("docker rm db job &&\n  docker volume rm s_db")
 
 
+@pytest.mark.parametrize("status", [0, 1])
+def test_the_way_back_starts_docker_only_after_a_complete_export(tmp_path, status):
+    data = tmp_path / "my data"
+    data.mkdir()
+    for name, script in {"flota": f'[ "$1" = stack ] || (tar -c flota; exit {status})', "docker": "echo $1"}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}")
+        (tmp_path / name).chmod(0o755)
+    journal = Journal(Phase.DONE, {"s_db": str(data)}, [], [FormerState("1", "db", "no", True, "")])
+    commands = "\n".join(ending_lines("s", journal)).partition("by then:")[2].partition("To free")[0]
+    done = subprocess.run(["sh", "-c", f"PATH=$PWD:$PATH{commands}"], cwd=tmp_path, capture_output=True, check=False)
+    assert (data / "flota").exists()
+    assert done.stdout == (b"" if status else b"start\n")
+
+
+@pytest.mark.parametrize("source", ["s_db", ANONYMOUS])
+def test_the_way_back_names_volumes_that_docker_lacks(source):
+    text = "\n".join(ending_lines("s", Journal(Phase.DONE, {"s_db": path_of(source)})))
+    assert ("undo any mount of s_db" in text) == (source == ANONYMOUS)
+
+
 def test_a_container_of_an_image_that_compose_built_is_not_part_of_the_project():
     inspected = {
         "Id": "1",
@@ -194,6 +282,11 @@ def test_a_journal_is_stored_and_excludes_a_second_command(tmp_path):
             pass
     assert journals.read("s") == journal
     assert (journals.volumes_of_others("s"), journals.volumes_of_others("t")) == ({}, COPIED)
+
+
+def test_a_journal_that_cannot_be_written_is_one_clear_line(tmp_path):
+    with pytest.raises(CommandFailed, match=r"cannot write .*s\.json: No such file"):
+        Journals(str(tmp_path)).write("s", Journal())
 
 
 @pytest.mark.parametrize("text", ["{}", '{"phase": "other", "containers": []}', '{"phase": "done", "containers": [1]}'])

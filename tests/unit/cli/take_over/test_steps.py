@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from flota.cli.failures import CommandFailed
-from flota.cli.take_over.journal import Phase
+from flota.cli.take_over.journal import Journal, Phase
 from flota.cli.take_over.plan import make_plan
 from flota.cli.take_over.steps import take_over
 from tests.unit.cli.take_over.projects import APP, DB, container, facts, mounted
@@ -29,7 +29,7 @@ class Model:
         self.docker = {each.id: each for each in FACTS.containers}
         self.journal = None
         self.docker_rows, self.flota_rows, self.acknowledged, self.kept = [], None, [], []
-        self.is_used = self.is_deployed = self.converged = self.deploy_fails = False
+        self.is_used = self.is_deployed = self.converged = self.deploy_fails = self.is_full = False
         self.stops = []
         # By the number of the moment, or by the name of an effect: an exception to raise, or a function to call.
         self.faults = {}
@@ -81,6 +81,8 @@ class Model:
         # Ctrl-C and errors arrive only where the command waits.
         if isinstance(self.faults.get(self.moment + 1), Killed):
             self.tick()
+        if self.is_full:
+            raise CommandFailed("no space")
         self.journal = copy.deepcopy(journal)
 
     def say(self, text):
@@ -210,6 +212,38 @@ async def test_a_command_that_is_killed_on_its_way_back_continues(fails_again):
             assert model.serves_in_docker(), moment
         else:
             check_finished(model)
+
+
+@pytest.mark.parametrize("deploy_fails", [False, True])
+async def test_a_disk_that_fills_at_any_moment_leaves_the_project_served(deploy_fails):
+    for moment in await moments(deploy_fails):
+        model = Model()
+        model.deploy_fails, model.faults = deploy_fails, {moment: lambda model=model: setattr(model, "is_full", True)}
+        with suppress(CommandFailed):
+            await model.command()
+        assert model.serves_in_docker() or (model.is_deployed and model.converged), moment
+        model.deploy_fails, model.is_full, model.faults = False, False, {}
+        await model.command()
+        check_finished(model)
+
+
+async def test_the_way_back_has_no_volume_of_an_earlier_attempt():
+    model = Model()
+    model.journal = Journal(volumes={"s_uploads": "/srv/uploads"})
+    await model.command()
+    assert list(model.journal.volumes) == ["s_db"]
+
+
+async def test_containers_that_were_created_anew_lose_their_restart_policies():
+    model = Model()
+    model.faults = {"converged": Killed()}
+    with suppress(Killed):
+        await model.command()
+    model.change(DB.id, restart="always", started_at="later")
+    plan = model.plan()
+    model.is_deployed = False
+    await take_over(plan, model)
+    assert model.docker[DB.id].restart == "no"
 
 
 async def test_docker_stays_stopped_if_flota_cannot_be_stopped():
