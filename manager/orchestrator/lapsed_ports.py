@@ -8,7 +8,7 @@ import copy
 from collections.abc import Collection, Iterator, Sequence
 
 from flota.specs.rollout import serving
-from flota.specs.rollout.monitoring import Result, monitor
+from flota.specs.rollout.monitoring import Result, is_crash_looping, monitor
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_another
 from flota.v1.listening_ports import exposed_ports, reported_ports, retargeted, set_reported_ports
@@ -78,7 +78,7 @@ def _expected(task: Task) -> set[int]:
 def _of_failed_versions(service: Service, task: Task, tasks: Collection[Task]) -> Iterator[Task]:
     """Yield the tasks of the versions that were given up for a fault.
 
-    A version whose update has completed may exit by design, so its faults count only in a rollback from it.
+    A version whose update has completed may exit by design, so only a crash loop counts, in a rollback from it.
     """
     completed = {other.id for other in serving.of_completed_version(service, tasks)}
     versions: dict[bytes, list[Task]] = {}
@@ -88,7 +88,7 @@ def _of_failed_versions(service: Service, task: Task, tasks: Collection[Task]) -
     for version in versions.values():
         has_fault = any(monitor(other, 0.0, now=0.0, strict=True).result is Result.FAILED for other in version)
         has_started = any(other.HasField("running_since") for other in version)
-        if has_fault and is_rolling_back(service):
+        if is_rolling_back(service) and any(is_crash_looping(other, version) for other in version):
             yield from version
         elif has_fault or not has_started or is_rolling_back(service):
             yield from (other for other in version if other.id not in completed)
