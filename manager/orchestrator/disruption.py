@@ -302,7 +302,7 @@ class Budget:
         service = self._world.tables.services.get(missing.service_id) or self._service
         name, node = service.spec.annotations.name, self._world.node(missing.node_id)
         state = "is on an unreachable node" if is_down(node) else "is not ready"
-        if is_node_ready(node) and serves_or_runs_job(missing, node) and not self._is_in_doubt(missing):
+        if is_node_ready(node) and missing in self._unreliable_members.values():
             state = "has crashed recently"
         if service.spec.stopped:
             return f"service {name}, which is stopped (to go on: flota service start {name})"
