@@ -113,7 +113,7 @@ _VOLUMES = (
         "taken_at=timestamp(at),", "taken_at=timestamp(at + 30),"),
     # Only pg_description has this text, so the database still works.
     Bug("a copy changes a byte", "findings of pg_amcheck", ".", "worker.volumes.transfer.applier",
-        "os.pwrite(descriptor, data, offset)", "os.pwrite(descriptor, bytes(data).replace(b'deprecated, use', b'deprecated; use'), offset)"),
+        "write_at(file.descriptor, data, offset)", "write_at(file.descriptor, bytes(data).replace(b'deprecated, use', b'deprecated; use'), offset)"),
     Bug("a former home is deleted", "former homes", "has no db.diverged", "worker.volumes.copy_store",
         "if not await asyncio.to_thread(_may_have_data, self.volumes.directory / volume.name):", "if True:"),
 )  # fmt: skip
