@@ -339,7 +339,9 @@ class Manager:
         disks_pb2_grpc.add_NodeDisksServicer_to_server(
             DiskCalls(self.store, self._node_calls, self._builders.build), server
         )
-        volumes_pb2_grpc.add_NodeVolumesServicer_to_server(VolumeCalls(self.store, self._node_calls), server)
+        volumes_pb2_grpc.add_NodeVolumesServicer_to_server(
+            VolumeCalls(self.store, self._node_calls, self._clock), server
+        )
         add_VolumeMovesServicer_to_server(VolumeMoves(self._operations, self._moves), server)
         checks = NetworkCheckCalls(self.store, self._node_calls, port_problems_of)
         checks_pb2_grpc.add_NetworkChecksServicer_to_server(checks, server)

@@ -9,10 +9,10 @@ from contextlib import aclosing, suppress
 from typing import Any
 
 from flota.base.background import to_the_end
-from flota.base.wall_time import wall_time
 from flota.manager.access.permissions import is_admin, needs_role
 from flota.manager.access.privileged_settings import holds
 from flota.manager.access.volume_rights import admit_volume, check_own_files
+from flota.manager.clock import Clock
 from flota.manager.nodecalls.calls import NodeCalls, only
 from flota.manager.store import Store, WatchClosed
 from flota.manager.volumes.backups import in_place
@@ -44,9 +44,10 @@ _REPORT_TIMEOUT = 30.0
 class DataCalls:
     """The import and export calls of the NodeVolumes servicer. They raise FlotaError, StoreError."""
 
-    def __init__(self, store: Store, nodes: NodeCalls) -> None:
+    def __init__(self, store: Store, nodes: NodeCalls, clock: Clock) -> None:
         self._store = store
         self._nodes = nodes
+        self._clock = clock
 
     async def ImportVolume(self, requests: AsyncIterator[ImportRequest], context: Any) -> AsyncIterator[ImportResponse]:
         """Relay an import. Its result is sent once the scheduler knows of the data."""
@@ -123,7 +124,7 @@ class DataCalls:
         if result.volume.name == start.name:
             await self._until_reported(node.id, result)
             return
-        result.kept = await in_place.replace(self._store, start.name, result.volume.name, node, wall_time())
+        result.kept = await in_place.replace(self._store, start.name, result.volume.name, node, self._clock.now())
         if (volume := lineages.reported(node, start.name)) is not None:
             result.volume.CopyFrom(volume)
 

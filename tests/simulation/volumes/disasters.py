@@ -166,7 +166,7 @@ class BackupWorld(world.World):
     def more_loops(self, calls):
         jobs = BackupJobs(self.store, self.clock, calls, "", self.swarm_file)
         self.backups = BackupCalls(jobs, Operations(self.store, self.clock, self.rng))
-        self.volume_calls = VolumeCalls(self.store, calls)
+        self.volume_calls = VolumeCalls(self.store, calls, self.clock)
         return [BackupLoop(jobs), InPlaceRestores(jobs, self.rng), BackupSearches(self.store, self.clock, calls)]
 
     async def deploy_database(self, name, mount="", plan="schedule=@every 20s,keep-last=2", source=""):

@@ -3,6 +3,7 @@
 import pytest
 
 from flota.manager.access.volume_rights import admit_volume
+from flota.manager.clock import SystemClock
 from flota.manager.operations import services
 from flota.manager.volumes.commands.node_calls import VolumeCalls
 from flota.rpc.auth.callers import LOCAL, Caller, set_caller
@@ -40,11 +41,11 @@ async def test_an_operator_creates_no_volume_with_driver_options_or_for_another_
     set_caller(SHOP_OPERATOR)
     request = CreateNodeVolumeRequest(node_id="w1", request={"name": "shop_data", **fields})
     with pytest.raises(PermissionDenied, match=why):
-        await VolumeCalls(swarm.store, worker).CreateVolume(request, None)
+        await VolumeCalls(swarm.store, worker, SystemClock()).CreateVolume(request, None)
 
 
 async def test_an_operator_prunes_only_the_volumes_of_their_stacks(swarm, worker):
-    manager = VolumeCalls(swarm.store, worker)
+    manager = VolumeCalls(swarm.store, worker, SystemClock())
     set_caller(Caller(Kind.CALLER_LOCAL))
     for stack in ("shop", "blog"):
         fields = {"name": f"{stack}_data", "labels": {STACK: stack}}

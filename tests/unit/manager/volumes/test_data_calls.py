@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from flota.manager.clock import SystemClock
 from flota.manager.volumes.commands import data_nodes
 from flota.manager.volumes.commands.data_calls import DataCalls
 from flota.rpc.auth.callers import Caller, set_caller
@@ -71,7 +72,7 @@ async def relay(store, caller, start):
         yield ImportRequest(start=start)
 
     set_caller(caller)
-    calls = DataCalls(store, SimpleNamespace(call=call))
+    calls = DataCalls(store, SimpleNamespace(call=call), SystemClock())
     await anext(calls.ImportVolume(requests(), None))
     return ImportRequest.FromString(received[0]).start
 
@@ -92,7 +93,7 @@ async def test_an_operator_reaches_only_the_files_of_their_own_volumes(expected,
     with pytest.raises(PermissionDenied, match=expected):
         await relay(store, operator, ImportStart(name="data"))
     with pytest.raises(PermissionDenied, match=expected):
-        await anext(DataCalls(store, None).ExportVolume(ExportRequest(name="data"), None))
+        await anext(DataCalls(store, None, SystemClock()).ExportVolume(ExportRequest(name="data"), None))
     await relay(store, user(UserRole.USER_ROLE_ADMIN), ImportStart(name="data"))
 
 

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from flota.manager.clock import SystemClock
 from flota.manager.volumes.commands import acceptance
 from flota.manager.volumes.commands.node_calls import VolumeCalls
 from flota.manager.volumes.placement import users
@@ -254,7 +255,7 @@ async def test_accepted_storage_replaces_only_a_home_without_its_data(expected, 
 
     set_caller(Caller(Kind.CALLER_LOCAL))
     request = CreateNodeVolumeRequest(node_id=given[0], request={"name": "data", "accept": True})
-    error = await refusal_of(VolumeCalls(store, SimpleNamespace(ask=ask)).CreateVolume(request, None))
+    error = await refusal_of(VolumeCalls(store, SimpleNamespace(ask=ask), SystemClock()).CreateVolume(request, None))
     await asyncio.gather(*reports)
     found = sorted((stored.node_id, stored.epoch, stored.lineage.created_at.seconds) for stored in store.volume_homes)
     assert expected in error if isinstance(expected, str) else (error, found) == ("", expected)
@@ -281,7 +282,7 @@ async def test_an_operator_changes_only_the_volumes_of_their_stacks():
         answer = await calls.PruneVolumes(PruneNodeVolumesRequest(node_id="a", request={"labels": labels}), None)
         return *answer.names, answer.reclaimed_bytes
 
-    calls = VolumeCalls(store_with(), SimpleNamespace(ask=ask))
+    calls = VolumeCalls(store_with(), SimpleNamespace(ask=ask), SystemClock())
     set_caller(Caller(Kind.CALLER_LOCAL))
     assert await pruned({}) == ("all", 5)
     set_caller(
