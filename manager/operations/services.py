@@ -425,6 +425,7 @@ def _go_back(tx: Transaction, op: Operation, changed: Service, stored: Service, 
     _complete(tx, op, changed.spec, stored.spec)
     if gate_status.has_not_passed(stored, changed.spec):
         return update_service(tx, op, stored.id, changed.spec)
+    changed.defers_ports = defers_ports(stored) and changed.spec.stopped
     _admit(tx, op, changed, stored, goes_back=True)
     if changed.spec.SerializeToString(deterministic=True) != earlier:
         # The spec resolves differently now, as when a secret was recreated, so the revision's old tasks are outdated.

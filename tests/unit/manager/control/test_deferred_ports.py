@@ -38,6 +38,16 @@ async def test_docker_keeps_the_port_until_the_first_start_and_never_gets_it_bac
         assert is_published(cluster)
 
 
+async def test_a_rollback_that_starts_the_service_ends_the_deferral_too(cluster, swarm):
+    await listen(cluster, "dockerd")
+    await swarm.create("", "web", f"stopped: true {PORT}")
+    for is_stopped, expected in ((True, False), (False, True), (True, True)):
+        service = copy.deepcopy(cluster.service("web"))
+        service.spec.stopped = is_stopped
+        await swarm.do("", services.restore_service, service.id, service.spec, None)
+        assert is_published(cluster) == expected
+
+
 @pytest.mark.parametrize(("program", "stopped"), [("dockerd", "false"), ("nginx", "true")])
 async def test_other_services_take_their_ports_at_once(cluster, swarm, program, stopped):
     await listen(cluster, program)
