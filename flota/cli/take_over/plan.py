@@ -128,10 +128,10 @@ def _guarded(plan: Plan) -> dict[str, str]:
             guarded[volume.path] = f"volume {name}"
     # A folder that the project already shares with another container keeps the writers that it has.
     facts = plan.facts
-    mounted = {mount.source for container in facts.own for mount in container.mounts}
+    written = {mount.source for container in facts.own for mount in container.mounts if mount.writes}
     for spec in facts.stack.services:
         for mount in data_binds(spec.task.container.mounts):
-            if mount.source not in mounted and facts.size_of(mount.source).has_files:
+            if mount.source not in written and facts.size_of(mount.source).has_files:
                 guarded.setdefault(mount.source, mount.source)
     return guarded
 
@@ -159,6 +159,12 @@ def _not_copied(plan: Plan) -> list[str]:
 def _refusals(plan: Plan) -> Iterator[str]:
     facts = plan.facts
     name = facts.stack.name
+    if plan.pinned and facts.node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE:
+        if_moved = "; if the data has moved since, deploy without --take-over" if plan.only_deploys else ""
+        yield (
+            f"the data of {plan.pinned[0].annotations.name} is on this node, which takes no tasks: "
+            f"flota node update --availability active {facts.node.description.hostname}{if_moved}"
+        )
     if plan.only_deploys:
         start_over = f"to start again from Docker's data: flota stack rm {name}"
         if running := [container for container in facts.own if container.is_running]:
@@ -168,11 +174,6 @@ def _refusals(plan: Plan) -> Iterator[str]:
         return
     if facts.is_deployed:
         yield f"flota already has a stack {name}. If it is a trial, remove it: flota stack rm {name}"
-    if plan.pinned and facts.node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE:
-        yield (
-            f"the data of {plan.pinned[0].annotations.name} is on this node, which takes no tasks: "
-            f"flota node update --availability active {facts.node.description.hostname}"
-        )
     for volume in plan.data.copies:
         is_older_than_docker = volume in plan.journal.volumes and not _may_docker_have_run(plan)
         if facts.flota_volumes.get(volume) and not is_older_than_docker:

@@ -94,6 +94,9 @@ REFUSED = {
     "flota volume rm s_db": facts(flota_volumes={"s_db": True}, journal=Journal(Phase.DONE, COPIED)),
     "already has data": facts(shared_volumes=COPIED, flota_volumes={"s_db": True}),
     "writes to /srv/db: docker stop cron-job-1": facts(db("db:/data, /srv/db:/x"), [DB, WRITES_FOLDER]),
+    "and writes to /srv/db": facts(
+        db("/srv/db:/data"), [container("db", DockerMount("/srv/db", "/data", writes=False)), WRITES_FOLDER]
+    ),
     "to run on it, deploy without --take-over": facts(
         containers=[], docker_volumes=with_volume(), journal=COPIED_LAST, flota_volumes={"s_db": True}
     ),
@@ -101,6 +104,15 @@ REFUSED = {
         containers=[DB], journal=COPIED_LAST, flota_volumes={"s_db": True}, is_deployed=True
     ),
     "which takes no tasks": facts(db("/srv/db:/data"), IN_FOLDER, has_other_nodes=True, node=DRAINED),
+    "if the data has moved since, deploy without --take-over": facts(
+        db("db:/data").replace("image:", "scale: 2, image:"),
+        [STOPPED],
+        journal=COPIED_LAST,
+        flota_volumes={"s_db": True},
+        is_deployed=True,
+        has_other_nodes=True,
+        node=DRAINED,
+    ),
     "s-debug-1 runs, but no service": facts(containers=[DB, container("debug")]),
     "was not part of the interrupted": facts(
         containers=[replace(DB, is_running=False)], journal=Journal(Phase.DEPLOYING), is_deployed=True
