@@ -70,7 +70,7 @@ async def take_over(plan: Plan, machine: Machine) -> None:
             machine.save(journal)
         await machine.prepare()
         if plan.only_deploys:
-            # The user may have created the containers anew.
+            _follow_recreated(journal, plan.facts.own, machine)
             await _clear_restart_policies(plan.facts.own, machine)
         else:
             await _move_data(plan, machine)
@@ -163,6 +163,15 @@ async def _stop_docker(plan: Plan, machine: Machine) -> dict[str, str]:
     for group in groups:
         await machine.stop(group)
     return {container.id: container.started_at for container in await _own_containers(plan, machine)}
+
+
+def _follow_recreated(journal: Journal, containers: Sequence[Container], machine: Machine) -> None:
+    """Record the containers that the user has created anew, so that a return to Docker restores and starts them."""
+    by_name = {container.name: container for container in containers}
+    for position, former in enumerate(journal.containers):
+        if (container := by_name.get(former.name)) is not None and container.id != former.id:
+            journal.containers[position] = _former_state(container, former)
+            machine.save(journal)
 
 
 async def _clear_restart_policies(containers: Sequence[Container], machine: Machine) -> None:

@@ -246,6 +246,18 @@ async def test_containers_that_were_created_anew_lose_their_restart_policies():
     assert model.docker[DB.id].restart == "no"
 
 
+async def test_a_failed_deploy_returns_to_containers_that_were_created_anew():
+    model = Model()
+    model.deploy_fails, model.faults = True, {"remove": Killed()}
+    with suppress(Killed):
+        await model.command()
+    # The journal's containers are gone, and Docker has others of the same names.
+    model.journal.containers = [replace(former, id=f"former {former.id}") for former in model.journal.containers]
+    with pytest.raises(CommandFailed, match="crash loop"):
+        await model.command()
+    assert model.serves_in_docker()
+
+
 async def test_docker_stays_stopped_if_flota_cannot_be_stopped():
     model = Model()
     model.deploy_fails, model.faults = True, {"remove": CommandFailed("no leader")}
