@@ -175,6 +175,10 @@ class PortMonitor:
                 await self._wait(report, is_checked)
         finally:
             self._is_waiting = False
+        await self.release()
+
+    async def release(self) -> None:
+        """Stop holding connections, also those that an earlier worker has held."""
         await self._hold(False)
         await self._hold_inside(set())
 

@@ -60,7 +60,11 @@ class ReadinessMonitor:
     async def until_listening(self) -> Exit | None:
         """Wait until the task listens on its service's ports; return the exit if the program exits first."""
         is_checked = self.health is not None
-        if not self._reads_ports or not is_awaited(self._task(), (), is_checked=is_checked):
+        if not self._reads_ports:
+            return None
+        if not is_awaited(self._task(), (), is_checked=is_checked):
+            # The task may have waited under an earlier worker, before its service's setting was changed.
+            await self.listening.release()
             return None
         return await self._exit_or(
             self.listening.until_listening(partial(self._observe, STARTING), is_checked=is_checked)

@@ -13,6 +13,7 @@ from tests.unit.worker.tasks.support import VOLUME, adopted, task_with
 from tests.unit.worker.workers import settle
 
 SERVER = {"target_ports": {"tcp 8080": 80}, "awaited_ports": [80], "must_listen": True}
+NO_WAIT = {"declares_ports": True, "awaited_ports": [], "must_listen": False}
 MEMBER = {"container": {"mounts": [VOLUME | {"source": "data{{.Task.Slot}}"}]}}
 
 
@@ -108,12 +109,23 @@ async def test_ports_of_the_worker_and_of_other_programs_on_the_host_are_not_the
     assert life.controller.status.container.listening_ports == [80]
 
 
+@pytest.mark.parametrize("fields", [{}, NO_WAIT], ids=["auto", "changed to none meanwhile"])
 @virtual
-async def test_a_restarted_worker_releases_the_connections_that_its_predecessor_held():
+async def test_a_restarted_worker_releases_the_connections_that_its_predecessor_held(fields):
     node = Node(listening={80})
-    node.hold_closed_ports = AsyncMock()
-    await adopted(node, task_with(**SERVER), state=STARTING, container={"pid": 7}).until("RUNNING")
+    node.hold_closed_ports, node.hold_inner_connections = AsyncMock(), AsyncMock()
+    task = task_with(**SERVER | {"late_ports": {"9000": 5}} | fields)
+    await adopted(node, task, state=STARTING, container={"pid": 7}).until("RUNNING")
     assert [held.args[1] for held in node.hold_closed_ports.mock_calls] == [False]
+    assert [held.args[1] for held in node.hold_inner_connections.mock_calls] == [set()]
+
+
+@virtual
+async def test_a_new_task_that_awaits_no_port_changes_no_rule():
+    node = Node()
+    node.hold_closed_ports = node.hold_inner_connections = hold = AsyncMock()
+    await Life(node, task_with(**SERVER | {"late_ports": {"9000": 5}} | NO_WAIT)).until("RUNNING")
+    hold.assert_not_called()
 
 
 @virtual
