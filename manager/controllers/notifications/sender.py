@@ -121,9 +121,11 @@ def _recording_statuses() -> Iterator[list[int]]:
     send = requests.Session.send
 
     def recording(session: requests.Session, request: requests.PreparedRequest, **options: Any) -> requests.Response:
+        # A redirect calls this function again before `send` returns.
+        index = len(statuses)
         statuses.append(0)
         response = send(session, request, **options)
-        statuses[-1] = response.status_code
+        statuses[index] = response.status_code
         return response
 
     requests.Session.send = recording  # type: ignore[method-assign, assignment]

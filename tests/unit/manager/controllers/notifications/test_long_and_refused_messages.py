@@ -24,6 +24,8 @@ class Handler(BaseHTTPRequestHandler):
         if status == 200:
             self.server.told.append(text)
         self.send_response(status)
+        if status == 307:
+            self.send_header("Location", self.path)
         self.end_headers()
 
     def log_message(self, *_):
@@ -133,3 +135,12 @@ async def test_every_request_of_a_message_decides_whether_it_is_retried(chat, fi
     error = await delivery.deliver(f"{chat.url}&overflow=split", outbox.message_of(notifier_with(*jobs(10)), "swarm"))
     assert error
     assert isinstance(error, outbox.Rejection) == is_final
+
+
+@pytest.mark.parametrize(("status", "is_final"), [(413, True), (503, False)])
+def test_the_status_after_a_redirect_decides_whether_a_message_is_retried(chat, status, is_final):
+    statuses = iter([307])
+    chat.status_for = lambda text: next(statuses, status)
+    error = send(chat.url, *jobs(1))
+    assert error
+    assert isinstance(error, sender._Final) == is_final
