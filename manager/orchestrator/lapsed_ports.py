@@ -8,7 +8,8 @@ import copy
 from collections.abc import Collection, Iterator, Sequence
 
 from flota.specs.rollout import serving
-from flota.specs.rollout.monitoring import Result, is_crash_looping, monitor
+from flota.specs.rollout.lifecycle import ended_by_itself
+from flota.specs.rollout.monitoring import CRASH_LOOP_FAILURES, Result, is_crash_looping, monitor, stopped_at
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_another
 from flota.v1.listening_ports import exposed_ports, reported_ports, retargeted, set_reported_ports
@@ -88,7 +89,14 @@ def _of_failed_versions(service: Service, task: Task, tasks: Collection[Task]) -
     for version in versions.values():
         has_fault = any(monitor(other, 0.0, now=0.0, strict=True).result is Result.FAILED for other in version)
         has_started = any(other.HasField("running_since") for other in version)
-        if is_rolling_back(service) and any(is_crash_looping(other, version) for other in version):
+        if is_rolling_back(service) and _has_crash_loop(version):
             yield from version
         elif has_fault or not has_started or is_rolling_back(service):
             yield from (other for other in version if other.id not in completed)
+
+
+def _has_crash_loop(version: Collection[Task]) -> bool:
+    """Whether a version's tasks, in all slots together, have kept exiting."""
+    # Only the last exits matter. With all tasks as each one's history, the cost would be quadratic.
+    exits = sorted(filter(ended_by_itself, version), key=stopped_at)[-CRASH_LOOP_FAILURES:]
+    return any(is_crash_looping(task, exits) for task in version)
