@@ -21,8 +21,9 @@ def continue_in_background(command: str) -> None:
 
     Call this while handling CancelledError, and raise that again: the outcome is unknown, so the exit status is 130.
     """
-    if (limit := _limit.get()) is None or not limit.expired():
-        echo("Operation continuing in background.", f"Use `{command}` to check progress.")
+    if (limit := _limit.get()) is not None and limit.expired():
+        raise asyncio.CancelledError
+    echo("Operation continuing in background.", f"Use `{command}` to check progress.")
 
 
 @asynccontextmanager
