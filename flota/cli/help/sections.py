@@ -36,7 +36,7 @@ COMMANDS: Mapping[str, Sections] = {
         "Managers": "promote demote handover",
     },
     "image": {"Everyday": "ls inspect build rm prune", "Transfers": "pull push tag load save import"},
-    "volume": {"Everyday": "ls inspect create rm prune", "Data": "backup move moves promote verify"},
+    "volume": {"Everyday": "ls inspect create rm prune", "Data": "backup import export move moves promote verify"},
 }
 
 GROUP_EXAMPLES: Mapping[str, tuple[str, ...]] = {
