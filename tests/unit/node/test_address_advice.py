@@ -6,7 +6,7 @@ from flota.node import addresses
 from flota.node.address_advice import init_warnings, join_advice
 from flota.node.addresses import Interface
 from flota.v1.local_pb2 import InitRequest
-from tests.unit.node.test_addresses import ETH0, ETH1, LO, having
+from tests.unit.node.interfaces import ETH0, ETH1, LO, having
 
 MACHINE = having(LO, ETH0, ETH1, Interface("nat0", "", ("10.0.2.15",)))
 

@@ -13,21 +13,12 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.process_pb2 import NodeRecord
+from tests.unit.node.interfaces import ETH0, ETH1, LO, having
 
-LO = Interface("lo", "loopback", ("127.0.0.1", "::1"))
-ETH0 = Interface("eth0", "", ("192.0.2.2",))
-ETH1 = Interface("eth1", "", ("198.51.100.7", "2001:db8::7"))
 VETH = Interface("eth0", "veth", ("198.18.0.11",))
 DOCKER = Interface("docker0", "bridge", ("172.17.0.1",))
 LAN_BRIDGE = Interface("br0", "bridge", ("192.0.2.9",))
 TWO = Interface("eth2", "", ("192.0.2.3", "192.0.2.4"))
-
-
-def having(*interfaces: Interface) -> addresses.Interfaces:
-    async def given() -> Sequence[Interface]:
-        return interfaces
-
-    return given
 
 
 async def nobody_asks() -> Sequence[Interface]:
