@@ -41,8 +41,8 @@ def _module_name(path: Path) -> str:
 
 
 @cache
-def _importers() -> dict[str, set[Path]]:
-    """Return the files that import each module."""
+def _importers(root: Path) -> dict[str, set[Path]]:
+    """Return the files that import each module. `root` is the working directory, and keys the cache."""
     files = {file for folder in _SOURCES for file in Path(folder).rglob("*.py")}
     modules = set(map(_module_name, files))
     importers = defaultdict(set)
@@ -63,7 +63,7 @@ def _is_local_test(path: Path) -> bool:
 def _users(file: Path) -> Iterable[Path]:
     if file.name == "conftest.py":
         return file.parent.rglob("test_*.py")
-    return _importers().get(_module_name(file), ())
+    return _importers(Path.cwd()).get(_module_name(file), ())
 
 
 def distances(change: Path) -> dict[Path, float]:

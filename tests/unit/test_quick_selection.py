@@ -42,3 +42,41 @@ def test_the_limit_is_shared_among_changes_and_the_rest_is_named():
 def test_a_command_that_is_loaded_by_name_gets_the_tests_of_the_command_line():
     chosen = quick.plan([Path("flota/cli/commands/volume_promote.py")])
     assert any(test.is_relative_to("tests/unit/cli") for test in chosen.tests)
+
+
+@pytest.mark.parametrize(
+    ("change", "typed", "tests"),
+    [
+        ("manager/raft/core.py", {"flota.manager.raft"}, {"unit/manager/raft/test_core.py"}),
+        ("manager/process.py", {"flota.manager"}, {"unit/manager/test_process.py"}),
+        ("flota/manager", {"flota.manager"}, {"unit/manager/test_process.py", "unit/manager/raft/test_core.py"}),
+        (
+            "manager/volumes/homes.py",
+            {"flota.manager.volumes"},
+            {"simulation/test_homes.py", "unit/manager/test_process.py"},
+        ),
+        ("manager/changes/feed.py", {"flota.manager.changes"}, {"unit/manager/test_process.py"}),
+        ("flota/lab/init.py", {"flota.lab"}, set()),
+        ("tests/unit/manager/raft/test_core.py", set(), {"unit/manager/raft/test_core.py"}),
+        ("tests/unit/manager/raft/disks.py", set(), {"unit/manager/raft/test_core.py"}),
+        ("tests/unit/manager/test_deleted.py", set(), set()),
+        ("tests/cluster/test_labs.py", set(), set()),
+    ],
+)
+def test_make_quick_chooses_the_checks_for_a_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str, typed: set[str], tests: set[str]
+) -> None:
+    packages = ("", "lab", "manager", "manager/raft", "manager/volumes", "manager/changes")
+    files = {f"flota/{package}/__init__.py": "" for package in packages} | {
+        "tests/unit/manager/test_process.py": "",
+        "tests/unit/manager/raft/test_core.py": "from tests.unit.manager.raft import (\n    clocks,\n    disks,\n)",
+        "tests/simulation/test_homes.py": "from flota.manager.volumes.homes import Homes",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.chdir(tmp_path)
+    untested = [] if tests else [Path(change)]
+    chosen = quick.plan([Path(change)])
+    assert (chosen.typed, chosen.untested) == (typed, untested)
+    assert set(chosen.tests) == {Path("tests", name) for name in tests}
