@@ -10,9 +10,11 @@ from types import CodeType, ModuleType
 
 # Former name → current name, both below `flota`.
 MOVED = {
+    "base.patterns": "specs.patterns",
     "base.silence": "base.idle_times",
     "base.stored": "base.format_versions",
     "cli.all_nodes": "cli.swarm.all_nodes",
+    "cli.arguments.task_filters": "cli.arguments.object_filters",
     "cli.backups": "cli.volumes.backups",
     "cli.build_context": "client.build_context",
     "cli.checkout": "checkout",
