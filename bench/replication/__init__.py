@@ -1,1 +1,1 @@
-"""The PostgreSQL example through planned changes and failures."""
+"""The examples of replicated databases through planned changes, failures and the procedures of their guide."""

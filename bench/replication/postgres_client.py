@@ -1,4 +1,4 @@
-"""The benchmark's client, which runs in a task: `client.py LOG` inserts numbered rows until it is stopped.
+"""The client, which runs in a task: `postgres_client.py LOG` inserts numbered rows until it is stopped.
 
 Each number is sent once. After its commit is acknowledged, LOG gets a line with the time and the number.
 """
