@@ -1,7 +1,7 @@
 """The baseline for comparisons: a real Docker Swarm (Debian's docker.io), with dockerd on each lab node.
 
 The benchmark calls the Engine API through docker-py, just as it calls flota's own API, so neither side includes CLI
-start-up time. Needs root and the Debian packages docker.io and busybox-static.
+start-up time. Needs root and the Debian package busybox-static.
 """
 
 import io
@@ -9,15 +9,14 @@ import os
 import subprocess
 import tarfile
 from datetime import datetime
-from pathlib import Path
 from typing import Any
 
 import docker
 from docker.errors import DockerException
 
+from bench.comparison.newest_docker import daemon_command
 from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, MANAGERS, NO_MONITORING, Running, until
 from flota.lab import Lab, LabNode
-from tests.cluster.dockerd import daemon_command
 
 _NAME = f"d{os.getpid()}"
 # Otherwise dockerd tries to pull the image for each task, although the machine has it.
@@ -60,9 +59,7 @@ class DockerMachines:
 
     machines = 0
 
-    def __init__(self, programs: tuple[Path, ...] = ()) -> None:
-        """Docker's programs are searched in the folders `programs`, and then in PATH."""
-        self._programs = programs
+    def __init__(self) -> None:
         self._lab: Lab | None = None
         self.nodes: list[DockerNode] = []
 
@@ -73,7 +70,7 @@ class DockerMachines:
         return self._lab
 
     def _boot(self, lab: str, machines: int, before_dockerd: str = "") -> None:
-        command = ["/bin/sh", "-c", f"{before_dockerd} {_NO_PULL} {daemon_command(lab, self._programs)}"]
+        command = ["/bin/sh", "-c", f"{before_dockerd} {_NO_PULL} {daemon_command(lab)}"]
         managers = min(machines, MANAGERS)
         self._lab = Lab.up(lab, managers, machines - managers, swarm=False, command=command)
         self.nodes = [DockerNode(node) for node in self.lab.nodes.values()]
@@ -115,8 +112,8 @@ class DockerSwarm(DockerMachines):
     name = "swarm"
     manager_command = "dockerd"
 
-    def __init__(self, programs: tuple[Path, ...] = ()) -> None:
-        super().__init__(programs)
+    def __init__(self) -> None:
+        super().__init__()
         # Cache of hostnames by node ID.
         self._hosts: dict[str, str] = {}
 

@@ -24,7 +24,6 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -32,47 +31,16 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from bench import full_swarm, workload
-from bench.comparison import chart, idle_machine, newest_docker, table
+from bench.comparison import chart, idle_machine, table
 from bench.comparison.results import SIDES, Results
 from bench.comparison.rows import ROWS
 from bench.workload import Cluster, Rows
 
 PARTS = ("cluster", "full", "idle")
-_PACKAGE = "docker.io"
-_POLICY = Path("/usr/sbin/policy-rc.d")
-
-
-def install_peer() -> None:
-    """Install dockerd if it is missing, without starting it. Raises RuntimeError."""
-    if shutil.which("dockerd") and shutil.which("containerd"):
-        return
-    note(f"installing Debian's {_PACKAGE}, the peer")
-    held = not _POLICY.exists()
-    if held:
-        _POLICY.write_text("#!/bin/sh\nexit 101\n")
-        _POLICY.chmod(0o755)
-    try:
-        for argv in (["update", "-q"], ["install", "-qy", "--no-install-recommends", _PACKAGE]):
-            environment = os.environ | {"DEBIAN_FRONTEND": "noninteractive"}
-            done = subprocess.run(["apt-get", *argv], capture_output=True, text=True, env=environment, check=False)
-            if done.returncode:
-                last = (done.stderr + done.stdout).strip().splitlines()[-1:]
-                raise RuntimeError(f"apt-get {argv[0]} failed: {''.join(last)}")
-    finally:
-        if held:
-            _POLICY.unlink()
 
 
 def note(line: str) -> None:
     print(f"· {line}", file=sys.stderr, flush=True)
-
-
-def docker_programs() -> tuple[Path, ...]:
-    """Return the folders with the newest Docker, or none if that is the installed one. Raises RuntimeError."""
-    if newest_docker.must_be_unpacked():
-        return newest_docker.unpack()
-    install_peer()
-    return ()
 
 
 def new_cluster(side: str) -> Cluster:
@@ -83,7 +51,7 @@ def new_cluster(side: str) -> Cluster:
 
     if side == "flota":
         return FlotaSwarm()
-    return NomadCluster(docker_programs()) if side == "nomad" else DockerSwarm(docker_programs())
+    return NomadCluster() if side == "nomad" else DockerSwarm()
 
 
 class Comparison:

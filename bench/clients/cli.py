@@ -1,8 +1,7 @@
 """Compare the latency of flota's CLI with Docker's: `python -m bench.clients.cli`, as root.
 
 Each process is timed from start to exit against the same lab. flota's CLI uses the daemon's socket, and Docker's uses
-the Docker API socket. The runs are interleaved, so that background load affects all clients equally. `make setup`
-downloads the Docker clients.
+the Docker API socket. The runs are interleaved, so that background load affects all clients equally.
 """
 
 import argparse
@@ -16,11 +15,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from bench.comparison import newest_docker
 from flota.lab import Lab
 
 ROOT = Path(__file__).parents[2]
 FLOTA = str(Path(sys.executable).with_name("flota"))
-DOCKERS = (ROOT / ".cache/docker/docker", ROOT / ".cache/buildx/bin/docker")
+# The newest client, which `make setup` fetches.
+LATEST_DOCKER = ROOT / ".cache/buildx/bin/docker"
 SERVICES, TASKS = 10, 2
 COMMANDS = ("service ls", "node ls", "service ps s1", "service inspect s1", "--help")
 COMPLETED = "service ps s"
@@ -91,9 +92,7 @@ def main() -> int:
     parser.add_argument("--docker", action="append", metavar="PATH", help="a client of Docker to compare with")
     parser.add_argument("--flota", default=FLOTA, metavar="PATH", help="an installed flota instead of the checkout's")
     given = parser.parse_args()
-    dockers = given.docker or [str(path) for path in DOCKERS if path.exists()]
-    if not dockers:
-        parser.error("no client of Docker: run make setup, or name one with --docker")
+    dockers = given.docker or [str(path) for path in (newest_docker.client(), LATEST_DOCKER) if path.exists()]
     # Precompile the bytecode, as an installation does.
     for folder in ("flota", "proto", "stacks"):
         compileall.compile_dir(ROOT / folder, quiet=1)

@@ -33,8 +33,8 @@ class NomadCluster(DockerMachines):
     name = "nomad"
     manager_command = "nomad agent"
 
-    def __init__(self, programs: tuple[Path, ...] = ()) -> None:
-        super().__init__(programs)
+    def __init__(self) -> None:
+        super().__init__()
         self._groups: dict[str, dict[str, Any]] = {}
         self._killed: list[str] = []
 

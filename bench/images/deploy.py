@@ -6,7 +6,7 @@ Three nodes run three replicas of a web server. The image has a dependency layer
 application files. Each round changes one line, deploys, and ends when every replica serves the new line. flota and
 Docker use the same files and update all replicas at once. Docker builds with BuildKit and pushes to a registry on a
 fourth machine. The last rows repeat the push after the repository has grown by a second service, which does not change.
-Needs root, git, docker-registry, and Debian's docker.io (installed when missing).
+Needs root, git and docker-registry.
 
 flota deploys with `stack deploy --build`, and from `git push` with a webhook. The latter includes `git add`, `commit`
 and `push`, and the git server shares the cores. The manual's figures for it are from `--only flota --rounds 5
@@ -30,13 +30,14 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
+from bench.comparison import newest_docker
+from bench.comparison.newest_docker import daemon_command
 from bench.docker_swarm import DockerNode, root_file_system
 from bench.images.registry_lab import REGISTRY, lab_with_registry
 from bench.processor import children_seconds
-from bench.swarm import install_peer, note
+from bench.swarm import note
 from bench.workload import until
 from flota.lab import Lab, LabError, LabNode
-from tests.cluster.dockerd import daemon_command
 
 _NODES, _PORT, _DASHBOARD_PORT = 3, 8080, 8443
 _LIMIT = 900.0
@@ -226,7 +227,6 @@ def _call_webhook(node: LabNode) -> None:
 
 
 def _docker(app: Application, rounds: int) -> dict[str, float]:
-    install_peer()
     name = f"deploy{os.getpid()}d"
     with lab_with_registry(name, 1, daemon_command(name)) as lab:
         nodes = list(lab.nodes.values())[:_NODES]
@@ -238,8 +238,7 @@ def _docker(app: Application, rounds: int) -> dict[str, float]:
         for daemon in daemons[1:]:
             token = api.inspect_swarm()["JoinTokens"]["Worker"]
             daemon.api.join_swarm([f"{nodes[0].address}:2377"], token, advertise_addr=daemon.address)
-        # Use Debian's Docker client, which supports BuildKit without a plugin.
-        docker = "DOCKER_BUILDKIT=1 /usr/bin/docker -H unix:///run/docker.sock"
+        docker = f"{newest_docker.client_command(app.directory.parent / 'docker')} -H unix:///run/docker.sock"
         app.change()
         rows = {"build": app.run(nodes[0], f"{docker} build -q -t alone .")}
         app.run(nodes[0], f"{docker} rmi alone; {docker} builder prune -af; sync")

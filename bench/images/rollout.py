@@ -4,7 +4,7 @@
 
 A service with five replicas is created from a 500 MB image that no node has. The service is then updated, stop-first
 and one slot at a time, to a version with a different top layer of 100 MB. The registry runs on a sixth lab machine,
-limited to 200 Mbit/s. Needs root, docker-registry, and Debian's docker.io (installed when missing). Takes about four
+limited to 200 Mbit/s. Needs root and docker-registry. Takes about four
 minutes.
 
 The image has five layers, and about 1.1 GB in 50,000 files when unpacked. One copy takes 21 s from the registry, at
@@ -28,6 +28,7 @@ from typing import NamedTuple, Protocol
 
 import grpc
 
+from bench.comparison.newest_docker import daemon_command
 from bench.docker_swarm import DockerNode, DockerSwarm
 from bench.docker_swarm import seconds as docker_seconds
 from bench.flota_swarm import FlotaSwarm
@@ -35,13 +36,12 @@ from bench.images import rollout_image
 from bench.images.registry_lab import REGISTRY, REGISTRY_HOST, REGISTRY_PORT, lab_with_registry
 from bench.images.rollout_image import Layer
 from bench.processor import lab_seconds
-from bench.swarm import install_peer, note
+from bench.swarm import note
 from bench.workload import Swarm, until
 from flota.lab import Lab, LabError, layout
 from flota.manager.clock import seconds
 from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListTasksRequest
 from flota.v1.types_pb2 import TASK_STATE_RUNNING, NodeState
-from tests.cluster.dockerd import daemon_command
 
 NODES, MEGABITS = 5, 200
 _LAB = f"r{os.getpid()}"
@@ -122,7 +122,6 @@ class Docker(DockerSwarm):
     """Docker Swarm's side."""
 
     def up(self, machines: int) -> None:
-        install_peer()
         self._lab = lab_with_registry(_LAB, 3, daemon_command(_LAB))
         self.nodes = [DockerNode(node) for node in self.lab.nodes.values()][:machines]
         self.machines = machines

@@ -1,4 +1,4 @@
-"""Network paths through a real Docker Swarm of two nodes. Uses the programs that `make setup` fetches.
+"""Network paths through a real Docker Swarm of two nodes.
 
 Docker's virtual addresses and routing mesh need a kernel with IPVS, so tests/vm/load_balancing.py compares those.
 """
@@ -10,19 +10,18 @@ from typing import Any
 
 from docker import types
 
+from bench.comparison.newest_docker import daemon_command
 from bench.docker_swarm import DockerNode, root_file_system
 from bench.network.paths import PORT, Way
 from bench.workload import COMMAND, until
 from flota.lab import Lab
-from tests.cluster.dockerd import daemon_command
-from tests.needs import CACHE
 
 
 @contextmanager
 def docker_paths() -> Iterator[tuple[Way, Way]]:
     """Yield the path between tasks on two nodes, and the path from a third machine to a port in host mode."""
     name = f"d{os.getpid()}"
-    command = f"[ $(hostname) != w2 ] || exec sleep infinity; PATH=$PATH:{CACHE}/dockerd:{CACHE}/runc; "
+    command = "[ $(hostname) != w2 ] || exec sleep infinity; "
     with ExitStack() as stack:
         lab = stack.enter_context(
             Lab.up(name, 1, 2, swarm=False, command=["/bin/sh", "-c", command + daemon_command(name)])

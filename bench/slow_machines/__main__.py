@@ -3,7 +3,7 @@
 Each trial boots three managers with default settings, starts a service, and slows the machines down. Each system's own
 command line meanwhile changes a label and lists the nodes, in turns. A system *breaks* if a command fails, or if a task
 on a live machine is stopped. A row's threshold is the first of its levels at which that happens. The time in
-parentheses is that of the slowest command. Needs root, and Debian's docker.io (installed when missing).
+parentheses is that of the slowest command. Needs root.
 
 The systems run one after the other. Slowness lasts 40 seconds, and delays syncs on tmpfs too.
 """
@@ -26,12 +26,12 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
+from bench.comparison import newest_docker
 from bench.docker_swarm import DockerNode, root_file_system
 from bench.slow_machines.hardware import SlowSyncs, slow_links
-from bench.swarm import install_peer, note
+from bench.swarm import note
 from bench.workload import until
 from flota.lab import Lab, LabError, layout, machine
-from tests.cluster.dockerd import daemon_command
 from tests.storm.machines import Disk, Machines, isolate_mounts
 
 SIDES = {"flota": "flota", "swarm": "Docker Swarm"}
@@ -80,7 +80,7 @@ class Trial:
     def _run(self, command: str, input: str = "") -> subprocess.CompletedProcess[str]:
         """Run a command outside the node, so that the client itself is not throttled."""
         node = self.lab.nodes[self.client]
-        program = ["docker", "-H", f"unix://{node.run_directory}/docker.sock"]
+        program = [str(newest_docker.client()), "-H", f"unix://{node.run_directory}/docker.sock"]
         if self.side == "flota":
             program = [str(Path(sys.executable).with_name("flota")), "-H", node.host]
         argv = ["timeout", str(_COMMAND_TIMEOUT), *program, *shlex.split(command)]
@@ -256,7 +256,7 @@ def _booted(side: str) -> Iterator[tuple[Lab, Machines]]:
                 disks[node] = Disk(folder / node, root / node / ("flota" if side == "flota" else "docker"))
                 disks[node].mount()
 
-        command = [] if side == "flota" else ["/bin/sh", "-c", daemon_command(name)]
+        command = [] if side == "flota" else ["/bin/sh", "-c", newest_docker.daemon_command(name)]
         lab = stack.enter_context(Lab.up(name, len(_MANAGERS), 0, command=command, furnish=furnish))
         for disk in disks.values():
             stack.callback(disk.unmount)
@@ -317,7 +317,7 @@ def main() -> int:
     sides = [side for side in SIDES if options.only in (None, side)]
     try:
         if "swarm" in sides:
-            install_peer()
+            note(f"the peer is Docker {newest_docker.version()}")
         isolate_mounts()
         syncs = SlowSyncs()
         print("| |", *(f"{SIDES[side]} | breaks |" for side in sides))

@@ -2,9 +2,9 @@
 
 The table `changes` counts flota's failed requests in each kind of planned change (changes.py). For `versions`,
 ten replicas of a web server on three nodes are updated under load, to versions that listen after 0, 2 and 10 s, and to
-versions that crash after 0, 1 and 3 s. Both sides are driven over Docker's API. Needs root and Debian's docker.io
-(installed when missing); takes about ten minutes. Docker's published ports need IPVS: on a kernel without it, Docker's
-side runs without load, and its failed requests are not measured.
+versions that crash after 0, 1 and 3 s. Both sides are driven over Docker's API. Needs root, and takes about ten
+minutes. Docker's published ports need IPVS: on a kernel without it, Docker's side runs without load, and its failed
+requests are not measured.
 """
 
 import argparse
@@ -25,7 +25,7 @@ import docker
 
 from bench.docker_swarm import DockerSwarm
 from bench.flota_swarm import FlotaSwarm
-from bench.swarm import install_peer, note
+from bench.swarm import note
 from bench.updates import changes
 from bench.workload import IMAGE, POLL_INTERVAL, until
 from flota.lab import LabError
@@ -150,8 +150,6 @@ def update(api: Any, address: str, version: Version, *, with_load: bool) -> Resu
 
 def measure(side: str, versions: list[Version]) -> dict[str, Result]:
     """Run the updates on one side."""
-    if side == "swarm":
-        install_peer()
     swarm = FlotaSwarm() if side == "flota" else DockerSwarm()
 
     def run(version: Version) -> Result:

@@ -25,7 +25,7 @@ from pathlib import Path
 
 import structlog
 
-from bench.swarm import install_peer, note
+from bench.swarm import note
 from bench.worker.docker_worker import DockerWorker, private_mib_of
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import IpamConfig, NetworkAttachment, Peer, TaskState
@@ -158,7 +158,6 @@ def flota() -> Row:
 
 def docker() -> Row:
     """Measure Docker."""
-    install_peer()
     rows: dict[str, list[float]] = defaultdict(list)
     worker = DockerWorker()
     try:

@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from bench.comparison.newest_docker import daemon_command
 from bench.docker_swarm import DockerNode, root_file_system
 from bench.workload import IMAGE, until
 from flota.lab import Lab
-from tests.cluster.dockerd import daemon_command
 
 _NAME = f"k{os.getpid()}"
 _NETWORK = "benchnet"
