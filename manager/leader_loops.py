@@ -31,13 +31,13 @@ from flota.manager.nodecalls.registry import WorkerRegistry, keep_image
 from flota.manager.operations import Operations
 from flota.manager.operations.rollbacks import rollback_refusal
 from flota.manager.operations.slice_meaning import record_stored_meanings
-from flota.manager.orchestrator.enforcer import ConstraintEnforcer
 from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.loop import Orchestrator
-from flota.manager.orchestrator.lost_nodes.orphans import Orphans
+from flota.manager.orchestrator.moves.enforcer import ConstraintEnforcer
+from flota.manager.orchestrator.moves.rebalance.loop import Rebalancer
 from flota.manager.orchestrator.reaper import TaskReaper
-from flota.manager.orchestrator.rebalance.loop import Rebalancer
 from flota.manager.orchestrator.rollout.results import RolloutRecorder
+from flota.manager.orchestrator.supervision.lost_nodes.orphans import Orphans
 from flota.manager.problems.loop import Problems
 from flota.manager.raft.node import RaftNode
 from flota.manager.recovery.suspension import wait_to_raise_alarms, wait_while

@@ -16,7 +16,7 @@ from flota.manager.clock import timestamp
 from flota.manager.dispatcher.liveness.presence import GRACE, SPACING
 from flota.manager.dispatcher.liveness.suspicion import Suspicion, is_most
 from flota.manager.leader_loops import leader_loops
-from flota.manager.orchestrator.lost_nodes.replacing import is_away, lost_at
+from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away, lost_at
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.simulation.fleet import Fleet, Pace
 from flota.simulation.virtual_time import VirtualClock

@@ -13,9 +13,9 @@ from flota.manager.clock import timestamp
 from flota.manager.control.problems import ProblemCalls
 from flota.manager.control.tasks import shown_with_node
 from flota.manager.operations.lookup import find
-from flota.manager.orchestrator.rebalance.movable import is_tied, settled_tasks, would_go_down
-from flota.manager.orchestrator.rebalance.plan import Move, Request, plan
-from flota.manager.orchestrator.tasks import new_task
+from flota.manager.orchestrator.model.tasks import new_task
+from flota.manager.orchestrator.moves.rebalance.movable import is_tied, settled_tasks, would_go_down
+from flota.manager.orchestrator.moves.rebalance.plan import Move, Request, plan
 from flota.manager.problems.model import each
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import refusals

@@ -18,7 +18,7 @@ from flota.manager.findings import nodes as node_findings
 from flota.manager.operations.lookup import find, matching, name_of
 from flota.manager.operations.operation import check_version
 from flota.manager.operations.rules import check_annotations
-from flota.manager.orchestrator.lost_nodes.replacing import lost_after, may_have_started
+from flota.manager.orchestrator.supervision.lost_nodes.replacing import lost_after, may_have_started
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument

@@ -1,4 +1,4 @@
-"""Creates the tasks of `flota run` and `flota debug`. orchestrator/one_offs.py stops them.
+"""Creates the tasks of `flota run` and `flota debug`. orchestrator/modes/one_offs.py stops them.
 
 Both are tasks of a service, in dedicated slots. A run task is created from the service's current spec, and is scheduled
 like any task. A debug task is created from its target's spec, and is assigned directly to the target's node.
@@ -20,8 +20,8 @@ from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.registry_logins import login_for
 from flota.manager.operations.rules import check_container, check_image
 from flota.manager.operations.signatures import check_signed
-from flota.manager.orchestrator import one_offs
-from flota.manager.orchestrator.tasks import is_node_ready, make_command, new_task
+from flota.manager.orchestrator.model.tasks import is_node_ready, make_command, new_task
+from flota.manager.orchestrator.modes import one_offs
 from flota.manager.store import Transaction, tasks_of
 from flota.manager.volumes.placement.homes import follows_volumes, has_run, local_volumes, mounting
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unsupported

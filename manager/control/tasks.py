@@ -14,7 +14,7 @@ from flota.manager.control.base import ControlBase
 from flota.manager.nodecalls.task_lookup import any_task
 from flota.manager.operations.lookup import matching
 from flota.manager.orchestrator.confirmation_requests import unconfirmed
-from flota.manager.orchestrator.lost_nodes.replacing import waiting_in_words
+from flota.manager.orchestrator.supervision.lost_nodes.replacing import waiting_in_words
 from flota.manager.store import Store
 from flota.rpc.handler_runner import Encoded
 from flota.v1.control_pb2 import (

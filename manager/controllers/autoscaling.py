@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.model import update_status
 from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable
 from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.replicas import cpu_base, replicas_of, within_bounds

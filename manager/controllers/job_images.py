@@ -14,7 +14,7 @@ from flota.base.background import TaskGroup
 from flota.manager.clock import Clock
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.keyed_controller import KeyedController
-from flota.manager.orchestrator.tasks import is_node_ready
+from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.store import Event, Store
 from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
 from flota.specs.constraints import placement_selects

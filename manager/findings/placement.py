@@ -6,7 +6,7 @@ from dataclasses import replace
 from random import Random
 
 from flota.manager.findings.change import Change
-from flota.manager.orchestrator.tasks import new_task
+from flota.manager.orchestrator.model.tasks import new_task
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.scheduler.filters import explain

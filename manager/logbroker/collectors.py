@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 
-from flota.manager.orchestrator.tasks import log_driver_of
+from flota.manager.orchestrator.model.tasks import log_driver_of
 from flota.manager.store import Store
 from flota.specs.ownership import queue_owner
 from flota.v1 import log_drivers

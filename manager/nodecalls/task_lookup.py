@@ -3,7 +3,7 @@
 flota/specs/services/task_names.py has the forms of names, and the order of preference.
 """
 
-from flota.manager.orchestrator.tasks import is_node_ready
+from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.services.task_names import BadTaskName, Match, TaskResolver

@@ -14,7 +14,7 @@ from flota.manager.operations.operation import Operation
 from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.signatures import Unproven, needing_signatures
-from flota.manager.orchestrator.rollout.gate_status import has_not_passed
+from flota.manager.orchestrator.model.gate_status import has_not_passed
 from flota.manager.store import Transaction
 from flota.rpc.errors import FlotaError
 from flota.specs.rules.images import same_registry

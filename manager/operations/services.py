@@ -39,8 +39,7 @@ from flota.manager.operations.rules import check_service
 from flota.manager.operations.signatures import check_signed
 from flota.manager.operations.slice_meaning import record_slice_meaning
 from flota.manager.operations.volumes import check_volume_options
-from flota.manager.orchestrator.rollout import gate_status
-from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.model import gate_status, update_status
 from flota.manager.store import Transaction, tasks_of
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
 from flota.specs.defaults import MONITOR_SECONDS, UPDATE_CONFIGS, mode_of, omits_defaults, with_defaults

@@ -14,25 +14,18 @@ from random import Random
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, timestamp
-from flota.manager.orchestrator import (
-    dependencies,
-    global_services,
-    jobs,
-    one_offs,
-    passive_replicas,
-    readiness,
-    replicated,
-    runs,
-)
-from flota.manager.orchestrator.decisions import Decision, World
 from flota.manager.orchestrator.inline_scheduling import InlineScheduler
-from flota.manager.orchestrator.lost_nodes import returned
-from flota.manager.orchestrator.relocation_policy import has_leaving_task
-from flota.manager.orchestrator.rollout import gate
-from flota.manager.orchestrator.slots import drop
-from flota.manager.orchestrator.task_version import updated_in_place
-from flota.manager.orchestrator.tasks import is_gone, is_news_for_tasks
-from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.model import update_status
+from flota.manager.orchestrator.model.decisions import Decision, World
+from flota.manager.orchestrator.model.task_version import updated_in_place
+from flota.manager.orchestrator.model.tasks import is_gone, is_news_for_tasks
+from flota.manager.orchestrator.modes import global_services, jobs, one_offs, replicated, runs
+from flota.manager.orchestrator.readiness import task_ports
+from flota.manager.orchestrator.readiness.guess import passive_replicas
+from flota.manager.orchestrator.rollout import dependencies, gate
+from flota.manager.orchestrator.supervision.lost_nodes import returned
+from flota.manager.orchestrator.supervision.relocation_policy import has_leaving_task
+from flota.manager.orchestrator.supervision.slots import drop
 from flota.manager.quorums import peer_services
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.timers import Timers
@@ -121,7 +114,7 @@ def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decis
         decision.groups.append(Group(service.id, update=[service]))
     if not is_job(service):
         decision.amendments += filter(None, (updated_in_place(service, task, world.tables) for task in tasks))
-        decision.amendments += readiness.amendments(service, tasks, world, decision)
+        decision.amendments += task_ports.amendments(service, tasks, world, decision)
     _record_blocked_stops(tasks, world, decision)
     _add_amendments(service, world, decision)
     decision.waits = bool(waiting)

@@ -10,7 +10,8 @@ from itertools import islice
 
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, seconds
-from flota.manager.orchestrator.relocation import failed_to_move
+from flota.manager.orchestrator.model.task_history import limit_for
+from flota.manager.orchestrator.moves.relocation import failed_to_move
 from flota.manager.orchestrator.update.verdicts import first_new_task
 from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
 from flota.manager.store import Event, ReadTables, Store
@@ -19,12 +20,11 @@ from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.rollout.lifecycle import is_desired_to_run, was_assigned
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.sort_keys import creation_order, slot_order
-from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import TaskState
 
-DEFAULT_LIMIT = 5
 # Seconds for which deletions are batched. Deletions are not urgent.
 _GATHER = 0.25
 # Slots checked per iteration.
@@ -36,15 +36,6 @@ SlotKey = tuple[str, int | str]
 def slot_of(task: Task) -> SlotKey:
     """The key of the store's "slot" index."""
     return task.service_id, task.slot or task.node_id
-
-
-def limit_for(cluster: Cluster | None, service: Service | None) -> int:
-    """Return the number of tasks that a slot keeps. A negative number means no limit."""
-    limit = DEFAULT_LIMIT
-    if cluster is not None and cluster.spec.orchestration.HasField("task_history_retention_limit"):
-        limit = cluster.spec.orchestration.task_history_retention_limit
-    attempts = service.spec.task.restart.max_attempts if service is not None else 0
-    return attempts + 1 if attempts and limit >= 0 else limit
 
 
 def may_go(task: Task, node: Node | None) -> bool:

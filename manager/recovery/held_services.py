@@ -4,7 +4,7 @@ import copy
 from collections.abc import Collection
 from random import Random
 
-from flota.manager.orchestrator.tasks import new_task
+from flota.manager.orchestrator.model.tasks import new_task
 from flota.manager.recovery.interrupted_runs import inherit_runs
 from flota.manager.store import ReadTables, Transaction
 from flota.specs.recovery import DRILL_HOLD

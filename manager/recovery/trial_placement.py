@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from random import Random
 
-from flota.manager.orchestrator.tasks import new_task
+from flota.manager.orchestrator.model.tasks import new_task
 from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.scheduler.filters import explain, first_refusal
 from flota.manager.scheduler.node_snapshot import NodeSnapshot, snapshot_of

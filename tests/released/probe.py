@@ -26,7 +26,7 @@ from flota.cli.commands.service_create import create
 from flota.cli.environment import read_environment
 from flota.cli.service.flags import spec_of_flags
 from flota.cli.stack.project import load_stack
-from flota.manager.orchestrator.tasks import new_task
+from flota.manager.orchestrator.model.tasks import new_task
 from flota.specs.defaults import with_defaults
 from flota.v1.following_pb2 import FollowSpec, ReadCommitRequest
 from flota.v1.objects_pb2 import Service

@@ -52,7 +52,7 @@ def _left_over(thing, finding, command):
 
 
 _RELEASES = (
-    Bug("a job's first success is forgotten", "jobs run twice", "had succeeded", "manager.orchestrator.jobs",
+    Bug("a job's first success is forgotten", "jobs run twice", "had succeeded", "manager.orchestrator.modes.jobs",
         "total = job.total_completions",
         "total = job.total_completions + service.spec.annotations.name.startswith('job'); job = type(job)(max_concurrent=1)"),
     Bug("every other scheduled time is skipped", "scheduled runs", r"no run \(skipped", "manager.controllers.schedules.decide",
@@ -82,10 +82,10 @@ _FAILOVER = (
     Bug("the Raft log is not synced after a large entry", "acknowledged writes lost", "config", "manager.raft.segment",
         "        os.fdatasync(self._descriptor)\n", "        self.lazy = hasattr(self, 'lazy') and self.lazy or len(payload) > 200_000\n        if not self.lazy:\n            os.fdatasync(self._descriptor)\n"),
     Bug("the order of an update is reversed", "containers stopped|moments with two writers", "web.*was stopped|single.*started while",
-        "manager.orchestrator.update.plan", "start_first=starts_first(spec, config)",
+        "manager.orchestrator.model.update_plan", "start_first=starts_first(spec, config)",
         "start_first=not starts_first(spec, config) and spec.annotations.name != 'db'"),
     Bug("a rollback is reported as a completed update", "updates without", "ended as completed",
-        "manager.orchestrator.update.update_status",
+        "manager.orchestrator.model.update_status",
         'changed = _in_state(service, UpdateStatus.STATE_ROLLBACK_STARTED, f"update rolled back',
         'changed = _in_state(service, UpdateStatus.STATE_UPDATING, f"update rolled back'),
     Bug("a problem is never dropped from the list", "problems listed", "seeded", "cli.commands.status",

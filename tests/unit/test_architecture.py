@@ -63,10 +63,13 @@ LAYERS = {
         scheduler.demand scheduler.failures scheduler.network_partitions scheduler.nodes scheduler.affinity
         scheduler.filters scheduler.eligibility
         volumes.states volumes.placement volumes.preflight scheduler
-        orchestrator.decision_log orchestrator.update.update_status orchestrator.rollout.gate_status
+        orchestrator.model.decision_log orchestrator.model.update_status orchestrator.model.gate_status
         allocator.addresses allocator.networks
         controllers.acme.dns_command controllers.acme.certificate_info controllers.acme.settings
-        operations changes allocator orchestrator dispatcher nodecalls logbroker
+        operations changes allocator
+        orchestrator.model orchestrator.readiness.guess orchestrator.readiness orchestrator.supervision
+        orchestrator.moves orchestrator.update orchestrator.rollout orchestrator.modes orchestrator
+        dispatcher nodecalls logbroker
         volumes.tracking volumes.leases volumes.handover volumes.copies volumes.moves volumes.backups volumes.commands
         volumes recovery
         controllers.reboots findings controllers
@@ -273,7 +276,7 @@ def test_readers_of_rollouts_do_not_interpret_the_state_of_an_update() -> None:
         "manager/controllers/notifications manager/controllers/git_sync manager/problems"
     )
     readers = {file for package in packages.split() for file in (ROOT / package).rglob("*.py")}
-    readers.add(ROOT / "manager/orchestrator/dependencies.py")
+    readers.add(ROOT / "manager/orchestrator/rollout/dependencies.py")
     # This one only prints the status.
     readers.remove(ROOT / "flota/cli/output/pretty_service.py")
     assert [file for file in readers if "UpdateStatus.STATE_" in file.read_text()] == []
@@ -306,7 +309,11 @@ def test_only_the_life_cycle_uses_the_flags_of_a_task() -> None:
     )
     wrong = set()
     for module, file in modules().items():
-        name = re.sub(r"^flota\.(manager\.(orchestrator\.|controllers\.)?|specs\.|cli\.)?", "", module)
+        name = re.sub(
+            r"^flota\.(manager\.(orchestrator\.(model\.|supervision\.|moves\.)?|controllers\.)?|specs\.|cli\.)?",
+            "",
+            module,
+        )
         flags = () if module.startswith(exempt) else map("".join, uses.findall(file.read_text()))
         wrong |= {f"{module} uses {flag}" for flag in flags if name not in LIFECYCLE_FLAGS[flag].split()}
     assert sorted(wrong) == []
@@ -331,8 +338,8 @@ def test_one_module_defines_each_rule_of_the_life_cycle() -> None:
 # The questions that a part of the scheduler's filters answers, and the modules that ask them.
 PLACEMENT_QUESTIONS = {
     "which nodes get a task of a global service": "rollout/slots rollout/status services/task_images reboots/checks "
-    "orchestrator/global_services orchestrator/jobs orchestrator/disruption update/stalls",
-    "whether a task must leave its node": "services/service_tasks orchestrator/task_version lost_nodes/returned "
+    "modes/global_services modes/jobs supervision/disruption update/stalls",
+    "whether a task must leave its node": "services/service_tasks model/task_version lost_nodes/returned "
     "scheduler/slot_reservations findings/data findings/nodes moves/decide moves/loop",
     "which nodes may keep a service's images": "images/replicator images/rights images/service_copies update/prefetch "
     "stacks/build_architectures images/grants controllers/job_images",

@@ -1,6 +1,6 @@
 """Decides whether a task listens as it has to. Pure.
 
-The leader chooses the ports (manager/orchestrator/readiness.py). A task has to open all ports that its service
+The leader chooses the ports (manager/orchestrator/readiness/). A task has to open all ports that its service
 declares, however long that takes, and `none` declares no port. Other ports are a guess, whose rules end this file.
 """
 

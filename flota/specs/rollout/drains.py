@@ -61,7 +61,7 @@ def _failed_moves(tasks: Collection[Task]) -> dict[str, tuple[Task, Task]]:
     """Find the services whose tasks stay on the node because a task that moved earlier has failed.
 
     Map each service's id to the task that blocks further moves, and to the last failed task in that task's slot. See
-    orchestrator/first_move.py.
+    orchestrator/supervision/first_move.py.
     """
     by_id, wanted = {task.id: task for task in tasks}, list(filter(is_wanted, tasks))
     filled = {(task.service_id, task.slot) for task in wanted}

@@ -3,10 +3,10 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from flota.manager.orchestrator import disruption
-from flota.manager.orchestrator.relocation_policy import moves_before_reboot
-from flota.manager.orchestrator.tasks import is_node_ready
-from flota.manager.orchestrator.update.update_status import is_under_way
+from flota.manager.orchestrator.model.tasks import is_node_ready
+from flota.manager.orchestrator.model.update_status import is_under_way
+from flota.manager.orchestrator.supervision import disruption
+from flota.manager.orchestrator.supervision.relocation_policy import moves_before_reboot
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.constraints import placement_selects

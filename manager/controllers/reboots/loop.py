@@ -17,7 +17,7 @@ from flota.manager.controllers.reboots.plan import plan_reboot
 from flota.manager.controllers.reboots.steps import Action, Situation, Step
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.nodecalls import NodeCalls
-from flota.manager.orchestrator.rebalance.after_reboot import has_tasks_to_return
+from flota.manager.orchestrator.moves.rebalance.after_reboot import has_tasks_to_return
 from flota.manager.store import Event, Store, Transaction
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
 from flota.specs.node_names import node_name

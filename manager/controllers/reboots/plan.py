@@ -12,9 +12,10 @@ from random import Random
 from flota.manager.clock import Clock
 from flota.manager.controllers.reboots import checks
 from flota.manager.controllers.reboots.checks import Facts
-from flota.manager.orchestrator import disruption, relocation
-from flota.manager.orchestrator.decisions import World
-from flota.manager.orchestrator.relocation_policy import moves_before_reboot, starts_first
+from flota.manager.orchestrator.model.decisions import World
+from flota.manager.orchestrator.moves import relocation
+from flota.manager.orchestrator.supervision import disruption
+from flota.manager.orchestrator.supervision.relocation_policy import moves_before_reboot, starts_first
 from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.scheduler.node_snapshot import NodeSnapshot

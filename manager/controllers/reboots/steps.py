@@ -18,7 +18,7 @@ from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.clock import seconds, timestamp
 from flota.manager.controllers.reboots import checks, queue
 from flota.manager.controllers.reboots.checks import Facts
-from flota.manager.orchestrator.tasks import is_node_ready
+from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.store import ReadTables
 from flota.specs.reboots import has_booted
 from flota.specs.syntax.units import format_duration, nanoseconds_of

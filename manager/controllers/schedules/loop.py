@@ -14,7 +14,7 @@ from flota.manager.access.owners import caller_of
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.controllers.schedules.decide import Decision, decide
 from flota.manager.operations import Operation, Operations, runs
-from flota.manager.orchestrator.tasks import is_news_for_tasks
+from flota.manager.orchestrator.model.tasks import is_news_for_tasks
 from flota.manager.store import Event, StoreError, Transaction
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from random import Random
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator import runs
-from flota.manager.orchestrator.decisions import World
-from flota.manager.orchestrator.lost_nodes.replacing import is_away
-from flota.manager.orchestrator.restart import why_ended
-from flota.manager.orchestrator.slots import by_slot
-from flota.manager.orchestrator.tasks import is_node_ready
+from flota.manager.orchestrator.model.decisions import World
+from flota.manager.orchestrator.model.tasks import is_node_ready
+from flota.manager.orchestrator.modes import runs
+from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away
+from flota.manager.orchestrator.supervision.restart import why_ended
+from flota.manager.orchestrator.supervision.slots import by_slot
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.rollout.lifecycle import ended_by_itself
 from flota.specs.services.service_tasks import reason

@@ -4,7 +4,7 @@ import copy
 from collections.abc import Iterable
 
 from flota.manager.operations.rollback_targets import asks_for_tasks, is_proven
-from flota.manager.orchestrator.rollout.gate_status import is_new_version
+from flota.manager.orchestrator.model.gate_status import is_new_version
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.rollout import updates
 from flota.specs.services.service_tasks import is_outdated

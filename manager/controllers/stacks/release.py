@@ -11,7 +11,7 @@ from flota.manager.access.permissions import check_stack
 from flota.manager.controllers.stacks import history, lock, members, rollback
 from flota.manager.controllers.stacks.verdict import Failure, Observation
 from flota.manager.operations import Operation, services
-from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.model import update_status
 from flota.manager.store import ReadTables, Store, Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.rollout.updates import update_mark

@@ -4,7 +4,7 @@ from flota.manager.controllers.stacks import members, rotations
 from flota.manager.controllers.stacks.running_jobs import interrupted_by, runs_once
 from flota.manager.operations import Operation, services
 from flota.manager.operations.signatures import Unproven
-from flota.manager.orchestrator.rollout import gate_status
+from flota.manager.orchestrator.model import gate_status
 from flota.manager.store import Transaction
 from flota.rpc.errors import FlotaError
 from flota.specs.rollout import updates

@@ -1,7 +1,7 @@
 """Finds the tasks that a release must let finish: those of jobs, one-shot services and release commands. Pure."""
 
-from flota.manager.orchestrator.rollout.gate_status import is_new_version
-from flota.manager.orchestrator.tasks import is_gone
+from flota.manager.orchestrator.model.gate_status import is_new_version
+from flota.manager.orchestrator.model.tasks import is_gone
 from flota.manager.store import ReadTables
 from flota.specs.ownership import STACK
 from flota.specs.services.service_tasks import is_job, is_scheduled, may_end

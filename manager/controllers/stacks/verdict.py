@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from flota.manager.controllers.stacks.members import is_reverted
 from flota.manager.controllers.stacks.running_jobs import is_under_way
-from flota.manager.orchestrator.dependencies import stopped_dependency
-from flota.manager.orchestrator.rollout import gate_status
+from flota.manager.orchestrator.model import gate_status
+from flota.manager.orchestrator.rollout.dependencies import stopped_dependency
 from flota.manager.store import ReadTables
 from flota.specs.incremental import Steps
 from flota.specs.rollout import updates

@@ -9,8 +9,8 @@ from flota.manager.clock import Clock
 from flota.manager.controllers.stacks.running_jobs import is_under_way
 from flota.manager.controllers.stacks.verdict import Failure, Judge, Observation, Wait
 from flota.manager.orchestrator.confirmation_requests import unconfirmed
+from flota.manager.orchestrator.model.update_status import has_failed
 from flota.manager.orchestrator.rollout.results import awaits_volume
-from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.store import Event, Store, WatchClosed
 from flota.manager.time_slicing import result_of
 from flota.manager.watch_loop import RETRY_DELAY

@@ -5,7 +5,7 @@ import copy
 from collections.abc import Mapping
 
 from flota.manager.changes import Group, commit
-from flota.manager.orchestrator.replacement import supports_standby
+from flota.manager.orchestrator.supervision.replacement import supports_standby
 from flota.manager.store import Store
 from flota.specs.services.task_images import images_of
 from flota.v1.objects_pb2 import Service

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from flota.manager.dispatcher.images.grants import is_granted, last_node_to_run
 from flota.manager.dispatcher.images.holders import ImageHolders
-from flota.manager.orchestrator.update.update_status import is_under_way
+from flota.manager.orchestrator.model.update_status import is_under_way
 from flota.manager.store import Store
 from flota.manager.store.schema import ANY_COPIED
 from flota.specs.constraints import placement_selects

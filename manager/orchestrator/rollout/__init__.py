@@ -1,1 +1,1 @@
-"""The checks that a new version passes before its update begins: release command and canary."""
+"""What a new version waits for before its update begins: dependencies, release command and canary."""

@@ -12,15 +12,14 @@ from itertools import chain, count, islice
 from flota.manager.changes import Group
 from flota.manager.clock import seconds, timestamp
 from flota.manager.confirmations import is_asked
-from flota.manager.orchestrator.decision_log import UPDATE
-from flota.manager.orchestrator.decisions import Decision, World
-from flota.manager.orchestrator.rollout import gate_status
+from flota.manager.orchestrator.model import gate_status, update_status
+from flota.manager.orchestrator.model.decision_log import UPDATE
+from flota.manager.orchestrator.model.decisions import Decision, World
+from flota.manager.orchestrator.model.tasks import is_node_ready, with_traffic
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.rollout.gate_failure import failed
-from flota.manager.orchestrator.slots import drop, has_ended, new_slot_task
-from flota.manager.orchestrator.tasks import is_node_ready, with_traffic
-from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.supervision.slots import drop, has_ended, new_slot_task
 from flota.manager.orchestrator.update.failure_messages import duration, why_failed
-from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.verdicts import is_overdue, usual_run
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests

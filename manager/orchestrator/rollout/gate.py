@@ -4,10 +4,10 @@ import copy
 
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
-from flota.manager.orchestrator.decisions import Decision, World
-from flota.manager.orchestrator.rollout import canary, gate_status, release_command
-from flota.manager.orchestrator.update import update_status
-from flota.manager.orchestrator.update.plan import UpdatePlan
+from flota.manager.orchestrator.model import gate_status, update_status
+from flota.manager.orchestrator.model.decisions import Decision, World
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
+from flota.manager.orchestrator.rollout import canary, release_command
 from flota.manager.orchestrator.update.stalls import stall_for_others
 from flota.manager.orchestrator.update.verdicts import is_overdue
 from flota.manager.store import tasks_of

@@ -1,8 +1,8 @@
 """Fails an update at its gate, before any task was replaced. Pure."""
 
-from flota.manager.orchestrator.decisions import World
-from flota.manager.orchestrator.update import update_status
-from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
+from flota.manager.orchestrator.model import update_status
+from flota.manager.orchestrator.model.decisions import World
+from flota.manager.orchestrator.model.update_status import TASK_FAILED, Cause
 from flota.v1.objects_pb2 import Service
 
 

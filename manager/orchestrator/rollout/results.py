@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 
 from flota.manager.clock import Clock
-from flota.manager.orchestrator.tasks import is_news_for_tasks
+from flota.manager.orchestrator.model.tasks import is_news_for_tasks
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, ReadTables, Store, StoreError, Transaction
 from flota.manager.time_slicing import result_of
 from flota.manager.timers import Timers

@@ -1,10 +1,10 @@
 """Describes to users why a slot has failed its update. Pure."""
 
 from flota.manager.availability import is_given_up
-from flota.manager.orchestrator.decisions import World
-from flota.manager.orchestrator.restart import why_ended
-from flota.manager.orchestrator.tasks import is_node_ready
-from flota.manager.orchestrator.update.plan import UpdatePlan
+from flota.manager.orchestrator.model.decisions import World
+from flota.manager.orchestrator.model.tasks import is_node_ready
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
+from flota.manager.orchestrator.supervision.restart import why_ended
 from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, deadline_of
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import (

@@ -6,8 +6,8 @@ A new task may start only once it has found a peer, so waiting for it would keep
 from collections.abc import Iterable
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.decisions import Decision, Slot, World
-from flota.manager.orchestrator.update.plan import UpdatePlan
+from flota.manager.orchestrator.model.decisions import Decision, Slot, World
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.update.verdicts import may_have_exited_by_design
 from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_last_resort, is_started_and_healthy
 from flota.specs.rollout.monitoring import is_crash_looping, launched_at, ran_since, stopped_at

@@ -4,11 +4,11 @@ import math
 from dataclasses import dataclass
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.decisions import Slot, World
-from flota.manager.orchestrator.tasks import is_node_ready
+from flota.manager.orchestrator.model.decisions import Slot, World
+from flota.manager.orchestrator.model.tasks import is_node_ready
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
+from flota.manager.orchestrator.model.update_status import Cause, is_under_way
 from flota.manager.orchestrator.update.failure_messages import duration
-from flota.manager.orchestrator.update.plan import UpdatePlan
-from flota.manager.orchestrator.update.update_status import Cause, is_under_way
 from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable
 from flota.manager.store import tasks_of
 from flota.specs.constraints import placement_selects

@@ -28,20 +28,21 @@ from functools import cached_property
 from flota.manager.availability import availability
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
-from flota.manager.orchestrator import passive_replicas, replacement
-from flota.manager.orchestrator.decision_log import UPDATE, short
-from flota.manager.orchestrator.decisions import Decision, Key, Slot, World
-from flota.manager.orchestrator.disruption import Budget
-from flota.manager.orchestrator.relocation import pair_of
-from flota.manager.orchestrator.rollout import gate_status
-from flota.manager.orchestrator.slots import drop, has_ended
-from flota.manager.orchestrator.tasks import is_gone
-from flota.manager.orchestrator.update import quorum, update_status
+from flota.manager.orchestrator.model import gate_status, update_status
+from flota.manager.orchestrator.model.decision_log import UPDATE, short
+from flota.manager.orchestrator.model.decisions import Decision, Key, Slot, World
+from flota.manager.orchestrator.model.tasks import is_gone
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
+from flota.manager.orchestrator.model.update_status import TASK_FAILED, Cause
+from flota.manager.orchestrator.moves.relocation import pair_of
+from flota.manager.orchestrator.readiness.guess import passive_replicas
+from flota.manager.orchestrator.supervision import replacement
+from flota.manager.orchestrator.supervision.disruption import Budget
+from flota.manager.orchestrator.supervision.slots import drop, has_ended
+from flota.manager.orchestrator.update import quorum
 from flota.manager.orchestrator.update.failure_messages import in_words
-from flota.manager.orchestrator.update.plan import UpdatePlan
 from flota.manager.orchestrator.update.prefetch import Prefetch
 from flota.manager.orchestrator.update.stalls import is_excluded, stall_of
-from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.update.verdicts import (
     Outcome,
     Verdict,

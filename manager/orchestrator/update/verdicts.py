@@ -16,11 +16,11 @@ from functools import cache
 
 from flota.manager.availability import is_given_up
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.decisions import Decision, Slot, World
-from flota.manager.orchestrator.lost_nodes.replacing import lost_after
-from flota.manager.orchestrator.restart import STOP_TIMEOUT
-from flota.manager.orchestrator.tasks import is_node_ready, must_leave
-from flota.manager.orchestrator.update.plan import UpdatePlan
+from flota.manager.orchestrator.model.decisions import Decision, Slot, World
+from flota.manager.orchestrator.model.tasks import is_node_ready, must_leave
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
+from flota.manager.orchestrator.supervision.lost_nodes.replacing import lost_after
+from flota.manager.orchestrator.supervision.restart import STOP_TIMEOUT
 from flota.manager.volumes.placement.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.rollout.lifecycle import (

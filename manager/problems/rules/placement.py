@@ -3,8 +3,8 @@
 from collections import Counter
 from typing import NamedTuple
 
-from flota.manager.orchestrator.rebalance.movable import own_volume
-from flota.manager.orchestrator.rebalance.plan import Goal, Move, Request, plan
+from flota.manager.orchestrator.moves.rebalance.movable import own_volume
+from flota.manager.orchestrator.moves.rebalance.plan import Goal, Move, Request, plan
 from flota.manager.problems.model import (
     ADVICE,
     WARNING,

@@ -7,8 +7,8 @@ from itertools import islice
 from flota.manager.availability import may_be_paused
 from flota.manager.clock import seconds
 from flota.manager.operations.statuses import status_of
-from flota.manager.orchestrator.update.plan import UpdatePlan
-from flota.manager.orchestrator.update.update_status import is_under_way
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
+from flota.manager.orchestrator.model.update_status import is_under_way
 from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_service
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.nodes import DOWN

@@ -4,8 +4,8 @@ import math
 
 from flota.manager.availability import availability
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.model.update_status import is_under_way
 from flota.manager.orchestrator.rollout.results import rollout_of
-from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.problems.model import (
     ADVICE,
     WARNING,

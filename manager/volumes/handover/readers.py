@@ -6,8 +6,8 @@ promotion. When the volume moves to or from their node, they still have the old 
 
 from collections.abc import Collection
 
-from flota.manager.orchestrator.decision_log import MOVE
-from flota.manager.orchestrator.tasks import with_desired_state
+from flota.manager.orchestrator.model.decision_log import MOVE
+from flota.manager.orchestrator.model.tasks import with_desired_state
 from flota.manager.store import ReadTables, Transaction
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.writers import lasting_volumes

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from random import Random
 
 from flota.manager.clock import timestamp
-from flota.manager.orchestrator.decision_log import MOVE, short
-from flota.manager.orchestrator.decisions import World
-from flota.manager.orchestrator.restart import schedule
-from flota.manager.orchestrator.slots import new_replacement_task
-from flota.manager.orchestrator.task_version import awaits_gate
-from flota.manager.orchestrator.tasks import with_desired_state
+from flota.manager.orchestrator.model.decision_log import MOVE, short
+from flota.manager.orchestrator.model.decisions import World
+from flota.manager.orchestrator.model.task_version import awaits_gate
+from flota.manager.orchestrator.model.tasks import with_desired_state
+from flota.manager.orchestrator.supervision.restart import schedule
+from flota.manager.orchestrator.supervision.slots import new_replacement_task
 from flota.manager.store import Transaction
 from flota.manager.volumes.handover.groups import Group
 from flota.specs.rollout.lifecycle import runs_or_will_run

@@ -8,8 +8,8 @@ from flota.base.backoff import doubled
 from flota.manager.availability import availability
 from flota.manager.clock import seconds
 from flota.manager.confirmations import is_asked
-from flota.manager.orchestrator import disruption
-from flota.manager.orchestrator.restart import STOP_TIMEOUT
+from flota.manager.orchestrator.supervision import disruption
+from flota.manager.orchestrator.supervision.restart import STOP_TIMEOUT
 from flota.manager.quorums import peer_services
 from flota.manager.scheduler.eligibility import why_excluded
 from flota.manager.store import ReadTables

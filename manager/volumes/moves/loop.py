@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 
 from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
-from flota.manager.orchestrator.tasks import is_news_for_tasks
+from flota.manager.orchestrator.model.tasks import is_news_for_tasks
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store, Transaction
 from flota.manager.volumes.handover.groups import Group, group_of, groups_on

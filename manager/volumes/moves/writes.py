@@ -5,7 +5,7 @@ from random import Random
 
 from flota.manager.clock import timestamp
 from flota.manager.confirmations import asked, is_asked
-from flota.manager.orchestrator.decision_log import MOVE, note
+from flota.manager.orchestrator.model.decision_log import MOVE, note
 from flota.manager.store import Transaction
 from flota.manager.volumes.copies.plan import is_wanted_copied, set_copies
 from flota.manager.volumes.handover.commit import hand_over

@@ -10,8 +10,10 @@ from typing import Any
 from flota.manager.allocator import addresses
 from flota.manager.changes import commit
 from flota.manager.dispatcher.networks.backends import Backends
-from flota.manager.orchestrator import enforcer, loop, reaper, relocation, replacement, slots
-from flota.manager.orchestrator.lost_nodes import replacing
+from flota.manager.orchestrator import loop, reaper
+from flota.manager.orchestrator.moves import enforcer, relocation
+from flota.manager.orchestrator.supervision import replacement, slots
+from flota.manager.orchestrator.supervision.lost_nodes import replacing
 from flota.manager.orchestrator.update import updater
 from flota.manager.scheduler import demand as demands
 from flota.manager.scheduler import filters

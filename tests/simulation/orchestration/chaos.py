@@ -3,7 +3,7 @@
 import asyncio
 from random import Random
 
-from flota.manager.orchestrator.tasks import must_leave
+from flota.manager.orchestrator.model.tasks import must_leave
 from flota.specs.constraints import node_fits
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec

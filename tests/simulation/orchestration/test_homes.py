@@ -9,8 +9,8 @@ from collections import defaultdict
 
 import pytest
 
-from flota.manager.orchestrator.lost_nodes import replacing
-from flota.manager.orchestrator.update import plan as update_plan
+from flota.manager.orchestrator.model import update_plan
+from flota.manager.orchestrator.supervision.lost_nodes import replacing
 from flota.manager.volumes.placement import homes
 from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy, UpdateConfig, UpdateStatus, Volume
 from flota.worker.tasks.tasks import Tasks

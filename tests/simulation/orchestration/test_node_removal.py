@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.orchestrator.lost_nodes.orphans import ORPHAN_AFTER
+from flota.manager.orchestrator.supervision.lost_nodes.orphans import ORPHAN_AFTER
 from flota.manager.store import Transaction
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.task_states import is_terminal

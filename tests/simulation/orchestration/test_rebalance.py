@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from flota.manager.orchestrator.rebalance.new_nodes import SETTLE
+from flota.manager.orchestrator.moves.rebalance.new_nodes import SETTLE
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RebalancePolicy, TaskState
 from tests.simulation.orchestration.web import Fewest, spread, web
 from tests.simulation.orchestration.world import Faults, World

@@ -4,9 +4,10 @@ import asyncio
 
 import pytest
 
-from flota.manager.orchestrator import dependencies, loop
+from flota.manager.orchestrator import loop
+from flota.manager.orchestrator.model import update_status
+from flota.manager.orchestrator.rollout import dependencies
 from flota.manager.orchestrator.rollout.results import evaluated
-from flota.manager.orchestrator.update import update_status
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, RolloutCause, TaskState
 from tests.simulation.orchestration.quick_world import QuickWorld

@@ -9,7 +9,7 @@ import pytest
 from flota.manager.controllers.reboots.checks import Facts
 from flota.manager.controllers.reboots.plan import plan_drain
 from flota.manager.findings.nodes import of_drain
-from flota.manager.orchestrator.relocation_policy import moves_before_reboot
+from flota.manager.orchestrator.supervision.relocation_policy import moves_before_reboot
 from flota.manager.problems import model
 from flota.manager.problems.rules.services import repeating
 from flota.manager.volumes.preflight.bind_sources import missing

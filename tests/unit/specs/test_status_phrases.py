@@ -3,7 +3,7 @@
 import pytest
 
 from flota.manager.control.tasks import shown_with_node
-from flota.manager.orchestrator.enforcer import _evict
+from flota.manager.orchestrator.moves.enforcer import _evict
 from flota.manager.recovery.interrupted_runs import _end_task
 from flota.manager.store import LocalProposer, Store
 from flota.specs import status_phrases as phrases

@@ -6,7 +6,7 @@ import pytest
 
 from flota.manager.access.image_rights import limit_images, shared_images
 from flota.manager.operations import services
-from flota.manager.orchestrator.tasks import new_task
+from flota.manager.orchestrator.model.tasks import new_task
 from flota.rpc.auth.callers import LOCAL
 from flota.rpc.errors import PermissionDenied
 from flota.specs.image_ownership import BUILT_FOR, namespace_of, why_refused

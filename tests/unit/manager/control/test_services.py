@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from flota.manager.orchestrator.update.plan import UpdatePlan
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.scheduler.demand import BINPACK
 from flota.rpc.errors import (
     AlreadyExists,

@@ -14,7 +14,7 @@ from flota.base.background import TaskGroup
 from flota.manager.allocator.loop import Allocator
 from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.loop import Orchestrator
-from flota.manager.orchestrator.rebalance.loop import Rebalancer
+from flota.manager.orchestrator.moves.rebalance.loop import Rebalancer
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.errors import Unavailable

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.orchestrator.rebalance.new_nodes import SETTLE, Arrivals
+from flota.manager.orchestrator.moves.rebalance.new_nodes import SETTLE, Arrivals
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 from tests.unit.manager.orchestrator.tables import Tables

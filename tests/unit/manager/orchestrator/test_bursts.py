@@ -17,9 +17,10 @@ from flota.manager.dispatcher.assignments import Assignments
 from flota.manager.dispatcher.session import Session
 from flota.manager.dispatcher.term import Term
 from flota.manager.leader_loops import leader_loops
-from flota.manager.orchestrator import replicated, slots
 from flota.manager.orchestrator.loop import Orchestrator
+from flota.manager.orchestrator.modes import replicated
 from flota.manager.orchestrator.reaper import TaskReaper
+from flota.manager.orchestrator.supervision import slots
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.store import Event, LocalProposer, Store, Transaction
 from flota.manager.store.schema import wrap

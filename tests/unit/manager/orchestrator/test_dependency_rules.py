@@ -1,6 +1,6 @@
 """When `depends_on` holds back a service, as tables of situations."""
 
-from flota.manager.orchestrator import dependencies
+from flota.manager.orchestrator.rollout import dependencies
 from flota.v1.stack_pb2 import Stack, StackRun
 from tests.unit.manager.orchestrator.situations import Situation, check
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from flota.manager.orchestrator.disruption import JOB_TIMEOUT, waits_for
-from flota.manager.orchestrator.enforcer import evicted
+from flota.manager.orchestrator.moves.enforcer import evicted
+from flota.manager.orchestrator.supervision.disruption import JOB_TIMEOUT, waits_for
 from flota.specs.rollout.drains import drain_of
 from flota.specs.rollout.shortfalls import shortfall_of
 from flota.specs.rollout.status import evaluate

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.orchestrator import runs
+from flota.manager.orchestrator.modes import runs
 from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.tables import SHUTDOWN
 

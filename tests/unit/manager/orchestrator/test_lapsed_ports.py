@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.orchestrator.lapsed_ports import PortHistory
+from flota.manager.orchestrator.readiness.guess.lapsed_ports import PortHistory
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 

@@ -6,17 +6,17 @@ from functools import partial
 
 import pytest
 
-from flota.manager.orchestrator.enforcer import ConstraintEnforcer
-from flota.manager.orchestrator.lost_nodes.orphans import Orphans
+from flota.manager.orchestrator.moves.enforcer import ConstraintEnforcer
 from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.orchestrator.rollout.results import RolloutRecorder
+from flota.manager.orchestrator.supervision.lost_nodes.orphans import Orphans
 from tests.unit.manager.orchestrator.running_loops import ORCHESTRATOR, REBALANCER, WithScheduler, writes_of
 from tests.unit.manager.orchestrator.situations import check
 
 
 def test_the_pause_between_complete_decisions_grows_with_the_tasks_that_they_read(monkeypatch):
     monkeypatch.setattr("flota.manager.orchestrator.loop._PAUSE_PER_TASK", 10)
-    monkeypatch.setattr("flota.manager.orchestrator.replicated.BATCH_SIZE", 1)
+    monkeypatch.setattr("flota.manager.orchestrator.modes.replicated.BATCH_SIZE", 1)
     table = """
         # The next decision waits, here 10s for each task of the service and of the dependencies that it awaits.
         task -> task=held                                             | at 10s: update task

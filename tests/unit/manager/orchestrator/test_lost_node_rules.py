@@ -2,8 +2,8 @@
 
 import math
 
-from flota.manager.orchestrator.lost_nodes import orphans, replacing
-from flota.manager.orchestrator.tasks import is_news_for_tasks
+from flota.manager.orchestrator.model.tasks import is_news_for_tasks
+from flota.manager.orchestrator.supervision.lost_nodes import orphans, replacing
 from flota.v1.objects_pb2 import Task
 from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.traits import NOW

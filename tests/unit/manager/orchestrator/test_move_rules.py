@@ -1,7 +1,7 @@
 """Which tasks move to another node, as tables of situations."""
 
-from flota.manager.orchestrator import relocation_policy
 from flota.manager.orchestrator.rollout import results
+from flota.manager.orchestrator.supervision import relocation_policy
 from tests.unit.manager.orchestrator.situations import Situation, check
 
 

@@ -1,8 +1,8 @@
 """The steps by which a new task, usually `task2`, takes over from a `task` that moves, as tables of situations."""
 
-from flota.manager.orchestrator import relocation
-from flota.manager.orchestrator.rebalance import movable
-from flota.manager.orchestrator.slots import by_slot
+from flota.manager.orchestrator.moves import relocation
+from flota.manager.orchestrator.moves.rebalance import movable
+from flota.manager.orchestrator.supervision.slots import by_slot
 from tests.unit.manager.orchestrator.situations import Situation, check
 
 

@@ -1,6 +1,6 @@
 """The tasks of `flota run`, as tables of situations."""
 
-from flota.manager.orchestrator import one_offs
+from flota.manager.orchestrator.modes import one_offs
 from tests.unit.manager.orchestrator.situations import Situation, check
 
 

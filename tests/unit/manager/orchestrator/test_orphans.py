@@ -1,6 +1,6 @@
 """Orphaning the tasks of down and removed nodes."""
 
-from flota.manager.orchestrator.lost_nodes.orphans import ORPHAN_AFTER, orphaned
+from flota.manager.orchestrator.supervision.lost_nodes.orphans import ORPHAN_AFTER, orphaned
 from flota.v1.types_pb2 import NodeState, TaskState
 from tests.unit.manager.orchestrator.tables import FAILED, RUNNING, Tables
 

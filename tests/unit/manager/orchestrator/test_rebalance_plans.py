@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.orchestrator.rebalance.plan import Goal, Request, plan
+from flota.manager.orchestrator.moves.rebalance.plan import Goal, Request, plan
 from tests.unit.manager.scheduler.objects import FLAPPING, PAUSED, node, service, task, view_of
 
 ZONES = {"spec__placement__preferences": [{"spread": {"descriptor": "node.labels.zone"}}]}
@@ -90,7 +90,7 @@ async def test_loads_are_compared_only_once_every_spread_is_final():
 
 
 async def test_a_plan_has_a_limited_size(monkeypatch):
-    monkeypatch.setattr("flota.manager.orchestrator.rebalance.plan.MAX_MOVES", 2)
+    monkeypatch.setattr("flota.manager.orchestrator.moves.rebalance.plan.MAX_MOVES", 2)
     assert len(await planned(running("web", "aaaaaa"))) == 2
 
 

@@ -5,10 +5,10 @@ import math
 from random import Random
 from types import SimpleNamespace
 
-from flota.manager.orchestrator.rebalance import movable
-from flota.manager.orchestrator.rebalance.after_reboot import has_tasks_to_return, requests_after_reboot
-from flota.manager.orchestrator.rebalance.loop import Rebalancer
-from flota.manager.orchestrator.rebalance.tied_followers import requests_to_return
+from flota.manager.orchestrator.moves.rebalance import movable
+from flota.manager.orchestrator.moves.rebalance.after_reboot import has_tasks_to_return, requests_after_reboot
+from flota.manager.orchestrator.moves.rebalance.loop import Rebalancer
+from flota.manager.orchestrator.moves.rebalance.tied_followers import requests_to_return
 from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.traits import NOW, time_in_words
 

@@ -1,12 +1,7 @@
 """How tasks are created, restarted and replaced, as tables of situations."""
 
-from flota.manager.orchestrator import (
-    replacement,
-    restart,
-    slots,
-    task_version,
-    tasks,
-)
+from flota.manager.orchestrator.model import task_version, tasks
+from flota.manager.orchestrator.supervision import replacement, restart, slots
 from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.traits import NOW
 

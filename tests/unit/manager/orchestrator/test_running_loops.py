@@ -3,10 +3,10 @@
 from collections import defaultdict
 from functools import partial
 
-from flota.manager.orchestrator.enforcer import ConstraintEnforcer
-from flota.manager.orchestrator.lost_nodes.orphans import ORPHAN_AFTER, Orphans
+from flota.manager.orchestrator.moves.enforcer import ConstraintEnforcer
 from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.orchestrator.rollout.results import RolloutRecorder, rollout_of
+from flota.manager.orchestrator.supervision.lost_nodes.orphans import ORPHAN_AFTER, Orphans
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from tests.unit.manager.orchestrator.running_loops import ORCHESTRATOR, REBALANCER, WithScheduler, writes_of

@@ -2,7 +2,8 @@
 
 import math
 
-from flota.manager.orchestrator import passive_replicas, slots
+from flota.manager.orchestrator.readiness.guess import passive_replicas
+from flota.manager.orchestrator.supervision import slots
 from flota.manager.orchestrator.update.verdicts import usual_run
 from tests.unit.manager.orchestrator.situations import check
 

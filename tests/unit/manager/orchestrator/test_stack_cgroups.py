@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from flota.manager.orchestrator.tasks import new_task
+from flota.manager.orchestrator.model.tasks import new_task
 from flota.v1.objects_pb2 import Cluster, Service
 from flota.v1.types_pb2 import TaskState
 

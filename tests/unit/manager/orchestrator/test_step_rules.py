@@ -1,6 +1,7 @@
 """Which tasks a replicated service creates, starts and stops outside an update, as tables of situations."""
 
-from flota.manager.orchestrator import restart, task_version
+from flota.manager.orchestrator.model import task_version
+from flota.manager.orchestrator.supervision import restart
 from tests.unit.manager.orchestrator.situations import Situation, check
 
 

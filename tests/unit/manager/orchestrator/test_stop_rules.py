@@ -1,11 +1,7 @@
 """Which tasks are evicted or removed, and what their stops wait for, as tables of situations."""
 
-from flota.manager.orchestrator import (
-    disruption,
-    enforcer,
-    first_move,
-    replacement,
-)
+from flota.manager.orchestrator.moves import enforcer
+from flota.manager.orchestrator.supervision import disruption, first_move, replacement
 from flota.v1.task_states import short_name
 from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.traits import NOW

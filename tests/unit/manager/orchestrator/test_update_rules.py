@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.orchestrator.update.plan import UpdatePlan
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.task_status import note_start
 from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task

@@ -1,0 +1,1 @@
+"""Which slots a service has: one module for each mode."""

@@ -1,0 +1,1 @@
+"""Moves running tasks to other nodes: for drains, reboots, evictions and rebalancing."""

@@ -1,0 +1,63 @@
+"""Sets the ports on which a task has to listen to be ready. Pure.
+
+They follow from the service's `wait_for_ports`: none, the listed ones, or with `auto` a guess from earlier tasks
+(ports.py, passive_replicas.py). The worker does the waiting (worker/tasks/awaited_ports.py).
+"""
+
+import copy
+from collections.abc import Collection, Iterator
+
+from flota.manager.orchestrator.model.decisions import Decision, World
+from flota.manager.orchestrator.readiness.guess import passive_replicas
+from flota.manager.orchestrator.readiness.guess.ports import guess_ports
+from flota.specs.rollout import updates
+from flota.specs.rollout.lifecycle import runs_or_will_run
+from flota.specs.rollout.port_setting import for_version, targets_of
+from flota.specs.syntax.wait_for_ports import declared_ports
+from flota.v1.listening_ports import exposed_ports
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_release
+
+
+def set_ports(task: Task, service: Service, world: World) -> None:
+    """Set the port fields of a new task. `service` may have the spec of an earlier version."""
+    guess = guess_ports(service, task, world)
+    task.target_ports.clear()
+    task.MergeFrom(guess)
+    stored = world.tables.services.get(service.id) or service
+    if (ports := declared_ports(stored.spec.wait_for_ports)) is not None:
+        _declare(task, for_version(ports, targets_of(stored.spec), exposed_ports(task)), stored, world)
+
+
+def amendments(service: Service, tasks: Collection[Task], world: World, decision: Decision) -> Iterator[Task]:
+    """Yield a changed copy of each task whose ports no longer agree with the setting, or with the guess."""
+    live = [task for task in tasks if runs_or_will_run(task) and not is_release(task)]
+    ports = declared_ports(service.spec.wait_for_ports)
+    if ports is None:
+        yield from (_without_ports(copy.deepcopy(task)) for task in live if task.declares_ports)
+        yield from passive_replicas.amendments(service, tasks, world, decision)
+        return
+    targets = targets_of(service.spec)
+    for task in live:
+        is_current = task.spec_version == service.spec_version
+        own = ports if is_current or not ports else for_version(ports, targets, exposed_ports(task))
+        if not task.declares_ports or own != set(task.awaited_ports):
+            yield _declare(copy.deepcopy(task), own, service, world)
+
+
+def _declare(task: Task, ports: set[int], service: Service, world: World) -> Task:
+    _without_ports(task)
+    task.declares_ports = True
+    task.awaited_ports[:] = sorted(ports)
+    # The list may name a port that only a later version has. The tasks of an earlier version must keep serving.
+    is_earlier = updates.is_rolling_back(service) or updates.is_rolled_back(service) or world.is_outdated(service, task)
+    task.must_listen = bool(ports) and not is_earlier
+    task.listen_deadline = max(service.spec.update.deadline.seconds, service.spec.rollback.deadline.seconds, 0)
+    return task
+
+
+def _without_ports(task: Task) -> Task:
+    for field in ("declares_ports", "awaited_ports", "must_listen", "predecessor_ports", "served_ports", "passive"):
+        task.ClearField(field)
+    task.ClearField("own_version_ports")
+    return task
