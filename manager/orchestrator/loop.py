@@ -1,58 +1,33 @@
-"""The orchestrator's loop: marks the services that events affect, calls their decision functions and commits the
-results.
+"""The orchestrator's loop: marks the services that events affect, decides for each, and commits the results.
 
-One loop serves all modes. Decisions use the current state of the store, never the content of an event, so startup,
-failover and duplicate events need no special handling. The loop also removes the tasks of deleted services.
+service_decision.py makes the decisions. They use the current state of the store, never the content of an event, so
+startup, failover and duplicate events need no special handling.
 """
 
 import asyncio
-import copy
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
 from random import Random
 
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.changes import Group, commit
-from flota.manager.clock import Clock, timestamp
+from flota.manager.clock import Clock
 from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.model import update_status
 from flota.manager.orchestrator.model.decisions import Decision, World
-from flota.manager.orchestrator.model.task_version import updated_in_place
 from flota.manager.orchestrator.model.tasks import is_gone, is_news_for_tasks
-from flota.manager.orchestrator.modes import global_services, jobs, one_offs, replicated, runs
 from flota.manager.orchestrator.readiness import task_ports
-from flota.manager.orchestrator.readiness.guess import passive_replicas
-from flota.manager.orchestrator.rollout import dependencies, gate
-from flota.manager.orchestrator.supervision.lost_nodes import returned
+from flota.manager.orchestrator.service_decision import decide
 from flota.manager.orchestrator.supervision.relocation_policy import has_leaving_task
-from flota.manager.orchestrator.supervision.slots import drop
 from flota.manager.quorums import peer_services
-from flota.manager.store import Event, ReadTables, Store
+from flota.manager.store import Event, Store
 from flota.manager.timers import Timers
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.rollout.lifecycle import awaits_ports, classify
 from flota.specs.rollout.slots import is_global
-from flota.specs.services.service_tasks import (
-    STOP,
-    is_asleep,
-    is_idle,
-    is_job,
-    is_outdated,
-    is_scheduled,
-    place_of,
-)
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted, of_kinds
-from flota.v1.types_pb2 import TaskState, UpdateStatus
+from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
 
-_MODES = {
-    "replicated": replicated.decide,
-    "global": global_services.decide,
-    "replicated_job": jobs.decide_replicated,
-    "global_job": jobs.decide_global,
-}
 # Services decided together, so that one transaction can carry many small decisions.
 _SERVICE_BATCH_SIZE = 100
 # Tasks examined or created per iteration. More would block the event loop, which sends Raft heartbeats.
@@ -64,94 +39,6 @@ _ENDPOINT_INTERVAL = 0.1
 # The minimum interval between decisions for a service, in seconds per task. Without it, a service with 1,000 tasks on
 # flapping nodes would keep this loop permanently busy.
 _PAUSE_PER_TASK = 0.000_1
-
-
-def decide(service_id: str, world: World) -> Decision:
-    """Return the writes for one service of any mode, including a deleted service that still has tasks."""
-    service = world.tables.services.get(service_id)
-    tasks = world.tables.tasks.by("service", service_id)
-    if service is None:
-        return Decision(drop(Service(id=service_id), tasks, TaskState.TASK_STATE_REMOVE, world))
-    if mode_of(service.spec) == UNKNOWN_MODE:
-        # A newer release created this mode. Leave the tasks unchanged until a manager of that release leads again.
-        return Decision()
-    decision = _decide_replicas(service, of_kinds(tasks, ORCHESTRATED), world)
-    one_offs.tidy(service, world, decision)
-    return decision
-
-
-def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decision:
-    aside = returned.to_decide(service, tasks, world)
-    returns = returned.decide(service, aside, world)
-    if returns.groups:
-        # Defer all other decisions until these writes are committed.
-        returns.waits = bool(service.waits_for)
-        return returns
-    if is_idle(service):
-        if update_status.is_under_way(service):
-            return Decision([Group(service.id, update=[update_status.without_tasks(service, world.now)])])
-        why = "no request came: the service sleeps" if is_asleep(service) else "the service was stopped"
-        return Decision(drop(service, tasks, TaskState.TASK_STATE_SHUTDOWN, world, why, STOP))
-    rests = is_scheduled(service) and not service.schedule_status.HasField("active")
-    held = dependencies.waits_for(service, world.tables) if service.spec.depends_on and not rests else ""
-    barred = service.recovery_hold.reason or one_offs.waits_for(world.tables.tasks.by("service", service.id))
-    waiting = barred or (held if held and _is_held(service, world.tables) else "")
-    before = service
-    if waiting != service.waits_for:
-        service = copy.deepcopy(before)
-        service.waits_for = waiting
-    undecided = frozenset(map(place_of, aside))
-    if barred or (waiting and not dependencies.has_begun(service, world.tables)):
-        decision = Decision(runs.retire(service, world) if is_scheduled(service) else [])
-        if update_status.is_under_way(service):
-            service = update_status.without_tasks(service, world.now)
-    else:
-        decide_mode = runs.decide if is_scheduled(service) else _MODES[mode_of(service.spec)]
-        own = replace(world, held=waiting, undecided=undecided)
-        decision = decide_mode(service, own)
-        gate.decide(service, own, decision)
-    if service is not before and not any(isinstance(obj, Service) for group in decision.groups for obj in group.update):
-        decision.groups.append(Group(service.id, update=[service]))
-    if not is_job(service):
-        decision.amendments += filter(None, (updated_in_place(service, task, world.tables) for task in tasks))
-        decision.amendments += task_ports.amendments(service, tasks, world, decision)
-    _record_blocked_stops(tasks, world, decision)
-    _add_amendments(service, world, decision)
-    decision.waits = bool(waiting)
-    if returns.wake_at is not None:
-        decision.wake(returns.wake_at)
-    return decision
-
-
-def _record_blocked_stops(tasks: Iterable[Task], world: World, decision: Decision) -> None:
-    """Store in the tasks what their planned stops wait for."""
-    for task in tasks:
-        if (cause := decision.blocked.get(task.id, "")) != task.blocked_by:
-            changed = copy.deepcopy(task)
-            changed.blocked_by = cause
-            changed.blocked_since.CopyFrom(timestamp(world.now))
-            decision.amendments.append(changed)
-
-
-def _add_amendments(service: Service, world: World, decision: Decision) -> None:
-    """Turn the amendments into writes. A decision writes a task only once."""
-    written = {changed.id for group in decision.groups for changed in group.update}
-    for task in decision.amendments:
-        if task.id in written:
-            decision.wake(world.now)
-        else:
-            written.add(task.id)
-            decision.groups.append(Group(service.id, update=[task]))
-
-
-def _is_held(service: Service, tables: ReadTables) -> bool:
-    """Whether unmet dependencies would block the service: it has no tasks yet, or has an update to roll out."""
-    if not dependencies.has_begun(service, tables):
-        return True
-    if service.update_status.state == UpdateStatus.STATE_UPDATING:
-        return True
-    tasks = tables.tasks.by("service", service.id)
-    return any(is_wanted(task) and is_outdated(service, task, tables.nodes.get(task.node_id)) for task in tasks)
 
 
 def _parts(groups: list[Group]) -> Iterator[list[Group]]:
@@ -356,7 +243,7 @@ class Orchestrator(WatchLoop):
         decided = (
             old.desired_state != task.desired_state or old.evicted != task.evicted or old.on_trial != task.on_trial
         )
-        if ended or awaited or contested or decided or passive_replicas.is_news(old, task) or not is_replica(task):
+        if ended or awaited or contested or decided or task_ports.is_news(old, task) or not is_replica(task):
             self._enqueue(task.service_id)
 
     def _is_contested(self, task: Task) -> bool:

@@ -284,18 +284,19 @@ def test_readers_of_rollouts_do_not_interpret_the_state_of_an_update() -> None:
 
 # The modules that may use a stored flag of a task's life cycle, besides the classification (specs/rollout/lifecycle.py)
 # and the monitor time (monitoring.py). They carry out the flag's transitions. All other code matches on a Phase.
-_REPLACING = "tasks slots restart relocation replacement update.updater"
+_REPLACING = "tasks slots restart relocation replacement update.batch"
 LIFECYCLE_FLAGS = {
     "status.unready": "",
     "served_ports_closed": "",
     "container.unhealthy": "rollout.status",
     "unhealthy_at_on_node": "task_status",
     "recovered_at": "task_status loop",
-    "interrupted": "tasks update.updater streams.one_off",
+    "interrupted": "tasks update.batch streams.one_off",
     "proven": "slots restart update.updater update.verdicts rollout.slots stacks.members docker_api.progress "
     "operations.rollback_targets",
     "failed_move": "slots first_move loop rollout.drains",
-    "on_trial": f"{_REPLACING} loop rollout.canary lost_nodes.returned scheduler.flapping scheduler.replacement_fit",
+    "on_trial": f"{_REPLACING} loop update.progress rollout.canary lost_nodes.returned scheduler.flapping "
+    "scheduler.replacement_fit",
     "standby": f"{_REPLACING} loop disruption update.verdicts services.service_tasks scheduler.flapping "
     "scheduler.replacement_fit",
 }
@@ -319,6 +320,14 @@ def test_only_the_life_cycle_uses_the_flags_of_a_task() -> None:
     assert sorted(wrong) == []
 
 
+def test_the_orchestrator_uses_the_guess_of_ports_through_one_module() -> None:
+    guess = "flota.manager.orchestrator.readiness.guess"
+    users = {module for module, file in modules().items() if any(name.startswith(guess) for name in imports_of(file))}
+    assert {module for module in users if not module.startswith(guess)} == {
+        "flota.manager.orchestrator.readiness.task_ports"
+    }
+
+
 def test_one_module_defines_each_rule_of_the_life_cycle() -> None:
     rules = {
         r"def _?is_wanted\(task": {"task_states.py"},
@@ -328,7 +337,7 @@ def test_one_module_defines_each_rule_of_the_life_cycle() -> None:
         },
         r"[<>]=? CRASH_LOOP_FAILURES|restarts\.short_runs\)? [<>]": {"monitoring.py"},
         # The size of the first batch, of a rebalance's plan, and of a shortfall that raises no alert.
-        r"(plan|Plan\.of\(\w+\))\.parallelism": {"disruption.py", "updater.py", "loop.py", "services.py"},
+        r"(plan|Plan\.of\(\w+\))\.parallelism": {"disruption.py", "progress.py", "loop.py", "services.py"},
     }
     sources = [(file.name, file.read_text()) for file in modules().values()]
     for pattern, owners in rules.items():

@@ -15,6 +15,7 @@ from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.specs.rollout.monitoring import ready_since, started_at
 from flota.specs.services.service_tasks import is_outdated, place_of
 from flota.v1 import features
@@ -136,6 +137,10 @@ class Slot:
     @property
     def newest(self) -> Task:
         return self.tasks[-1]
+
+    @property
+    def has_healthy_task(self) -> bool:
+        return any(map(is_started_and_healthy, self.live))
 
     def others(self, task: Task) -> list[Task]:
         return [other for other in self.live if other is not task]

@@ -11,13 +11,13 @@ Only tasks of replicated services move, because a global service's task belongs 
 tasks at once (moby#34139).
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from flota.manager.availability import awaits_reboot
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.model.decision_log import MOVE, short
-from flota.manager.orchestrator.model.decisions import Decision, Slot, World
+from flota.manager.orchestrator.model.decisions import Decision, Key, Slot, World
 from flota.manager.orchestrator.model.task_version import awaits_gate
 from flota.manager.orchestrator.model.tasks import with_desired_state
 from flota.manager.orchestrator.model.update_status import has_failed, is_paused
@@ -57,42 +57,24 @@ def failed_to_move(task: Task, since: float) -> bool:
 
 def advance(service: Service, live: list[Slot], world: World, decision: Decision, budget: Budget) -> list[Slot]:
     """Begin, continue and finish moves. Returns the slots that this decision leaves unchanged."""
-    pairs = [(slot, pair) for slot in live if len(slot.live) > 1 and (pair := pair_of(slot)) is not None]
-    paired = {slot.key for slot, _ in pairs}
-    leaving = [
-        (slot, task)
-        for slot in live
-        for task in slot.live
-        if slot.key not in paired
-        and is_moved(service, task, world.tables)
-        and not awaits_gate(service, task, world.tables)
-    ]
-    groups = {
-        slot.key: drop(service, [task], _SHUTDOWN, world, f"the move is cancelled: {task.status.error}", MOVE)
-        for slot in live
-        for task in slot.live
-        # The move's chosen target node turned out not to fit the task.
-        if task.moves and task.node_id and is_unschedulable(task)
-    }
-    if pairs or leaving:
-        # Exclude the slots that must move, so that a slot's previous move does not block its next one.
-        to_move = paired | {slot.key for slot, _ in leaving}
-        others = (task for slot in live if slot.key not in to_move for task in slot.live)
-        unproven = unproven_moves(service, others, world.now)
-        decision.wake(unproven.until)
-        for slot, (old, new) in pairs:
-            if slot.key not in groups:
-                # A task that the scheduler has not processed yet takes its turn, because it will soon have a node.
-                is_due = new.desired_state == _READY and (replacement.has_place(new) or not is_unschedulable(new))
-                may_go = is_due and _has_turn(slot, old, unproven.slots, world, budget)
-                groups[slot.key] = _continue(service, slot, old, new, may_go, world, decision)
+    moving = [(slot, pair) for slot in live if len(slot.live) > 1 and (pair := pair_of(slot)) is not None]
+    moving_keys = {slot.key for slot, _ in moving}
+    leaving = _leaving_tasks(service, (slot for slot in live if slot.key not in moving_keys), world)
+    writes = _cancel_misplaced(service, live, world)
+    if moving or leaving:
+        to_move = moving_keys | {slot.key for slot, _ in leaving}
+        unproven = _unproven_slots(service, live, to_move, world, decision)
+        for slot, (old, new) in moving:
+            if slot.key not in writes:
+                may_go = _is_due(new) and _has_turn(slot, old, unproven, world, budget)
+                writes[slot.key] = _continue(service, slot, old, new, may_go, world, decision)
         for slot, old in leaving:
             if len(slot.live) > 1:
-                groups[slot.key] = _clear_the_way(service, slot, old, world)
-            elif _has_turn(slot, old, unproven.slots, world, budget):
-                groups[slot.key] = [begin(service, old, world, "", _why(service, old, world))]
-    decision.groups += [group for writes in groups.values() for group in writes]
-    return [slot for slot in live if not groups.get(slot.key)]
+                writes[slot.key] = _clear_the_way(service, slot, old, world)
+            elif _has_turn(slot, old, unproven, world, budget):
+                writes[slot.key] = [begin(service, old, world, "", _why(service, old, world))]
+    decision.groups += [group for groups in writes.values() for group in groups]
+    return [slot for slot in live if not writes.get(slot.key)]
 
 
 def begin(service: Service, old: Task, world: World, node_id: str, why: str) -> Group:
@@ -101,6 +83,41 @@ def begin(service: Service, old: Task, world: World, node_id: str, why: str) -> 
     new.node_id = node_id
     new.moves = True
     return replacement.begin(new, old, [old], world, why, start_first=starts_first(service))
+
+
+def _leaving_tasks(service: Service, slots: Iterable[Slot], world: World) -> list[tuple[Slot, Task]]:
+    """Return the tasks that have to move, and that no release command or canary holds."""
+    return [
+        (slot, task)
+        for slot in slots
+        for task in slot.live
+        if is_moved(service, task, world.tables) and not awaits_gate(service, task, world.tables)
+    ]
+
+
+def _cancel_misplaced(service: Service, live: list[Slot], world: World) -> dict[Key, list[Group]]:
+    """Return the writes that cancel the moves whose chosen node has turned out not to fit the task."""
+    return {
+        slot.key: drop(service, [task], _SHUTDOWN, world, f"the move is cancelled: {task.status.error}", MOVE)
+        for slot in live
+        for task in slot.live
+        if task.moves and task.node_id and is_unschedulable(task)
+    }
+
+
+def _unproven_slots(
+    service: Service, live: list[Slot], to_move: set[Key], world: World, decision: Decision
+) -> Collection[int]:
+    """Return the slots whose earlier move still keeps its turn. A slot's previous move does not block its next one."""
+    settled = (task for slot in live if slot.key not in to_move for task in slot.live)
+    unproven = unproven_moves(service, settled, world.now)
+    decision.wake(unproven.until)
+    return unproven.slots
+
+
+def _is_due(new: Task) -> bool:
+    """Whether a move's new task needs a turn. One that the scheduler has yet to process will soon have a node."""
+    return new.desired_state == _READY and (replacement.has_place(new) or not is_unschedulable(new))
 
 
 def _has_turn(slot: Slot, old: Task, unproven: Collection[int], world: World, budget: Budget) -> bool:

@@ -1,7 +1,12 @@
 """Sets the ports on which a task has to listen to be ready. Pure.
 
-They follow from the service's `wait_for_ports`: none, the listed ones, or with `auto` a guess from earlier tasks
-(ports.py, passive_replicas.py). The worker does the waiting (worker/tasks/awaited_ports.py).
+They follow from the service's `wait_for_ports`:
+
+    none        no port
+    80,53/udp   these ports, at the task's start and from then on
+    auto        the result of `guess_ports`, which later reports may correct
+
+Only this module uses guess/. The worker does the waiting (worker/tasks/readiness/).
 """
 
 import copy
@@ -21,6 +26,7 @@ from flota.v1.task_states import is_release
 
 def set_ports(task: Task, service: Service, world: World) -> None:
     """Set the port fields of a new task. `service` may have the spec of an earlier version."""
+    # Declared ports need the guess too: it has the target ports of the task's version.
     guess = guess_ports(service, task, world)
     task.target_ports.clear()
     task.MergeFrom(guess)
@@ -43,6 +49,16 @@ def amendments(service: Service, tasks: Collection[Task], world: World, decision
         own = ports if is_current or not ports else for_version(ports, targets, exposed_ports(task))
         if not task.declares_ports or own != set(task.awaited_ports):
             yield _declare(copy.deepcopy(task), own, service, world)
+
+
+def is_news(old: Task, new: Task) -> bool:
+    """Whether a task's change may call for amendments, or show that its version serves."""
+    return passive_replicas.is_news(old, new)
+
+
+def undecided(service: Service, world: World) -> set[str]:
+    """Return the ids of the tasks whose replacements' ports cannot be guessed yet."""
+    return passive_replicas.undecided(service, world)
 
 
 def _declare(task: Task, ports: set[int], service: Service, world: World) -> Task:

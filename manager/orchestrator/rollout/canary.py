@@ -7,6 +7,7 @@ canary performs worse than the old version, crashes or does not start.
 
 import copy
 import math
+from collections.abc import Iterable
 from itertools import chain, count, islice
 
 from flota.manager.changes import Group
@@ -51,28 +52,17 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     tasks = world.tables.tasks.by("service", service.id)
     if gate.step >= len(config.steps):
         return gate_status.opened(service, "the canary's steps were removed", world.now)
-    # Include the old-version replicas that this decision creates for a service that is waking up or starting.
-    made = (task for group in decision.groups for task in group.create)
-    old = (task for task in chain(tasks, made) if is_replica(task) and is_wanted(task))
-    if not any(world.is_outdated(service, task) for task in old):
-        # There is no other version to compare with.
+    if not _has_baseline(service, tasks, world, decision):
         return gate_status.opened(service, "", world.now)
-    own = [task for task in tasks if is_canary(task) and task.gate_attempt == gate.attempt]
-    usual = usual_run(service, tasks)
-    for task in own:
-        is_by_design = classify(task) is Phase.COMPLETED or (is_terminal(task) and (ran_for(task) or 0.0) >= usual)
-        period = max(UpdatePlan.of(service).trial, MONITOR_SECONDS) if is_by_design else math.inf
-        if monitor(task, period, world.now, since=0.0).result is Result.FAILED:
-            return failed(service, f"{name_of(task)} {why_failed(task, world.node(task.node_id))}", task.id, world)
-    live = [task for task in own if is_wanted(task) and _is_of_use(service, task, world)]
+    canaries = [task for task in tasks if is_canary(task) and task.gate_attempt == gate.attempt]
+    if (crashed := _first_failed(service, canaries, usual_run(service, tasks), world)) is not None:
+        why = why_failed(crashed, world.node(crashed.node_id))
+        return failed(service, f"{name_of(crashed)} {why}", crashed.id, world)
+    live = [task for task in canaries if is_wanted(task) and _is_of_use(service, task, world)]
     if gate.HasField("counted_since") and (fault := fault_of(gate, config, at_end=False)):
         return failed(service, f"the canary is worse: {fault}", live[0].id if live else "", world)
     needed = math.ceil(replicas_of(service) * config.steps[gate.step].percent / 100) or 1
-    ready = [task for task in live if _is_ready(task, world)]
-    if len(ready) < (1 if gate.HasField("counted_since") else needed):
-        changed = _wait_for_tasks(service, [task for task in live if task not in ready], world, decision)
-    else:
-        changed = _count_requests(service, ready, world, decision)
+    changed = _run_step(service, live, needed, world, decision)
     if _is_open_for_canaries(changed):
         _start(service, live, needed, world, decision)
     return changed
@@ -90,6 +80,33 @@ def tidy(service: Service, world: World, decision: Decision) -> None:
         elif not is_current or not _is_of_use(service, task, world):
             why = "it cannot go on as a canary" if is_current else "its update has ended"
             decision.groups += drop(service, [task], TaskState.TASK_STATE_SHUTDOWN, world, why, UPDATE)
+
+
+def _has_baseline(service: Service, tasks: Iterable[Task], world: World, decision: Decision) -> bool:
+    """Whether there is a replica of another version to compare with."""
+    # A service that is waking up or starting gets its replicas in this decision.
+    created = (task for group in decision.groups for task in group.create)
+    replicas = (task for task in chain(tasks, created) if is_replica(task) and is_wanted(task))
+    return any(world.is_outdated(service, task) for task in replicas)
+
+
+def _first_failed(service: Service, canaries: list[Task], usual: float, world: World) -> Task | None:
+    """Return a canary that has failed. An exit with 0, or after the service's usual run, counts only if it is early."""
+    for task in canaries:
+        has_run_as_usual = is_terminal(task) and (ran_for(task) or 0.0) >= usual
+        is_by_design = classify(task) is Phase.COMPLETED or has_run_as_usual
+        period = max(UpdatePlan.of(service).trial, MONITOR_SECONDS) if is_by_design else math.inf
+        if monitor(task, period, world.now, since=0.0).result is Result.FAILED:
+            return task
+    return None
+
+
+def _run_step(service: Service, live: list[Task], needed: int, world: World, decision: Decision) -> Service:
+    """Wait until the needed canaries are ready, and then count requests for as long as one of them is."""
+    ready = [task for task in live if _is_ready(task, world)]
+    if len(ready) < (1 if service.gate.HasField("counted_since") else needed):
+        return _wait_for_tasks(service, [task for task in live if task not in ready], world, decision)
+    return _count_requests(service, ready, world, decision)
 
 
 def _is_open_for_canaries(service: Service) -> bool:

@@ -11,10 +11,12 @@ from flota.manager.allocator import addresses
 from flota.manager.changes import commit
 from flota.manager.dispatcher.networks.backends import Backends
 from flota.manager.orchestrator import loop, reaper
+from flota.manager.orchestrator.model.decisions import Slot
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.moves import enforcer, relocation
 from flota.manager.orchestrator.supervision import replacement, slots
+from flota.manager.orchestrator.supervision.disruption import Budget
 from flota.manager.orchestrator.supervision.lost_nodes import replacing
-from flota.manager.orchestrator.update import updater
 from flota.manager.scheduler import demand as demands
 from flota.manager.scheduler import filters
 from flota.v1.objects_pb2 import Task
@@ -33,18 +35,18 @@ def _asks_for_less(**less: Any) -> list[Replacement]:
 
 def _plan_of(**other: Any) -> list[Replacement]:
     """Make the updater use wrong configuration values."""
-    read = updater.UpdatePlan.of
-    return [(updater.UpdatePlan, "of", staticmethod(lambda service: replace(read(service), **other)))]
+    read = UpdatePlan.of
+    return [(UpdatePlan, "of", staticmethod(lambda service: replace(read(service), **other)))]
 
 
 def _one_more_at_once() -> list[Replacement]:
-    read = updater.UpdatePlan.of
+    read = UpdatePlan.of
 
-    def more(service: Any) -> updater.UpdatePlan:
+    def more(service: Any) -> UpdatePlan:
         plan = read(service)
         return replace(plan, parallelism=plan.parallelism + 1 if plan.parallelism else 0)
 
-    return [(updater.UpdatePlan, "of", staticmethod(more))]
+    return [(UpdatePlan, "of", staticmethod(more))]
 
 
 def _deletes_what_runs() -> list[Replacement]:
@@ -92,8 +94,8 @@ BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
 RARE: dict[str, Callable[[], list[Replacement]]] = {
     "ForgetsWhatConsensusRefused": lambda: [(loop, "commit", _commit_and_forget)],
     "AnUpdateForgetsTheOneBefore": lambda: [
-        (updater, "_has_healthy_task", lambda slot: True),
-        (updater.Budget, "_awaited_until", lambda *_: 0.0),
+        (Slot, "has_healthy_task", property(lambda slot: True)),
+        (Budget, "_awaited_until", lambda *_: 0.0),
     ],
 }
 

@@ -29,8 +29,8 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from flota.manager.availability import LEADER_FOUND_WITHIN
-from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.model.decisions import World
+from flota.manager.orchestrator.service_decision import decide
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job, is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task

@@ -15,8 +15,8 @@ from flota.manager.controllers.reboots.checks import Facts
 from flota.manager.controllers.reboots.plan import plan_reboot
 from flota.manager.nodecalls import TaskCalls
 from flota.manager.nodecalls.policy_denials import refusals_of
-from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.model.decisions import World
+from flota.manager.orchestrator.service_decision import decide
 from flota.manager.problems.rules.stalls import UPDATE_STALLED
 from flota.manager.scheduler.loop import Scheduler
 from flota.rpc.auth.callers import set_caller

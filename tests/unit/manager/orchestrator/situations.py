@@ -27,8 +27,8 @@ from itertools import groupby
 from random import Random
 from textwrap import dedent
 
-from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.model.decisions import World
+from flota.manager.orchestrator.service_decision import decide
 from flota.v1.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.task_states import short_name

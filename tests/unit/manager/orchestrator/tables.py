@@ -4,8 +4,8 @@ from random import Random
 
 from flota.manager.clock import timestamp
 from flota.manager.memory_usage import MemoryUsage
-from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.model.decisions import Decision, World
+from flota.manager.orchestrator.service_decision import decide
 from flota.manager.store.schema import KINDS
 from flota.manager.store.tables import Table
 from flota.manager.task_status import note_start

@@ -7,12 +7,13 @@ from types import SimpleNamespace
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.manager.orchestrator.loop import Orchestrator, decide
+from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.moves.enforcer import ConstraintEnforcer
 from flota.manager.orchestrator.moves.rebalance.loop import Rebalancer
 from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.orchestrator.rollout.results import RolloutRecorder
+from flota.manager.orchestrator.service_decision import decide
 from flota.manager.orchestrator.supervision.lost_nodes.orphans import Orphans
 from flota.manager.store import Event
 from flota.manager.time_slicing import do_at_once

@@ -4,9 +4,9 @@ import copy
 
 from google.protobuf import text_format
 
-from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.model import task_version, tasks
 from flota.manager.orchestrator.moves import enforcer
+from flota.manager.orchestrator.service_decision import decide
 from flota.manager.orchestrator.supervision import restart
 from flota.v1.objects_pb2 import Task
 from tests.unit.manager.orchestrator.field_changes import changes, leaves, written

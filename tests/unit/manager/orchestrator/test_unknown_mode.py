@@ -6,8 +6,8 @@ import pytest
 
 from flota.client.summaries import mode_words
 from flota.manager.operations.rules import check_service
-from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.model.decisions import World
+from flota.manager.orchestrator.service_decision import decide
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.rpc.errors import Unsupported
 from flota.specs.defaults import with_defaults

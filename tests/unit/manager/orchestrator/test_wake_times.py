@@ -4,7 +4,7 @@ A result is the time of the next decision. Unless a row says otherwise, a task w
 last reported 50s ago, and an update began 200s ago. So a deadline of 600s from a task's creation ends `in 500s`.
 """
 
-from flota.manager.orchestrator.loop import decide
+from flota.manager.orchestrator.service_decision import decide
 from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.tables import READY
 from tests.unit.manager.orchestrator.traits import NOW, time_in_words
