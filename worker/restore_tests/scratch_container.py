@@ -19,9 +19,9 @@ from flota.worker.restore_tests.isolation import isolate
 from flota.worker.runtime.container import ContainerError, NotStarted
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.tasks.dependencies import TaskDependencies
-from flota.worker.tasks.health import Check, seconds
-from flota.worker.tasks.network_checks import check_over_network
 from flota.worker.tasks.preparing import decide, prepare
+from flota.worker.tasks.readiness.health import Check, seconds
+from flota.worker.tasks.readiness.network_checks import check_over_network
 from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.template import expanded
 from flota.worker.volumes.backups.commands import failure_of

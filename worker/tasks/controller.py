@@ -51,10 +51,10 @@ from flota.worker.runtime.container import (
 from flota.worker.tasks.clients import ABANDONED_AFTER, Clients
 from flota.worker.tasks.config_renewal import ConfigRenewal
 from flota.worker.tasks.dependencies import TaskDependencies
-from flota.worker.tasks.health import Unhealthy
 from flota.worker.tasks.hooks import POST_START_TIMEOUT, STEP_SUFFIX, HookFailed, run_commands, run_steps
 from flota.worker.tasks.preparing import prepare_with_steps
 from flota.worker.tasks.readiness import ReadinessMonitor, check_of
+from flota.worker.tasks.readiness.health import Unhealthy
 from flota.worker.tasks.restarting import LocalRestarts
 from flota.worker.tasks.state_machine import (
     ASSIGNED,

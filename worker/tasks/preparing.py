@@ -18,10 +18,10 @@ from flota.worker.images.config import ImageConfig
 from flota.worker.logs.shipping.log_config import Order, order_of
 from flota.worker.runtime.container import BadContainer, Container, Log, PlacedFile
 from flota.worker.tasks.dependencies import Image, TaskDependencies
-from flota.worker.tasks.health import checks_early, merged
 from flota.worker.tasks.hooks import STEP_LOG_SIZE, STEP_SUFFIX, step_task
-from flota.worker.tasks.listening import has_service_name_as_hostname
 from flota.worker.tasks.log_driver import log_of
+from flota.worker.tasks.readiness.health import checks_early, merged
+from flota.worker.tasks.readiness.listening import has_service_name_as_hostname
 from flota.worker.tasks.template import expanded, render_payload, with_secrets
 from flota.worker.volumes.hidden_mounts import hidden_volumes, unmounted_volumes
 

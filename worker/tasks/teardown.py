@@ -18,8 +18,8 @@ from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.runtime.container import ContainerError, Exit, signal_number
 from flota.worker.tasks.dependencies import TaskDependencies
-from flota.worker.tasks.health import seconds
 from flota.worker.tasks.hooks import STEP_SUFFIX, HookFailed, run_commands
+from flota.worker.tasks.readiness.health import seconds
 
 _log = structlog.get_logger("tasks")
 _DEFAULT_GRACE_PERIOD = 10.0

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from flota.v1.listening_ports import UDP
+from flota.v1.listening_ports import LONG_TIMEOUT, SHORT_TIMEOUT, UDP
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import HealthConfig, Mount, PortConfig, TaskState, TaskStatus
 from flota.worker.runtime.container import Phase
-from flota.worker.tasks.awaited_ports import LONG_TIMEOUT, SHORT_TIMEOUT, is_awaited, timeout
+from flota.worker.tasks.readiness.awaited_ports import awaited_ports
 from tests.unit.worker.node import Life, Node, found, task, virtual
 
 
@@ -152,7 +152,8 @@ def new_version(awaited: Sequence[int], published: Sequence[int]) -> Task:
 def test_how_long_a_new_version_waits(awaited, published, listening, seconds) -> None:
     new = new_version(awaited, published)
     assert (
-        is_awaited(new, listening, is_checked=False) and timeout(new, listening, set(), is_checked=False)
+        awaited_ports(new).is_awaited(listening, is_checked=False)
+        and awaited_ports(new).timeout(listening, set(), is_checked=False)
     ) == seconds
 
 
@@ -174,15 +175,15 @@ async def test_a_version_that_binds_to_loopback_keeps_waiting(has_check: bool) -
 def test_an_explicit_deadline_extends_the_wait_of_a_known_version() -> None:
     new = replacement([80], [80])
     new.listen_deadline = 1800
-    assert timeout(new, set(), set(), is_checked=False) == 1800
+    assert awaited_ports(new).timeout(set(), set(), is_checked=False) == 1800
 
 
 def test_a_healthy_task_may_stay_passive_beside_its_predecessor() -> None:
     new = new_version([80], [80])
-    assert timeout(new, set(), set(), is_checked=True) == math.inf
+    assert awaited_ports(new).timeout(set(), set(), is_checked=True) == math.inf
     new.on_trial = True
-    assert timeout(new, set(), set(), is_checked=False) == math.inf
-    assert [timeout(new, ports, set(), is_checked=True) for ports in (set(), {3000})] == [60, math.inf]
+    assert awaited_ports(new).timeout(set(), set(), is_checked=False) == math.inf
+    assert [awaited_ports(new).timeout(ports, set(), is_checked=True) for ports in (set(), {3000})] == [60, math.inf]
 
 
 @virtual

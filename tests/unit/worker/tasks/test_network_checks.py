@@ -13,8 +13,8 @@ import pytest
 from flota.overlay.kernel import dialing
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import HealthConfig
-from flota.worker.tasks.health import Check, Health, merged
-from flota.worker.tasks.network_checks import address_of, check_over_network
+from flota.worker.tasks.readiness.health import Check, Health, merged
+from flota.worker.tasks.readiness.network_checks import address_of, check_over_network
 from tests.unit.worker.node import Life, virtual
 from tests.unit.worker.tasks.support import node_with, task_with
 
@@ -141,7 +141,7 @@ async def test_a_short_timeout_is_kept_and_ends_the_connection_attempt():
 
 
 async def test_a_check_reads_the_rest_of_the_response_so_that_the_server_sees_no_reset(monkeypatch):
-    monkeypatch.setattr("flota.worker.tasks.network_checks._MAX_BYTES", len(OK))
+    monkeypatch.setattr("flota.worker.tasks.readiness.network_checks._MAX_BYTES", len(OK))
     client, server = socketpair()
     with client, server:
         client.setblocking(False)

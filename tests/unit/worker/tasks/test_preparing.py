@@ -13,8 +13,8 @@ from flota.v1.objects_pb2 import Config, Secret, Task
 from flota.v1.types_pb2 import FileTarget, HealthConfig, Mount
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import BadContainer, ContainerError, PlacedFile
-from flota.worker.tasks.health import Check
 from flota.worker.tasks.preparing import _order, decide, prepare
+from flota.worker.tasks.readiness.health import Check
 from flota.worker.tasks.template import as_it_runs, expanded, render_payload
 from tests.unit.worker.node import FakeImage, Node, task
 from tests.unit.worker.payloads import NODE, payloads

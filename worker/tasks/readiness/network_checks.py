@@ -17,7 +17,7 @@ from flota.v1.objects_pb2 import Task
 from flota.worker.runtime.container import NotStarted
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.dependencies import Dialer
-from flota.worker.tasks.health import Check
+from flota.worker.tasks.readiness.health import Check
 
 _STATUS_LINE = re.compile(rb"HTTP/\d\.\d (\d{3})[ \r\n]")
 _INFORMATIONAL = re.compile(rb"HTTP/\d\.\d 1\d\d .*?\r\n\r\n", re.DOTALL)

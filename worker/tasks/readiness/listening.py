@@ -32,16 +32,10 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_canary, is_replica
 from flota.v1.types_pb2 import ContainerStatus
 from flota.worker.runtime.container import ContainerError
-from flota.worker.tasks.awaited_ports import (
-    awaited_ports,
-    has_closed_ports,
-    is_awaited,
-    is_member,
-    ports_on_any_address,
-    timeout,
-)
 from flota.worker.tasks.dependencies import TaskDependencies
-from flota.worker.tasks.front_ports import FrontPort
+from flota.worker.tasks.readiness.awaited_ports import awaited_ports
+from flota.worker.tasks.readiness.front_ports import FrontPort
+from flota.worker.tasks.readiness.guessed_ports import is_member
 
 _log = structlog.get_logger("tasks")
 
@@ -192,14 +186,15 @@ class PortMonitor:
             if polled is None and not task.declares_ports:
                 return
             listening = polled or set()
-            if not is_awaited(task, listening, is_checked=is_checked):
+            awaited = awaited_ports(task)
+            if not awaited.is_awaited(listening, is_checked=is_checked):
                 return
-            missing = awaited_ports(task) - listening
+            missing = awaited.ports - listening
             self._defers_traffic = self._has_to_defer(task, listening, missing)
             named = _in_words(missing) if missing else "a TCP port"
             on_loopback = missing & await self._loopback_ports() if waited >= _SLOW_START else set()
             state = _open_ports(listening, on_loopback) if polled is not None else "its node cannot read its ports"
-            if waited >= (limit := timeout(task, listening, on_loopback, is_checked=is_checked)):
+            if waited >= (limit := awaited.timeout(listening, on_loopback, is_checked=is_checked)):
                 self.timed_out = True
                 self.warning = (
                     f"did not listen on {named} within {limit:g} s, unlike the task that it replaced; {state}"
@@ -308,9 +303,10 @@ class PortMonitor:
         elif self.ports and self._closed_at is None:
             self._closed_at = now
         counted = listening
-        if unseen := ports_on_any_address(task) - listening:
+        awaited = awaited_ports(task)
+        if unseen := awaited.on_any_address() - listening:
             counted = listening | (unseen & await self._loopback_ports())
-        self.are_served_closed = has_closed_ports(task, counted)
+        self.are_served_closed = awaited.are_closed(counted)
         # A task that has stopped serving must not remove ports from those that its service's next tasks wait for.
         ports = listening.union(self.ports) if self.are_served_closed else listening
         # UDP ports count only for a program without TCP, because others may bind them early, or only on demand.

@@ -16,11 +16,11 @@ from flota.v1.task_states import is_canary, is_replica
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, TaskStatus
 from flota.worker.runtime.container import Exit
 from flota.worker.runtime.processes import Completed
-from flota.worker.tasks.awaited_ports import is_awaited
 from flota.worker.tasks.dependencies import TaskDependencies
-from flota.worker.tasks.health import Check, Health, Unhealthy
-from flota.worker.tasks.listening import PortMonitor, is_server
-from flota.worker.tasks.network_checks import check_over_network
+from flota.worker.tasks.readiness.awaited_ports import awaited_ports
+from flota.worker.tasks.readiness.health import Check, Health, Unhealthy
+from flota.worker.tasks.readiness.listening import PortMonitor, is_server
+from flota.worker.tasks.readiness.network_checks import check_over_network
 from flota.worker.tasks.state_machine import (
     RUNNING,
     STARTING,
@@ -62,7 +62,7 @@ class ReadinessMonitor:
         is_checked = self.health is not None
         if not self._reads_ports:
             return None
-        if not is_awaited(self._task(), (), is_checked=is_checked):
+        if not awaited_ports(self._task()).is_awaited((), is_checked=is_checked):
             # The task may have waited under an earlier worker, before its service's setting was changed.
             await self.listening.release()
             return None
