@@ -453,7 +453,7 @@ def _left_unfinished(service: Service, tasks: Collection[Task], nodes: Nodes) ->
 
 
 def _started_without_listening(task: Task) -> bool:
-    """Whether the worker timed out waiting for the task to listen, and left a warning (worker/tasks/readiness/listening.py)."""
+    """Whether the worker timed out waiting for the task to listen, and left a warning (worker/tasks/readiness/)."""
     status = task.status
     if not status.error:
         return False

@@ -1,8 +1,7 @@
 """Chooses the ports that a new task waits for, and those that it is expected to serve. Pure.
 
 It waits for the ports that the service's replicas have in common. They are a guess, which prefers other replicas and
-paces an update. The worker does the waiting (worker/tasks/readiness/listening.py). Only the ports that the task's slot has served
-can fail an update (specs/rollout/serving.py).
+paces an update. Only the ports that the task's slot has served can fail an update (specs/rollout/serving.py).
 """
 
 import copy
