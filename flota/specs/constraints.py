@@ -31,6 +31,7 @@ _VALUE = re.compile(r"[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.IGNORECASE)
 _NODE_LABEL = "node.labels."
 _ENGINE_LABEL = "engine.labels."
 _SERVICE = "service."
+FORMS = "KEY==VALUE or KEY!=VALUE"
 RESERVED_FOR = "node.reserved-for"
 _SAME, _OTHER = "same-node", "other-node"
 KEYS = (
@@ -61,32 +62,35 @@ class Constraint:
         return f"{self.key}{'!=' if self.negated else '=='}{self.value}"
 
 
+def split(expression: str) -> tuple[str, str, str]:
+    """Return the key, the operator and the value as they are written. The last two are empty without an operator."""
+    return expression.partition("==" if "==" in expression else "!=")
+
+
 def parse(expression: str) -> Constraint:
     """Parse one expression. Raises ConstraintError."""
-    for operator in ("==", "!="):
-        key, found, value = expression.partition(operator)
-        if not found:
-            continue
-        key, value = key.strip(), value.strip()
-        if not _KEY.fullmatch(key):
-            raise ConstraintError(
-                "key",
-                expression,
-                f": {key!r} is not a key; allowed are letters, digits, '-', '_' and '.', "
-                "at least two of them, beginning with a letter or '_'",
-            )
-        if not _VALUE.fullmatch(value):
-            raise ConstraintError(
-                "value",
-                expression,
-                rf": {value!r} is not a value; allowed are letters, digits, spaces and :-_.*()?+[]\^$|/",
-            )
-        if key.lower().startswith(_SERVICE) and value.lower() not in (_SAME, _OTHER):
-            reason = f": {value!r} is no place; allowed are {_SAME} and {_OTHER}"
-            raise ConstraintError("place", expression, reason, value)
-        return Constraint(key, value, operator == "!=")
-    allowed = "KEY==VALUE or KEY!=VALUE is needed, such as node.role==manager"
-    raise ConstraintError("operator", expression, " has no operator; write KEY==VALUE or KEY!=VALUE", allowed=allowed)
+    key, operator, value = split(expression)
+    if not operator:
+        allowed = f"{FORMS} is needed, such as node.role==manager"
+        raise ConstraintError("operator", expression, f" has no operator; write {FORMS}", allowed=allowed)
+    key, value = key.strip(), value.strip()
+    if not _KEY.fullmatch(key):
+        raise ConstraintError(
+            "key",
+            expression,
+            f": {key!r} is not a key; allowed are letters, digits, '-', '_' and '.', "
+            "at least two of them, beginning with a letter or '_'",
+        )
+    if not _VALUE.fullmatch(value):
+        raise ConstraintError(
+            "value",
+            expression,
+            rf": {value!r} is not a value; allowed are letters, digits, spaces and :-_.*()?+[]\^$|/",
+        )
+    if key.lower().startswith(_SERVICE) and value.lower() not in (_SAME, _OTHER):
+        reason = f": {value!r} is no place; allowed are {_SAME} and {_OTHER}"
+        raise ConstraintError("place", expression, reason, value)
+    return Constraint(key, value, operator == "!=")
 
 
 def parse_all(expressions: Iterable[str]) -> tuple[Constraint, ...]:

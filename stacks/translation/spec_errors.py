@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
+from flota.specs.constraints import FORMS
 from flota.specs.errors import SpecError
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.service import SERVICE_SETTINGS
@@ -94,7 +95,7 @@ SERVICE: Table = {
     "task.placement.constraints.*": ("deploy.placement.constraints.*", "{allowed}"),
     "task.placement.constraints.*.operator": (
         "deploy.placement.constraints.*",
-        "{value!r} is not KEY==VALUE or KEY!=VALUE, such as node.role==manager",
+        f"{{value!r}} is not {FORMS}, such as node.role==manager",
     ),
     "task.placement.constraints.*.place": (
         "deploy.placement.constraints.*",

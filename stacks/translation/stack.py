@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping
 
+from flota.specs.constraints import split as split_constraint
 from flota.specs.container_settings import health_test_warning
 from flota.specs.errors import within
 from flota.specs.findings import Finding, Severity
@@ -217,7 +218,7 @@ def _scope_constraints(spec: ServiceSpec, keys: Mapping[str, str]) -> None:
     """Rewrite constraints such as service.KEY==same-node to the service's name in the swarm: service.STACK_key."""
     constraints = spec.task.placement.constraints
     for index, text in enumerate(constraints):
-        key, operator, value = text.partition("!=" if "!=" in text else "==")
+        key, operator, value = split_constraint(text)
         constraints[index] = f"{keys.get(key.lower(), key)}{operator}{value}"
 
 
