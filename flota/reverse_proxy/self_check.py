@@ -1,7 +1,7 @@
 """Checks that HAProxy answers requests. Reports a node condition if HAProxy hangs or is at its connection limit.
 
 HAProxy answers the request itself (frontends.py), so no route counts it and no service wakes. The request starts in
-HAProxy's namespace, where no published port can divert it. overlay/data_path probes the paths to and from that
+HAProxy's namespace, where no published port can divert it. overlay/probing/ probes the paths to and from that
 namespace.
 """
 

@@ -1,4 +1,4 @@
-"""Paths between nodes and load balancers that lose traffic, as the nodes' probes find them (overlay/data_path)."""
+"""Paths between nodes and load balancers that lose traffic, as the nodes' probes find them (overlay/probing/)."""
 
 from flota.base import conditions
 from flota.manager.clock import seconds
