@@ -1,4 +1,4 @@
-"""The baseline for comparisons: a real Docker Swarm (Debian's docker.io), with dockerd on each lab node.
+"""The baseline for comparisons: a real Docker Swarm (comparison/newest_docker.py), with dockerd on each lab node.
 
 The benchmark calls the Engine API through docker-py, just as it calls flota's own API, so neither side includes CLI
 start-up time. Needs root and the Debian package busybox-static.

@@ -6,7 +6,7 @@ Runs real manager processes with default settings, over mutual TLS on loopback. 
     failover_p50_s, p99     time from killing the leader until a write through another manager succeeds   1.2, 2.5
     disk_sync_p50_ms, p99   current latency of one fdatasync on that disk
     commit_p50_ms, p99      latency of sequential small transactions in the leader of three managers          2, 5
-    api_commit_p50_ms, p99  latency of `config create` over the leader's unix socket (Docker: 3.6, 5.7)
+    api_commit_p50_ms, p99  latency of `config create` over the leader's unix socket
     load_tx_s               small transactions per second from 64 clients in the leader                      3,000
     restart_s               start-up time of a manager with a log of 100 MiB                                     3
     join_s                  time until a new manager is a voter and has a store of 50,000 tasks                  5

@@ -5,14 +5,15 @@
                             over two levels (zone, rack)
     one_into_5k_ms          one more task of an existing service, in a cluster of 5,000 nodes and 100,000 tasks
     one_constrained_5k_ms   the same for a service with constraints and a spread over two levels
-    swarmkit_one_each_s     1,000 tasks in 1,000 separate groups onto 1,000 nodes, as in SwarmKit's benchmark
-    singles_1k_s            the same for services with one replica, which also avoid each other
+    separate_10k_1k_s       10,000 tasks of 10,000 services onto 1,000 nodes
+    singles_10k_1k_s        the same for services with one replica, which also avoid each other
+    reserving_10k_1k_s      the same with reservations
     binpack_100k_1k_s       100,000 tasks with reservations packed onto 1,000 nodes
 
 The snapshot of the nodes is built before the measurement, and garbage collection stays on. Times are the CPU time of
 the single-threaded process, so background load does not affect them. Each result is the median of several runs.
 
-Half of the time goes into one pass over the nodes for each service, which filters them and computes their loads. In
+Each service costs one pass over the nodes, which filters them and computes their loads. In
 `bench.manager.control_plane`, choosing nodes takes 3 % of the manager's time.
 """
 
@@ -90,8 +91,8 @@ def services() -> float:
     return timed(nodes_of(5000), [Group(constrained(number), ids(number, 200)) for number in range(500)])
 
 
-def one_each(*, is_single: bool = False) -> float:
-    demands = [Demand(service_id=f"service{number}", version=1, is_single=is_single) for number in range(1000)]
+def one_each(*, is_single: bool = False, cpu: int = 0) -> float:
+    demands = [Demand(service_id=f"service{at}", version=1, is_single=is_single, cpu=cpu) for at in range(10_000)]
     return timed(nodes_of(1000), [Group(demand, ids(at, 1)) for at, demand in enumerate(demands)])
 
 
@@ -124,8 +125,9 @@ ROWS: dict[str, Callable[[], float]] = {
     "services_100k_5k_s": services,
     "one_into_5k_ms": one_more(Demand(service_id="web", version=1, cpu=_CPU // 4)),
     "one_constrained_5k_ms": one_more(constrained(7)),
-    "swarmkit_one_each_s": one_each,
-    "singles_1k_s": lambda: one_each(is_single=True),
+    "separate_10k_1k_s": one_each,
+    "singles_10k_1k_s": lambda: one_each(is_single=True),
+    "reserving_10k_1k_s": lambda: one_each(is_single=True, cpu=_CPU // 4),
     "binpack_100k_1k_s": binpack,
 }
 

@@ -1,7 +1,7 @@
-"""The baseline for bench.worker: one real dockerd (Debian's docker.io) on a lab machine, in a single-node swarm.
+"""The baseline for bench.worker: one real dockerd on a lab machine, in a single-node swarm.
 
 Containers are created through the Engine API on an attachable overlay network, as Docker's agent does for tasks, so the
-manager's work is not counted. Needs root and the Debian packages docker.io and busybox-static.
+manager's work is not counted. Needs root and the Debian package busybox-static.
 """
 
 import os
