@@ -38,7 +38,7 @@ class _Wait(NamedTuple):
     """What a service waits for, in words."""
 
     reason: str = ""
-    # Otherwise only its update waits.
+    # True if the service gets no new task. False if only its update waits, while restarts and scaling go on.
     holds_all_tasks: bool = False
 
 

@@ -56,8 +56,8 @@ def is_news(old: Task, new: Task) -> bool:
     return passive_replicas.is_news(old, new)
 
 
-def undecided(service: Service, world: World) -> set[str]:
-    """Return the ids of the tasks whose replacements' ports cannot be guessed yet."""
+def tasks_of_unknown_role(service: Service, world: World) -> set[str]:
+    """Return the ids of the tasks that have yet to show whether they serve or are passive."""
     return passive_replicas.undecided(service, world)
 
 

@@ -23,7 +23,7 @@ from flota.manager.orchestrator.supervision.disruption import Budget
 from flota.manager.orchestrator.supervision.slots import drop
 from flota.manager.orchestrator.update import quorum
 from flota.manager.orchestrator.update.progress import Progress, up_to_date_task
-from flota.manager.orchestrator.update.slot_order import turn_of
+from flota.manager.orchestrator.update.slot_order import rank_of
 from flota.manager.orchestrator.update.stalls import is_excluded
 from flota.manager.orchestrator.update.verdicts import Outcome
 from flota.specs.rollout.lifecycle import is_started_and_healthy, is_unschedulable, may_get_traffic, was_assigned
@@ -54,7 +54,7 @@ class Batch:
         to_do = self._progress.to_do
         excluded = {slot.key: slot for slot in to_do if is_excluded(self._service, slot, self._world)}
         included = (slot for slot in to_do if slot.key not in excluded)
-        for slot in sorted(included, key=lambda slot: turn_of(slot, self._plan, self._world)):
+        for slot in sorted(included, key=lambda slot: rank_of(slot, self._plan, self._world)):
             self._advance_slot(slot)
         self._fall_back_to_stop_first()
         if excluded and len(excluded) == len(to_do):
@@ -104,13 +104,13 @@ class Batch:
         return True
 
     def _may_turn_out_passive(self, slot: Slot) -> bool:
-        """Whether the slot's task has yet to show whether its replacement will have to serve."""
+        """Whether the slot's task is still starting, so that nobody knows whether its replacement has to serve."""
         task = slot.live[0]
-        return task.id in self._undecided and not is_crash_looping(task, slot.tasks, self._world.now)
+        return task.id in self._tasks_of_unknown_role and not is_crash_looping(task, slot.tasks, self._world.now)
 
     @cached_property
-    def _undecided(self) -> set[str]:
-        return task_ports.undecided(self._service, self._world)
+    def _tasks_of_unknown_role(self) -> set[str]:
+        return task_ports.tasks_of_unknown_role(self._service, self._world)
 
     def _is_needed_as_peer(self, slot: Slot) -> bool:
         """Whether the slot is down, and new tasks may be waiting for it to join their cluster."""

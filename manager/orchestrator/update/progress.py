@@ -24,7 +24,10 @@ from flota.v1.types_pb2 import TaskState, UpdateConfig
 
 
 class Progress:
-    """An update's state in one decision. `live` are all slots, and `dirty` those that still have an old task."""
+    """An update's state in one decision. `live` are all slots, and `dirty` those with an outdated or a surplus task.
+
+    The evaluation asks `decision` for the timers and the nodes' confirmations that it still waits for.
+    """
 
     def __init__(self, service: Service, live: list[Slot], dirty: list[Slot], world: World, decision: Decision) -> None:
         self.service = service

@@ -16,7 +16,7 @@ from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.v1.types_pb2 import NodeAvailability
 
 
-class Turn(NamedTuple):
+class Rank(NamedTuple):
     """A slot's place in an update. False sorts first, and an earlier field outranks the later ones."""
 
     # Passive slots go first, or an old task would take over from the active one.
@@ -33,7 +33,7 @@ class Turn(NamedTuple):
     has_run_long: bool
 
 
-def turn_of(slot: Slot, plan: UpdatePlan, world: World) -> Turn:
+def rank_of(slot: Slot, plan: UpdatePlan, world: World) -> Rank:
     """Return the slot's sort key."""
     task = slot.live[0]
     node = world.node(task.node_id)
@@ -41,7 +41,7 @@ def turn_of(slot: Slot, plan: UpdatePlan, world: World) -> Turn:
     recent = [other for other in running if is_unproven(other, max(plan.monitor, STABLE_AFTER), world.now)]
     has_fault = any(classify(other) in (Phase.UNHEALTHY, Phase.PORTS_CLOSED) for other in running)
     has_restarted = any(other.restarts.attempts for other in recent)
-    return Turn(
+    return Rank(
         has_served_ports=not task.declares_ports and any(map(serving.served_ports, slot.live)),
         has_healthy_task=slot.has_healthy_task,
         keeps_its_task=not has_ended(task, world),

@@ -53,7 +53,9 @@ def decide(
         _drop_duplicates(stored, [slot for slot in dirty if slot.key in resting], world, decision)
         return
     service = _with_current_status(stored, world)
-    service = _step(Progress(service, live, dirty, world, decision), resting, budget) or service
+    progress = Progress(service, live, dirty, world, decision)
+    if (ended := _step(progress, resting, budget)) is not None:
+        service = ended
     if service is not stored:
         # Write the service first, so that an update's tasks are never older than its start time.
         decision.groups.insert(0, Group(service.id, update=[service]))
@@ -62,21 +64,29 @@ def decide(
 def _step(progress: Progress, resting: set[Key], budget: Budget) -> Service | None:
     """Add the slots' writes to the decision. Returns the updated service if the update has completed or failed."""
     service, world = progress.service, progress.world
-    is_paused = update_status.is_paused(service)
-    if not is_paused and (failure := progress.failed_pulls()):
+    if update_status.is_paused(service):
+        # A user has paused the update, so it does not end, and only the slots in progress go on.
+        if not progress.has_too_many_failures():
+            _advance(progress, resting, budget)
+        return None
+    if failure := progress.failed_pulls():
         return endings.fail(progress, failure, because=f"as {failure}")
     if progress.has_too_many_failures():
-        return None if is_paused else endings.fail_by(progress, progress.failures[0])
-    if not is_paused and not progress.awaits_new_tasks():
+        return endings.fail_by(progress, progress.failures[0])
+    if not progress.awaits_new_tasks():
         stall = stall_of(service, progress.live, progress.to_do, progress.plan, world)
         if stall is None and not progress.to_do:
             _record_proofs(progress)
             return endings.finish(progress)
         if stall is not None and is_overdue(service, stall.since, stall.limit, world, progress.decision):
             return endings.fail(progress, stall.reason, cause=stall.cause)
+    _advance(progress, resting, budget)
+    return None
+
+
+def _advance(progress: Progress, resting: set[Key], budget: Budget) -> None:
     Batch(progress, resting, budget).advance()
     _record_proofs(progress)
-    return None
 
 
 def _is_dirty(service: Service, slot: Slot, world: World) -> bool:

@@ -1789,6 +1789,7 @@ class Task(_message.Message):
     ENDPOINT_FIELD_NUMBER: _builtins.int
     ASSIGNED_GENERIC_FIELD_NUMBER: _builtins.int
     LOG_DRIVER_FIELD_NUMBER: _builtins.int
+    MEASURED_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
     REPLACES_RUNNING_FIELD_NUMBER: _builtins.int
     FORMER_NODE_ID_FIELD_NUMBER: _builtins.int
@@ -1834,7 +1835,6 @@ class Task(_message.Message):
     ATTACHMENT_OF_FIELD_NUMBER: _builtins.int
     RUNS_SERVICE_STEPS_FIELD_NUMBER: _builtins.int
     RUNS_ONLY_STEPS_FIELD_NUMBER: _builtins.int
-    MEASURED_FIELD_NUMBER: _builtins.int
     IMAGE_LIMITS_FIELD_NUMBER: _builtins.int
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
     IN_STACK_CGROUP_FIELD_NUMBER: _builtins.int
@@ -1856,6 +1856,8 @@ class Task(_message.Message):
     """
     interrupted: _builtins.bool
     """The task was told to stop before it had exited, so its exit never counts as a failure."""
+    measured: _builtins.bool
+    """Its node reports its CPU use."""
     replaces: _builtins.str
     """---- Restarts and replacements ----
 
@@ -1928,11 +1930,6 @@ class Task(_message.Message):
     """The task also runs the pre_start steps that run once per service."""
     runs_only_steps: _builtins.bool
     """The task completes after its pre_start steps, and its main program is never started."""
-    measured: _builtins.bool
-    """---- Settings that the task keeps from its creation ----
-
-    Its node reports its CPU use.
-    """
     in_stack_cgroup: _builtins.bool
     """The task's container runs in the control group of its stack, where a downgraded worker would not find it. Feature
     level 6.
@@ -2087,7 +2084,10 @@ class Task(_message.Message):
 
     @_builtins.property
     def image_limits(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """As in Service. The node enforces them."""
+        """---- Settings that the task keeps from its creation ----
+
+        As in Service. The node enforces them.
+        """
 
     @_builtins.property
     def allow_from(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2119,6 +2119,7 @@ class Task(_message.Message):
         endpoint: _types_pb2.Endpoint | None = ...,
         assigned_generic: _abc.Iterable[_types_pb2.GenericResource] | None = ...,
         log_driver: _types_pb2.Driver | None = ...,
+        measured: _builtins.bool = ...,
         replaces: _builtins.str = ...,
         replaces_running: _builtins.bool = ...,
         former_node_id: _builtins.str = ...,
@@ -2164,7 +2165,6 @@ class Task(_message.Message):
         attachment_of: _builtins.str = ...,
         runs_service_steps: _builtins.bool = ...,
         runs_only_steps: _builtins.bool = ...,
-        measured: _builtins.bool = ...,
         image_limits: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         allow_from: _abc.Iterable[_builtins.str] | None = ...,
         in_stack_cgroup: _builtins.bool = ...,
