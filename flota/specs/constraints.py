@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from flota.specs.errors import SpecError
 from flota.v1.platforms import normal_architecture, platform_fits
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
+from flota.v1.task_states import template_slot
 from flota.v1.types_pb2 import NodeRole
 
 if TYPE_CHECKING:
@@ -196,7 +197,7 @@ def is_admitted(expressions: Iterable[str], node: Node, *, is_global: bool = Fal
 
 def constraints_hold(task: Task, node: Node) -> bool:
     """Whether the task's constraints and the node's reservation let the task stay on the node."""
-    return _admits(task.spec, node, despite_reservation=not task.slot)
+    return _admits(task.spec, node, despite_reservation=not template_slot(task))
 
 
 def placement_selects(owner: ServiceSpec | Task, node: Node, *, despite_reservation: bool = False) -> bool:
@@ -208,7 +209,7 @@ def placement_selects(owner: ServiceSpec | Task, node: Node, *, despite_reservat
     if isinstance(owner, ServiceSpec):
         spec, is_global = owner.task, owner.HasField("global") or owner.HasField("global_job")
     else:
-        spec, is_global = owner.spec, not owner.slot
+        spec, is_global = owner.spec, not template_slot(owner)
     platforms = [(platform.os, platform.architecture) for platform in spec.placement.platforms]
     return platform_fits(platforms, node) and _admits(spec, node, despite_reservation=is_global or despite_reservation)
 

@@ -2,6 +2,7 @@
 
 Both are tasks of a service, in dedicated slots. A run task is created from the service's current spec, and is scheduled
 like any task. A debug task is created from its target's spec, and is assigned directly to the target's node.
+maintenance.py ties a run task to the volumes of one slot.
 """
 
 from collections.abc import Sequence
@@ -12,9 +13,9 @@ from flota.manager.access.permissions import check_stack, stack_of
 from flota.manager.access.redaction import shown_task
 from flota.manager.access.task_rights import check_entry
 from flota.manager.availability import availability
+from flota.manager.control import maintenance
 from flota.manager.control.base import ControlBase
 from flota.manager.nodecalls.task_lookup import resolver_of, running_task
-from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation
 from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.registry_logins import login_for
@@ -27,9 +28,9 @@ from flota.manager.volumes.placement.homes import follows_volumes, has_run, loca
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unsupported
 from flota.specs.constraints import constraints_hold
 from flota.specs.services.replicas import max_replicas
-from flota.specs.services.service_tasks import is_idle
+from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_templates import expand
-from flota.specs.volumes.writers import lasting_volumes, written_alone
+from flota.specs.volumes.writers import is_global, lasting_volumes, written_alone
 from flota.v1 import features, log_drivers
 from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest, CreateTaskResponse, ProcessOptions
 from flota.v1.objects_pb2 import Service, Task
@@ -60,14 +61,16 @@ class OneOffs(ControlBase):
 
 def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskRequest, id: str) -> Task:
     """Create a task from the service's spec that runs the request's command."""
-    service, caller = find(tx.services, "service", request.service_id), op.caller_in(tx)
-    name = service.spec.annotations.name
-    op.record("CreateRunTask", name)
+    service, slot = maintenance.find_service(tx, request.service_id)
+    name, caller = service.spec.annotations.name, op.caller_in(tx)
+    op.record("CreateRunTask", f"{name}.{slot}" if slot else name)
     check_stack(caller, stack_of(service.spec.annotations), f"the service {name}")
     if not request.command and not request.process.entrypoint:
         raise InvalidArgument("no command: say what to run in the task")
     if request.detach and (request.tty or request.stdin):
         raise InvalidArgument("a detached task has neither a terminal nor input")
+    if slot and not request.volumes:
+        raise InvalidArgument(f"a slot needs --volumes: add that, or use `flota exec {name}.{slot} COMMAND`")
     if service.recovery_hold.reason:
         raise FailedPrecondition(f"service {name} waits for {service.recovery_hold.reason}")
     task = _new_task(tx, op, service, RUN_SLOTS, id, request.command, keeps_volumes=request.volumes)
@@ -76,7 +79,9 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
     if not request.detach:
         _expect_client(task)
     check_entry(tx, caller, task, "run")
-    if request.volumes:
+    if request.volumes and (slot := slot or maintenance.implied_slot(tx, service)):
+        maintenance.tie_to_slot(tx, service, task, slot, op.now())
+    elif request.volumes:
         task.one_off.sole_volumes.extend(_sole_volumes(tx, service, task))
         _place_with_data(tx, service, task)
     nodes = [node for node in tx.nodes if is_node_ready(node) and constraints_hold(task, node)]
@@ -223,7 +228,10 @@ def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
     name, tasks = service.spec.annotations.name, tx.tasks.by("service", service.id)
     for mount in lasting_volumes(task.spec.container.mounts):
         if ".Task.Slot" in mount.source:
-            raise FailedPrecondition(f"each replica of service {name} has its own volume {mount.source}: use exec")
+            has_slots = features.supports(tx.cluster, features.MAINTENANCE_TASKS) and not is_job(service)
+            example = f"{name}.{'NODE' if is_global(service.spec) else 'SLOT'}"
+            remedy = f"name one, as in `flota run --volumes {example} COMMAND`" if has_slots else "use exec"
+            raise FailedPrecondition(f"each replica of service {name} has its own volume {mount.source}: {remedy}")
     volumes = [expand(mount.source, task, None) for mount in written_alone(service.spec)]
     for volume in volumes:
         if other := one_offs.waits_for(tasks):

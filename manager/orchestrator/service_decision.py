@@ -1,7 +1,7 @@
 """Makes one decision for one service, from the rules in this package's folders. Pure.
 
-In the ordinary case, the service's mode decides (`_decide_mode`). Three cases take precedence: a presumed-lost task
-has returned, the service is stopped or asleep, or it may have no tasks yet.
+In the ordinary case, the service's mode decides (`_decide_mode`). Four cases take precedence: a maintenance task needs
+a slot, a presumed-lost task has returned, the service is stopped or asleep, or it may have no tasks yet.
 """
 
 import copy
@@ -14,7 +14,7 @@ from flota.manager.clock import timestamp
 from flota.manager.orchestrator.model import update_status
 from flota.manager.orchestrator.model.decisions import Decision, Key, World
 from flota.manager.orchestrator.model.task_version import updated_in_place
-from flota.manager.orchestrator.modes import global_services, jobs, one_offs, replicated, runs
+from flota.manager.orchestrator.modes import global_services, jobs, maintenance, one_offs, replicated, runs
 from flota.manager.orchestrator.readiness import task_ports
 from flota.manager.orchestrator.rollout import dependencies, gate
 from flota.manager.orchestrator.supervision.lost_nodes import returned
@@ -51,6 +51,8 @@ def decide(service_id: str, world: World) -> Decision:
     if mode_of(service.spec) == UNKNOWN_MODE:
         # A newer release created this mode. Leave the tasks unchanged until a manager of that release leads again.
         return Decision()
+    if cleared := maintenance.clear_slots(service, world):
+        return Decision(cleared)
     decision = _decide_replicas(service, of_kinds(tasks, ORCHESTRATED), world)
     one_offs.tidy(service, world, decision)
     return decision

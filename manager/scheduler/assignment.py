@@ -16,11 +16,11 @@ from flota.manager.scheduler.priority import Priorities
 from flota.manager.scheduler.replacement_fit import predecessor, stops_first
 from flota.manager.scheduler.slot_reservations import SlotReservations
 from flota.manager.store import ReadTables
-from flota.manager.volumes.placement import homes
+from flota.manager.volumes.placement import homes, maintenance
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Task
 from flota.v1.reboots_pb2 import NodeReboot
-from flota.v1.task_states import is_one_off
+from flota.v1.task_states import is_maintenance, is_one_off
 from flota.v1.types_pb2 import Mount, NodeAvailability, TaskState
 from flota.v1.volume_moves import outlasts_drain
 
@@ -55,6 +55,7 @@ class Assigner:
         outcome = Outcome()
         replacements: dict[tuple[str, int], list[Task]] = {}
         others = []
+        tasks = self._without_awaiting_maintenance(tasks, outcome)
         for task in self._without_awaiting_boot(tasks, now, outcome):
             if task.former_node_id and self._kept.of(task) is not None:
                 replacements.setdefault((task.service_id, task.spec_version.index), []).append(task)
@@ -73,6 +74,16 @@ class Assigner:
             self._nodes.room += 1
         self._waiting.clear()
         return outcome
+
+    def _without_awaiting_maintenance(self, tasks: list[Task], outcome: Outcome) -> list[Task]:
+        """Leave the tasks unplaced that would write beside a maintenance task, or the reverse. Return the rest."""
+        rest = []
+        for task in tasks:
+            if why := maintenance.why_waits(task, self._tables):
+                outcome.unplaced.append((task.id, why))
+            else:
+                rest.append(task)
+        return rest
 
     def _without_awaiting_boot(self, tasks: list[Task], now: float, outcome: Outcome) -> list[Task]:
         """Leave the tasks unplaced that wait for their former nodes to boot. Return the rest."""
@@ -188,7 +199,7 @@ class Assigner:
         return f"waits for task {old.id} to stop, to take its place on {node_name(info.node)}" if stays else ""
 
     def _place_on_own_node(self, task: Task, outcome: Outcome) -> None:
-        adds_nothing = task.former_node_id == task.node_id or task.HasField("job_iteration")
+        adds_nothing = task.former_node_id == task.node_id or task.HasField("job_iteration") or is_maintenance(task)
         has_reservation = self._has_reservation_on(task, task.node_id)
         demand = replace(self.demand_of(task), despite_pressure=adds_nothing, despite_reserve=has_reservation)
         self._placement.place_on(task.id, demand, task.node_id, outcome)

@@ -13,12 +13,12 @@ from flota.specs.networks.policy import needs_enforcement
 from flota.specs.rules.mounts import TEMPLATE
 from flota.specs.services.worker_features import needed_feature
 from flota.specs.volumes.copies import is_copied, is_leased
-from flota.v1.features import ONE_OFF_TASKS, Feature
+from flota.v1.features import MAINTENANCE_TASKS, ONE_OFF_TASKS, Feature
 from flota.v1.network_options import PARENT_OPTION, is_encrypted, is_in_lan
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.port_ranges import port_ranges
 from flota.v1.specs_pb2 import TaskSpec
-from flota.v1.task_states import is_one_off
+from flota.v1.task_states import is_maintenance, is_one_off, template_slot
 from flota.v1.types_pb2 import GenericResource, PlacementStrategy, PortConfig, Resources
 
 Port = tuple[int, int]
@@ -136,16 +136,22 @@ class Demand:
             platforms=tuple((platform.os, platform.architecture) for platform in placement.platforms),
             preferences=spread_preferences(spec),
             max_replicas=placement.max_replicas,
-            is_global=not task.slot,
+            is_global=not template_slot(task),
             is_single=is_single,
             binpack=(placement.strategy or strategy) == BINPACK and fills_nodes(task.spec),
             volumes=bound_volumes(task),
             copies=any(is_copied(mount) or is_leased(mount) for mount in spec.container.mounts),
             policy=needs_enforcement(task),
-            feature=ONE_OFF_TASKS if is_one_off(task) else needed_feature(spec),
+            feature=_needed_feature(task),
             devices=_devices(task, find_network),
             plain_networks=_has_plain_networks(task, find_network),
         )
+
+
+def _needed_feature(task: Task) -> Feature | None:
+    if is_maintenance(task):
+        return MAINTENANCE_TASKS
+    return ONE_OFF_TASKS if is_one_off(task) else needed_feature(task.spec)
 
 
 def spread_preferences(spec: TaskSpec) -> tuple[str, ...]:
@@ -197,7 +203,8 @@ def _has_plain_networks(task: Task, find_network: FindNetwork) -> bool:
 
 def _expanded(name: str, task: Task) -> str:
     """Expand the templates in a volume's name (see flota.specs.rules.mounts)."""
-    values = {"Task.Slot": str(task.slot), "Service.Name": task.service_annotations.name, "Service.ID": task.service_id}
+    slot = str(template_slot(task))
+    values = {"Task.Slot": slot, "Service.Name": task.service_annotations.name, "Service.ID": task.service_id}
     return TEMPLATE.sub(lambda match: values[match[1]], name)
 
 

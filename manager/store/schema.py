@@ -43,7 +43,7 @@ from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.stack_pb2 import DeployQueue, Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object
-from flota.v1.task_states import task_name
+from flota.v1.task_states import is_maintenance, is_terminal, task_name
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import is_moving, is_unfinished
 
@@ -173,6 +173,7 @@ def _task_keys(task: Task) -> list[Iterable[Hashable]]:
         _secrets(spec),
         _configs(spec),
         _leases(task) if spec.container.mounts else (),
+        _maintenance(task),
     ]
 
 
@@ -187,6 +188,14 @@ def _related_services(service: Service) -> Iterable[str]:
 
 # Catch-all keys that match every object in the "lease" and "copied" indices.
 ANY_LEASE = ANY_COPIED = ""
+# The key of the maintenance tasks that have not ended.
+ANY_MAINTENANCE = ""
+
+
+def _maintenance(task: Task) -> Iterable[str]:
+    if not is_maintenance(task):
+        return ()
+    return (task.service_id,) if is_terminal(task) else (task.service_id, ANY_MAINTENANCE)
 
 
 def leased_volumes(task: Task) -> set[str]:
@@ -293,6 +302,7 @@ KINDS: dict[str, Kind] = {
                 "secret": lambda task: _secrets(task.spec),
                 "config": lambda task: _configs(task.spec),
                 "lease": _leases,
+                "maintenance": _maintenance,
             },
             _task_keys,
             display_name=task_name,

@@ -15,7 +15,6 @@ from flota.cli.failures import OUTPUT_CLOSED, BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
-from flota.client import lookup
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Service, Task
@@ -36,6 +35,7 @@ _OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes", "--
         "flota run --entrypoint '' -u 0 -e DEBUG=1 shop_web ls /srv",
         "flota run --detach shop_web ./manage.py reindex",
         "flota run --volumes shop_db ls /var/lib/postgresql/data",
+        "flota run --volumes -it --entrypoint '' shop_cache.3 sh",
     ],
 )
 @click.option("-i", "--interactive", is_flag=True, help="Send standard input to the command.")
@@ -44,7 +44,7 @@ _OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes", "--
 @click.option("--volumes", is_flag=True, help="Mount the service's volumes, on the node that has them.")
 @click.option("--entrypoint", metavar="COMMAND", help="Replace the entrypoint; '' runs the command without one.")
 @process_options
-@click.argument("service", shell_complete=completion.services)
+@click.argument("service", metavar="SERVICE[.SLOT]", shell_complete=completion.services)
 @click.argument("command", nargs=-1, metavar="[--] COMMAND [ARG]...")
 @with_session
 async def run(
@@ -62,6 +62,9 @@ async def run(
     """Run a command once in a new task with a service's image, variables, secrets and networks.
 
     This also works if the service is crashing, asleep or stopped. The exit status is the command's.
+
+    With --volumes, SERVICE.SLOT names one replica that does not work. The command runs in its place, on its volumes,
+    and the replica starts again afterwards.
     """
     from flota.cli.streams import one_off
     from flota.v1.control_pb2 import CreateRunTaskRequest
@@ -78,9 +81,9 @@ async def run(
         program, arguments = list(arguments[:1]), arguments[1:]
     process.entrypoint.extend(program)
     await one_off.check_supported(session, process)
-    found = await lookup.service(session, service)
+    found, slot = await one_off.find_service(session, service)
     request = CreateRunTaskRequest(
-        service_id=found.id,
+        service_id=f"{found.id}.{slot}" if slot else found.id,
         command=arguments,
         tty=tty,
         stdin=interactive,

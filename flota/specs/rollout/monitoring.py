@@ -12,6 +12,7 @@ from typing import NamedTuple
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_started_and_healthy
+from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 
@@ -109,6 +110,20 @@ def is_recovering(task: Task, history: Collection[Task], now: float) -> bool:
     """Whether a running task follows a crash, and has yet to run for long enough to rule out a crash loop."""
     follows_crash = task.restarts.short_runs or any(old.id == task.replaces and ended_by_itself(old) for old in history)
     return (bool(follows_crash) and now - ran_since(task) < _MIN_RECOVERY) or is_crash_looping(task, history, now)
+
+
+def is_expected_to_crash(task: Task, history: Collection[Task], now: float) -> bool:
+    """Whether a ready task is only between two crashes: it follows one, and has not outlived the crashed tasks yet."""
+    if not is_recovering(task, history, now):
+        return False
+    runs = [ran_for(old) for old in sorted(filter(ended_by_itself, history), key=stopped_at)]
+    if runs and (runs[0] or 0.0) >= STABLE_AFTER:
+        # The run before the first crash says nothing about the next ones.
+        del runs[0]
+    recent = [run for run in runs[1 - CRASH_LOOP_FAILURES :] if run is not None]
+    if task.status.container.healthy and not recent:
+        return False
+    return now - ran_since(task) < max(2 * max(recent, default=0.0), STABLE_AFTER)
 
 
 def ran_since(task: Task) -> float:

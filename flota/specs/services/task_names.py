@@ -107,15 +107,14 @@ class TaskResolver:
         if "." not in name:
             return self._by_prefix(name)
         unknown = Match()
-        # Both a service's name and a hostname may contain dots.
-        for dot in (index for index in reversed(range(len(name))) if name[index] == "."):
-            if (service := self.service_by_id_or_name(name[:dot])) is not None:
-                tasks, slot = list(self.tasks_by_service_id(service.id)), name[dot + 1 :]
+        for service_name, slot in splits_of(name):
+            if (service := self.service_by_id_or_name(service_name)) is not None:
+                tasks = list(self.tasks_by_service_id(service.id))
                 if matches := [task for task in tasks if self._is_in(task, slot)]:
-                    return Match(matches, name[:dot], slot)
+                    return Match(matches, service_name, slot)
                 if matches := [task for task in tasks if self._has_full_name(task, name)]:
                     return _only(matches, name)
-                unknown = Match((), name[:dot], slot)
+                unknown = Match((), service_name, slot)
         # A task outlives its service while it stops.
         task = self.task_by_id(name.rpartition(".")[2])
         return Match([task]) if task is not None and self._has_full_name(task, name) else unknown
@@ -145,6 +144,12 @@ class TaskResolver:
         node = self.node_by_id(task.node_id)
         names = (node.description.hostname, node.spec.annotations.name) if node is not None else ()
         return name in (task.node_id, task.node_id[:_SHORT_ID], *names)
+
+
+def splits_of(name: str) -> list[tuple[str, str]]:
+    """Return the ways to read a name as SERVICE.SLOT, the longest service first. Both parts may contain dots."""
+    dots = (index for index in reversed(range(1, min(len(name) - 1, _LONGEST_NAME))) if name[index] == ".")
+    return [(name[:dot], name[dot + 1 :]) for dot in dots]
 
 
 def _only(tasks: Sequence[Task], name: str) -> Match:

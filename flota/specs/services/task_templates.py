@@ -7,7 +7,7 @@ from typing import Any
 from flota.templates import Row, Strings, Template, TemplateError
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import kind_of_slot, task_name
+from flota.v1.task_states import is_maintenance, kind_of_slot, task_name, template_slot
 from flota.v1.types_pb2 import Platform
 
 
@@ -24,6 +24,8 @@ class NodeFacts:
 
 def template_data(task: Task, node: NodeFacts, slot: str = "") -> Row:
     """Return the fields available to templates. A non-empty `slot` overrides the task's slot."""
+    place = str(template_slot(task) or task.node_id)
+    name = f"{task.service_annotations.name}.{place}.{task.id}" if is_maintenance(task) else task_name(task)
     return Row(
         {
             "Service": Row(
@@ -41,7 +43,7 @@ def template_data(task: Task, node: NodeFacts, slot: str = "") -> Row:
                     "Labels": Strings(node.labels),
                 }
             ),
-            "Task": Row({"ID": task.id, "Name": task_name(task), "Slot": slot or str(task.slot or task.node_id)}),
+            "Task": Row({"ID": task.id, "Name": name, "Slot": slot or place}),
         }
     )
 

@@ -21,6 +21,7 @@ from flota.manager.orchestrator.model.tasks import is_node_ready, must_leave
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import lost_after
 from flota.manager.orchestrator.supervision.restart import STOP_TIMEOUT
+from flota.manager.volumes.placement import maintenance
 from flota.manager.volumes.placement.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.rollout.lifecycle import (
@@ -245,6 +246,7 @@ def _judge_task(
     if classify(task) is Phase.PORTS_CLOSED:
         # A server may close its port shortly before it exits by design, long after its start.
         since = max(since, seconds(task.status.applied_at))
+    since = max(since, maintenance.held_until(task, world.tables, world.now))
     for home in homes_of(task, world.tables):
         # The time spent moving the task's volume does not count against the deadline.
         if is_moving(home):

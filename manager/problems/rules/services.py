@@ -13,6 +13,7 @@ from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findin
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.nodes import DOWN
 from flota.manager.store import tasks_of
+from flota.manager.volumes.placement import maintenance
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.rollout.lifecycle import (
@@ -22,6 +23,7 @@ from flota.specs.rollout.lifecycle import (
     is_last_resort,
     is_started_and_wanted,
     lacks_listed_port,
+    was_assigned,
 )
 from flota.specs.rollout.monitoring import is_crash_looping, stopped_at
 from flota.specs.rollout.port_setting import override_hint
@@ -36,11 +38,14 @@ from flota.specs.services.service_tasks import (
     reason,
 )
 from flota.specs.services.task_images import images_of, only_copy_warnings
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.writers import is_slot_storage, is_written_storage
+from flota.v1 import features
 from flota.v1.listening_ports import has_open_target
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
-from flota.v1.types_pb2 import NodeState, RestartPolicy, TaskState
+from flota.v1.types_pb2 import Mount, NodeState, RestartPolicy, TaskState
 
 # Crashes up to this many seconds apart deserve an alert, even if they are too rare to fail a command.
 _MAX_CRASH_INTERVAL = 1800.0
@@ -69,7 +74,8 @@ CRASHING = Code(
     meaning="A replica has crashed or run out of memory three times, less than 30 minutes apart. The problem clears "
     "when its task has run twice as long as the crashed ones, and for at least 30 seconds.",
     remedy="Read `flota logs SERVICE`. If tasks run out of memory, raise `--limit-memory`, or "
-    "`--reserve-memory` if their node is full.",
+    "`--reserve-memory` if their node is full. If a volume is damaged, repair it with "
+    "`flota run --volumes SERVICE.SLOT COMMAND`.",
 )
 REPEATING = Code(
     "service-repeating",
@@ -126,7 +132,7 @@ def replicas(view: View, service: Service) -> Findings:
         fix = f"flota logs {name}; for periodic work, create a job with --schedule"
         yield REPLICAS.problem(service, text, fix, part="delay", severity=ADVICE)
         return
-    if ready and wanted - ready <= _taken_by_update(service):
+    if ready and wanted - ready <= _taken_by_update(service) and not _awaited_maintenance(view, tasks):
         yield REPLICAS.undecided(service)
         return
     starting = sum(_is_in_start_period(view, task) for task in tasks)
@@ -244,9 +250,17 @@ def _is_running(view: View, task: Task) -> bool:
     )
 
 
+def _awaited_maintenance(view: View, tasks: Sequence[Task]) -> str:
+    """Return which command on its volume a replica waits for, or an empty string."""
+    unplaced = (task for task in tasks if is_wanted(task) and not was_assigned(task))
+    return next(filter(None, (maintenance.why_waits(task, view.store) for task in unplaced)), "")
+
+
 def _why_short(view: View, service: Service, tasks: Sequence[Task]) -> str:
     if service.waits_for:
         return f"waits for {service.waits_for}"
+    if why := _awaited_maintenance(view, tasks):
+        return why
     if lost := _lost_nodes(view, [task for task in tasks if task.node_id]):
         return f"node {node_name(lost[0])} is down"
     served = {place_of(task) for task in tasks if _is_running(view, task)}
@@ -286,8 +300,20 @@ def crashing(view: View, service: Service) -> Findings:
         text = f"tasks of service {name} keep running out of memory"
     else:
         text = f"tasks of service {name} keep crashing: {reason(last)}"
-        fix = f"flota logs {name}"
+        fix = f"flota logs {name}{_volume_repair(view, last)}"
     yield CRASHING.problem(service, text, fix, cause=failed_update_id(view, service))
+
+
+def _volume_repair(view: View, crashed: Task) -> str:
+    """Return the end of a remedy that says how to work on the volume of a crashed task, if it has one."""
+    node = view.store.nodes.get(crashed.node_id)
+    mounts = crashed.spec.container.mounts
+    volumes = [mount for mount in mounts if mount.type == Mount.TYPE_VOLUME and is_written_storage(mount)]
+    if not volumes or node is None or not features.supports(view.store.cluster, features.MAINTENANCE_TASKS):
+        return ""
+    volume = expand(next(filter(is_slot_storage, volumes), volumes[0]).source, crashed, node)
+    slot = f"{crashed.service_annotations.name}.{crashed.slot or node_name(node)}"
+    return f"; to repair volume {volume}: flota run --volumes {slot} COMMAND"
 
 
 @each_service

@@ -16,7 +16,7 @@ from flota.specs.volumes.writers import is_only_writer
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan
-from flota.v1.task_states import REPLICAS, is_replica
+from flota.v1.task_states import REPLICAS, is_maintenance, is_replica
 from flota.v1.types_pb2 import Mount, NodeState, TaskState
 
 _SHARES = ("nfs", "nfs4", "cifs", "smb3")
@@ -183,7 +183,7 @@ def same_set(series: Series, tables: ReadTables) -> list[Series]:
 def running_task(series: Series, tables: ReadTables) -> Task | None:
     """The task in which the plan's commands run."""
     tasks = tables.tasks.by("service", series.service.id) if series.service is not None else []
-    running = (task for task in tasks if task.node_id == series.node_id and _runs(task))
+    running = (task for task in tasks if task.node_id == series.node_id and _runs(task) and not is_maintenance(task))
     # Prefer a replica, because a canary may be removed between the plan's before and after commands.
     return min(mounting(series.volume, running), key=lambda task: not is_replica(task), default=None)
 

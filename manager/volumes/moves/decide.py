@@ -22,7 +22,7 @@ from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
-from flota.v1.task_states import is_one_off, task_name
+from flota.v1.task_states import is_maintenance, is_one_off, task_name
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 from flota.v1.volume_moves import is_unfinished
 
@@ -124,7 +124,7 @@ def _unreachable(node_id: str, tables: ReadTables) -> str:
 def _not_now(group: Group) -> str:
     """Return the job, task or update that must finish before the tasks may be stopped, or an empty string."""
     slots: set[tuple[str, int]] = set()
-    for task in filter(runs_or_will_run, group.placed):
+    for task in filter(runs_or_will_run, (*group.placed, *filter(is_maintenance, group.tasks))):
         if task.HasField("job_iteration"):
             return f"job {task.service_annotations.name} to end"
         if is_one_off(task):

@@ -20,7 +20,7 @@ from flota.specs.services.task_templates import expand, has_former_slice
 from flota.specs.sort_keys import slot_order
 from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes, placing_binds
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
-from flota.v1.task_states import is_release, is_replica, is_wanted
+from flota.v1.task_states import is_release, is_replica, is_wanted, template_slot
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 
 
@@ -86,7 +86,8 @@ def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHo
 
     slotless = Task(spec=task.spec, service_annotations=task.service_annotations, slice_ends=has_former_slice(task))
     is_per_slot = path not in paths_of(slotless)
-    tasks = tables.tasks.by("slot", (service.id, task.slot)) if is_per_slot else tables.tasks.by("service", service.id)
+    slot = service.id, template_slot(task)
+    tasks = tables.tasks.by("slot", slot) if is_per_slot else tables.tasks.by("service", service.id)
     ran = list(filter(counts, tasks))
     last = max(ran, key=lambda one: (_runs(one), slot_order(one), one.id), default=None)
     # Keep the stored home while a task runs there: after a scale-down to one replica, newer replicas on other nodes may

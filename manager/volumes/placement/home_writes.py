@@ -8,6 +8,7 @@ import hashlib
 from collections.abc import Iterable
 
 from flota.manager.store import ReadTables, Transaction
+from flota.manager.volumes.placement import maintenance
 from flota.manager.volumes.placement.homes import (
     bindings,
     followed_volumes,
@@ -30,6 +31,8 @@ from flota.v1.types_pb2 import OnLoss
 def claim(tx: Transaction, task: Task, node: Node) -> bool:
     """Make `node` the home of the task's volumes. Return False, and write nothing, if the task may not run there."""
     if any(node.id not in binding.node_ids or binding.held for binding in bindings(task, tx)):
+        return False
+    if maintenance.why_waits(task, tx):
         return False
     for service, name, _, writers in list(followed_volumes(task, tx)) if is_stored(tx) else ():
         home = home_for(name, service, tx)

@@ -131,6 +131,7 @@ PLACEMENT_CAUSES = Feature(8, "the codes of a pending task's error")
 BACKUP_KEYS = Feature(9, "changing the password of its backups")
 CURRENT_VERSIONS = Feature(9, "rotating a secret that a Traefik label or a followed stack names")
 DECLARED_PORTS = Feature(10, "waiting for the ports of --wait-for-ports")
+MAINTENANCE_TASKS = Feature(10, "running a command on the volumes of one slot")
 DEPLOY_QUEUES = Feature(10, "a queue of waiting deploys")
 VOLUME_IMPORTS = Feature(10, "importing or exporting a volume")
 

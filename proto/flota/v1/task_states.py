@@ -78,6 +78,16 @@ def is_one_off(task: Task) -> bool:
     return kind_of(task) in ONE_OFFS
 
 
+def is_maintenance(task: Task) -> bool:
+    """True when the task works on the storage of one slot, as in `flota run --volumes SERVICE.SLOT`."""
+    return task.slot > RUN_SLOTS and task.one_off.HasField("replica_slot")
+
+
+def template_slot(task: Task) -> int:
+    """The slot for which the task's templates are expanded: its own, or the one that a maintenance task works on."""
+    return task.one_off.replica_slot if is_maintenance(task) else task.slot
+
+
 def is_replica(task: Task) -> bool:
     """True for a replica, and for a network attachment, which gets DNS names and traffic as a replica does."""
     return kind_of(task) in (Task.KIND_REPLICA, Task.KIND_NETWORK_ATTACHMENT)

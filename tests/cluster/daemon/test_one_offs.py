@@ -141,6 +141,7 @@ def test_run_has_a_volume_only_while_its_writer_is_stopped(scene: LabWithLaptop)
     assert "volume data is not mounted" in without.stderr
     assert "flota service stop shop_db" in scene.ann("run", "--volumes", "shop_db", "true").stderr
     scene.root("service", "stop", "shop_db")
+    assert scene.ann("run", "--volumes", "shop_db.1", "ls", "-d", "/data").stdout == "/data\n"
     done = scene.ann("run", "-d", "--volumes", "shop_db", "sh", "-c", "ls -d /data; sleep 600")
     assert done.returncode == 0, done.stderr
     wait_until(lambda: "/data" in scene.root("logs", done.stdout.strip()), "its output is in the log")
