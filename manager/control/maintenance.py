@@ -34,6 +34,8 @@ def find_service(tables: ReadTables, reference: str) -> tuple[Service, str]:
         return find(tables.services, "service", reference), ""
     except NotFound:
         for name, slot in splits_of(reference):
+            if not slot:
+                continue
             with suppress(NotFound):
                 return find(tables.services, "service", name), slot
         raise

@@ -49,6 +49,8 @@ async def find_service(session: Session, wanted: str) -> tuple[Service, str]:
         return await lookup.service(session, wanted), ""
     except Missing:
         for name, slot in splits_of(wanted):
+            if not slot:
+                continue
             with suppress(Missing):
                 service = await lookup.service(session, name)
                 await _check_feature(session, features.MAINTENANCE_TASKS)

@@ -148,7 +148,7 @@ class TaskResolver:
 
 def splits_of(name: str) -> list[tuple[str, str]]:
     """Return the ways to read a name as SERVICE.SLOT, the longest service first. Both parts may contain dots."""
-    dots = (index for index in reversed(range(1, min(len(name) - 1, _LONGEST_NAME))) if name[index] == ".")
+    dots = (index for index in reversed(range(1, min(len(name), _LONGEST_NAME))) if name[index] == ".")
     return [(name[:dot], name[dot + 1 :]) for dot in dots]
 
 
