@@ -68,6 +68,7 @@ from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.restore_tests import RestoreTests
 from flota.manager.volumes.commands.node_calls import VolumeCalls
 from flota.manager.volumes.copies import pruning
+from flota.manager.volumes.copies.duplicates import Duplicates
 from flota.manager.volumes.copies.kept_states import KeptStates
 from flota.manager.volumes.copies.later_states import LaterStates
 from flota.manager.volumes.copies.loop import Copies
@@ -432,6 +433,7 @@ class Manager:
             servicers=[
                 self._leases,
                 self._copies,
+                Duplicates(self.store, self._clock, CalledNodes(self._node_calls, self.store)),
                 KeptStates(self.store, self._clock, CalledNodes(self._node_calls, self.store)),
                 LaterStates(self.store, self._clock, CalledNodes(self._node_calls, self.store)),
                 self._sleeping_services,

@@ -411,6 +411,18 @@ class Copies:
             if (state.epoch, state.serial) == (epoch, serial):
                 await self._keep_as_diverged(copy, name)
 
+    async def discard_duplicate(self, name: str, epoch: int, serial: int) -> None:
+        """Delete the duplicate of the volume's copy, if the copy still has this state and no transfer is using it."""
+        check_name(name)
+        if self.volumes.lock(copy_name(name)).locked():
+            return
+        async with self._copy_locked(name):
+            if (copy := await self._open_copy(name)) is None:
+                return
+            state = await asyncio.to_thread(self.state, copy)
+            if (state.epoch, state.serial) == (epoch, serial):
+                await to_the_end(asyncio.to_thread(incoming.discard, self.volumes.directory / copy.name))
+
     async def _set_aside(self, volume: Volume) -> str:
         if users := await self._holders(volume.name):
             raise VolumeInUse(f"this node has another volume {volume.name}, used by {', '.join(sorted(users))}")

@@ -6,4 +6,5 @@ nodes.py calls the nodes, and service.py answers users.
 
 surveys.py asks the nodes for their states. From those, later_states.py finds the writes that a home lacks,
 restored_nodes.py corrects the records, and pruning.py and kept_states.py look after the states that are out of use.
+duplicates.py deletes what failed moves have left in copies.
 """

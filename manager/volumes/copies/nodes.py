@@ -15,7 +15,14 @@ from flota.manager.volumes.handover.transfers import Pass, error_of, next_answer
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
 from flota.v1.volume_moves import MOVE_SERIALS, newest_state
-from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
+from flota.v1.volume_rounds_pb2 import (
+    DiscardDuplicateRequest,
+    DiscardDuplicateResponse,
+    RoundOutcome,
+    RoundRequest,
+    SetAsideRequest,
+    SetAsideResponse,
+)
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     AdoptCopyResponse,
@@ -72,6 +79,10 @@ class CopyNodes(Protocol):
 
     async def set_aside(self, home: VolumeHome, former: VolumeCopy) -> None:
         """Make a former home rename its outdated directory. With a serial, `former` names a copy."""
+        ...
+
+    async def discard_duplicate(self, node_id: str, name: str, copy: MeasureVolumesResponse.Use) -> None:
+        """Make the node delete the duplicate of a volume's copy, if the copy is still as it was measured."""
         ...
 
 
@@ -159,6 +170,15 @@ class CalledNodes:
         """See CopyNodes."""
         request = SetAsideRequest(name=home.name, epoch=former.epoch, copy_serial=former.serial)
         await self._calls.ask(former.node_id, f"{_ROUNDS}SetAside", request, SetAsideResponse)
+
+    async def discard_duplicate(self, node_id: str, name: str, copy: MeasureVolumesResponse.Use) -> None:
+        """See CopyNodes."""
+        request = DiscardDuplicateRequest(name=name, epoch=copy.epoch, serial=copy.serial)
+        try:
+            async with asyncio.timeout(_TIMEOUT):
+                await self._calls.ask(node_id, f"{_ROUNDS}DiscardDuplicate", request, DiscardDuplicateResponse)
+        except TimeoutError:
+            raise Unavailable(f"node {node_id} has not deleted {name}.copy/incoming within {_TIMEOUT:g} s") from None
 
 
 class _CalledLink:

@@ -44,6 +44,11 @@ class VolumeRoundsStub:
                 request_serializer=flota_dot_v1_dot_volume__rounds__pb2.SetAsideRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_volume__rounds__pb2.SetAsideResponse.FromString,
                 _registered_method=True)
+        self.DiscardDuplicate = channel.unary_unary(
+                '/flota.v1.VolumeRounds/DiscardDuplicate',
+                request_serializer=flota_dot_v1_dot_volume__rounds__pb2.DiscardDuplicateRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_volume__rounds__pb2.DiscardDuplicateResponse.FromString,
+                _registered_method=True)
 
 
 class VolumeRoundsServicer:
@@ -64,6 +69,13 @@ class VolumeRoundsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DiscardDuplicate(self, request, context):
+        """Deletes the duplicate that a move has left in a copy, unless a transfer is using the copy. From 0.8.0 on.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_VolumeRoundsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -76,6 +88,11 @@ def add_VolumeRoundsServicer_to_server(servicer, server):
                     servicer.SetAside,
                     request_deserializer=flota_dot_v1_dot_volume__rounds__pb2.SetAsideRequest.FromString,
                     response_serializer=flota_dot_v1_dot_volume__rounds__pb2.SetAsideResponse.SerializeToString,
+            ),
+            'DiscardDuplicate': grpc.unary_unary_rpc_method_handler(
+                    servicer.DiscardDuplicate,
+                    request_deserializer=flota_dot_v1_dot_volume__rounds__pb2.DiscardDuplicateRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_volume__rounds__pb2.DiscardDuplicateResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -132,6 +149,33 @@ class VolumeRounds:
             '/flota.v1.VolumeRounds/SetAside',
             flota_dot_v1_dot_volume__rounds__pb2.SetAsideRequest.SerializeToString,
             flota_dot_v1_dot_volume__rounds__pb2.SetAsideResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DiscardDuplicate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.VolumeRounds/DiscardDuplicate',
+            flota_dot_v1_dot_volume__rounds__pb2.DiscardDuplicateRequest.SerializeToString,
+            flota_dot_v1_dot_volume__rounds__pb2.DiscardDuplicateResponse.FromString,
             options,
             channel_credentials,
             insecure,

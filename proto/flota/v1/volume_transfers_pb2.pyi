@@ -91,6 +91,7 @@ class MeasureVolumesResponse(_message.Message):
         HISTORY_FIELD_NUMBER: _builtins.int
         FALLBACK_SERIAL_FIELD_NUMBER: _builtins.int
         HAS_WRITE_ERRORS_FIELD_NUMBER: _builtins.int
+        HAS_DUPLICATE_FIELD_NUMBER: _builtins.int
         bytes: _builtins.int
         """Disk space, without holes."""
         files: _builtins.int
@@ -109,6 +110,8 @@ class MeasureVolumesResponse(_message.Message):
         """For a copy: the serial of the state from before a move, if it still has that in the same epoch; 0 = none."""
         has_write_errors: _builtins.bool
         """The disk has failed a write since the volume's last sync cycle, so reads may return zeros. From 0.8.0 on."""
+        has_duplicate: _builtins.bool
+        """For a copy: it has a duplicate (`incoming/`) into which a move has written. From 0.8.0 on."""
         @_builtins.property
         def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """Containers that have it mounted."""
@@ -140,10 +143,11 @@ class MeasureVolumesResponse(_message.Message):
             history: _types_pb2.VolumeHistory | None = ...,
             fallback_serial: _builtins.int = ...,
             has_write_errors: _builtins.bool = ...,
+            has_duplicate: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "synced_at", b"synced_at"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "fallback_serial", b"fallback_serial", "files", b"files", "has_journal", b"has_journal", "has_write_errors", b"has_write_errors", "held_serial", b"held_serial", "history", b"history", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "synced_at", b"synced_at", "users", b"users"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "fallback_serial", b"fallback_serial", "files", b"files", "has_duplicate", b"has_duplicate", "has_journal", b"has_journal", "has_write_errors", b"has_write_errors", "held_serial", b"held_serial", "history", b"history", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "synced_at", b"synced_at", "users", b"users"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,6 +23,7 @@ from flota.manager.availability import is_restarting, runs_without_daemon
 from flota.manager.nodecalls import NodeCalls
 from flota.manager.store import StoreError
 from flota.manager.volumes.copies import nodes as copy_nodes
+from flota.manager.volumes.copies.duplicates import Duplicates
 from flota.manager.volumes.copies.later_states import LaterStates
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.service import VolumeCopies
@@ -334,6 +335,7 @@ class World(FaultySwarm):
                 self.leases,
                 copies,
                 self.moves,
+                Duplicates(self.store, self.clock, nodes),
                 LaterStates(self.store, self.clock, nodes),
                 *self.more_loops(calls),
             )

@@ -13,7 +13,14 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.specs.volumes.states import Order, State, compare
 from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.volume_moves import MOVE_SERIALS
-from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
+from flota.v1.volume_rounds_pb2 import (
+    DiscardDuplicateRequest,
+    DiscardDuplicateResponse,
+    RoundOutcome,
+    RoundRequest,
+    SetAsideRequest,
+    SetAsideResponse,
+)
 from flota.worker.volumes import disk_errors, histories, space, storage_markers
 from flota.worker.volumes.copies.snapshots import NoState, Snapshot, Snapshots
 from flota.worker.volumes.copy_store import Copies
@@ -124,6 +131,12 @@ class RoundCalls:
             else:
                 await self._copies.set_aside(request.name, request.epoch)
         return SetAsideResponse()
+
+    async def DiscardDuplicate(self, request: DiscardDuplicateRequest, context: Any) -> DiscardDuplicateResponse:
+        """Delete what a move has left in a copy. Idempotent."""
+        with as_api_errors():
+            await self._copies.discard_duplicate(request.name, request.epoch, request.serial)
+        return DiscardDuplicateResponse()
 
 
 async def _send(request: RoundRequest, senders: Sequence[sessions.Sender]) -> FlotaError | None:

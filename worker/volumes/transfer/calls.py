@@ -30,7 +30,7 @@ from flota.worker.runtime.container import BadContainer
 from flota.worker.volumes import disk_errors, space
 from flota.worker.volumes.copy_store import Copies, copy_name
 from flota.worker.volumes.store import Volumes
-from flota.worker.volumes.transfer import journal, requirements, sessions, tree
+from flota.worker.volumes.transfer import incoming, journal, requirements, sessions, tree
 from flota.worker.volumes.transfer.mirror import has_reflinks
 
 
@@ -81,6 +81,7 @@ class TransferCalls:
                 use.held_serial = journal.held_serial(directory / local_name)
                 use.has_journal = (directory / local_name / journal.JOURNAL).exists()
                 if volume.copy_of:
+                    use.has_duplicate = (directory / local_name / incoming.NAME).exists()
                     # The copy may be renamed meanwhile.
                     with suppress(FileNotFoundError):
                         use.synced_at.FromNanoseconds(journal.recorded_at(directory / local_name))

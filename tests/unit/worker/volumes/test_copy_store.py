@@ -247,6 +247,22 @@ async def test_neither_a_repetition_nor_the_move_undoes_the_promotion_of_a_last_
     assert (contents(copies), records(copies)) == ({"data": "moved"}, {"data": ("", new_epoch, LAST_PASS)})
 
 
+@pytest.mark.parametrize(
+    ("sent", "measured", "is_receiving", "is_kept"),
+    [(0, 5, False, False), (LAST_PASS, LAST_PASS, False, False), (LAST_PASS, 5, False, True), (0, 5, True, True)],
+    ids=["unfinished", "complete", "completed since", "in use"],
+)
+async def test_a_duplicate_is_discarded_only_as_it_was_measured(
+    copies, receive_move, sent, measured, is_receiving, is_kept
+):
+    receive_move(sent)
+    await copies.open_earlier_layout("data")
+    async with copies.volumes.lock("data.copy") if is_receiving else nullcontext():
+        await copies.discard_duplicate("data", 1, measured)
+    assert (copies.volumes.directory / "data.copy/incoming").exists() == is_kept
+    assert (contents(copies), records(copies)) == ({"data.copy": "data.copy"}, {"data.copy": ("home", 1, 5)})
+
+
 async def test_a_home_keeps_a_copy_with_writes_that_its_volume_lacks(copies, receive_move):
     receive_move(LAST_PASS)
     await copies.adopt(adoption(LAST_PASS))
