@@ -4,6 +4,7 @@ import asyncio
 from collections import defaultdict
 
 from flota.manager.scheduler.eligibility import next_task, why_excluded
+from flota.manager.scheduler.nodes import is_available
 from flota.manager.store import ReadTables
 from flota.manager.volumes.preflight.bind_sources import MAX_NODES, CheckTask, ask
 from flota.manager.volumes.preflight.forecast import listed
@@ -12,7 +13,6 @@ from flota.specs.node_names import node_name
 from flota.specs.volumes.writers import required_sources
 from flota.v1.objects_pb2 import Node
 from flota.v1.reboots_pb2 import MaintenancePlan, PlannedTask
-from flota.v1.types_pb2 import NodeAvailability, NodeState
 
 
 async def correct(plan: MaintenancePlan, drained: Node, tables: ReadTables, check: CheckTask) -> list[Finding]:
@@ -21,7 +21,7 @@ async def correct(plan: MaintenancePlan, drained: Node, tables: ReadTables, chec
     for planned in plan.tasks:
         if planned.outcome == PlannedTask.OUTCOME_MOVES:
             moving[planned.service_id].append(planned)
-    available = [node for node in tables.nodes if node.id != drained.id and _is_available(node)]
+    available = [node for node in tables.nodes if node.id != drained.id and is_available(node)]
     checks = []
     for service in filter(None, map(tables.services.get, moving)):
         if sources := required_sources(service.spec.task.container.mounts):
@@ -30,11 +30,6 @@ async def correct(plan: MaintenancePlan, drained: Node, tables: ReadTables, chec
             checks.append((moving[service.id], sources, nodes, check))
             await asyncio.sleep(0)
     return list(filter(None, await asyncio.gather(*(_correct(*arguments) for arguments in checks))))
-
-
-def _is_available(node: Node) -> bool:
-    is_active = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-    return is_active and node.status.state == NodeState.NODE_STATE_READY
 
 
 async def _correct(tasks: list[PlannedTask], sources: set[str], nodes: list[Node], check: CheckTask) -> Finding | None:

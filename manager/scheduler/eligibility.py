@@ -4,13 +4,14 @@ Copies, failovers, drains and their warnings plan ahead, so they skip the filter
 state, its load, and the place of the data. The cost does not depend on the size of the swarm.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 
 from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.filters import FILTERS
-from flota.manager.scheduler.nodes import NodeSet
+from flota.manager.scheduler.filters import LASTING, SELECTION, why_refused
+from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.manager.store import ReadTables
 from flota.specs.constraints import affinities_of, node_fits
 from flota.specs.rollout.lifecycle import is_started_and_wanted
@@ -29,15 +30,38 @@ def next_task(service: Service, slot: int = 1, node_id: str = "") -> Task:
     return task
 
 
-def why_excluded(task: Task, node: Node, tables: ReadTables, *, any_size: bool = False) -> str:
+def why_excluded(
+    task: Task, node: Node, tables: ReadTables, *, any_size: bool = False, beside: Sequence[Task] = ()
+) -> str:
     """Return why the task's replacement may not run on the node, or "" if it may.
 
-    Reservations are compared with the empty node, or not at all with `any_size`.
+    Reservations are compared with the empty node, or not at all with `any_size`. `beside` are tasks without a node
+    that are planned for this one.
     """
     demand = _demand(task, tables)
     if any_size:
         demand = replace(demand, cpu=0, memory=0, generic=())
-    return _refusal(demand, node, tables, lambda other: (other.service_id, other.slot) == (task.service_id, task.slot))
+    return _refusal(demand, node, tables, partial(_is_in_slot_of, task), beside)
+
+
+def fits_now(task: Task, node: Node, tables: ReadTables, beside: Sequence[Task] = ()) -> bool:
+    """Whether the node could take the task if it had its data. Unlike in `why_excluded`, its state and load count."""
+    demand = replace(_demand(task, tables), volumes=())
+    nodes = _view_of(demand, node, tables)
+    for other in tables.tasks.by("node", node.id):
+        if not _is_in_slot_of(task, other):
+            nodes.put_task(other)
+    _expect(beside, nodes.nodes[node.id], nodes)
+    return not why_refused(demand, nodes.nodes[node.id], nodes)
+
+
+def selected_nodes(task: Task, nodes: Iterable[Node]) -> Iterator[Node]:
+    """Yield the nodes that the user has chosen for the task, whether or not it would fit there."""
+    demand, no_tasks = Demand.of(task), NodeSet()
+    for node in nodes:
+        info = NodeInfo(node)
+        if all(filter.passes(demand, info, no_tasks) for filter in SELECTION):
+            yield node
 
 
 def eligible_nodes(spec: ServiceSpec, nodes: Iterable[Node], tables: ReadTables) -> Iterator[Node]:
@@ -53,21 +77,38 @@ def eligible_nodes(spec: ServiceSpec, nodes: Iterable[Node], tables: ReadTables)
             yield node
 
 
-def _refusal(demand: Demand, node: Node, tables: ReadTables, is_replaced: Callable[[Task], bool]) -> str:
-    nodes = NodeSet()
-    nodes.put_cluster(next(iter(tables.clusters), None))
-    nodes.put_node(node)
+def _is_in_slot_of(task: Task, other: Task) -> bool:
+    return (other.service_id, other.slot) == (task.service_id, task.slot)
+
+
+def _refusal(
+    demand: Demand, node: Node, tables: ReadTables, is_replaced: Callable[[Task], bool], beside: Sequence[Task] = ()
+) -> str:
+    nodes = _view_of(demand, node, tables)
     info = nodes.nodes[node.id]
-    if demand.plain_networks and nodes.lacks_tunnels(info):
-        # The filter exempts the oldest node.
-        nodes.put_node(min(tables.nodes, key=lambda other: (creation_order(other.meta), other.id)))
     if demand.ports or demand.max_replicas or demand.near or demand.apart:
         for other in filter(is_started_and_wanted, tables.tasks.by("node", node.id)):
             if not is_replaced(other):
                 nodes.put_task(other)
         info.describe(node, held=())
-    refusal = next((filter for filter in FILTERS if filter.is_lasting and not filter.passes(demand, info, nodes)), None)
-    return refusal.sentence(demand, info, nodes) if refusal is not None else ""
+    _expect(beside, info, nodes)
+    return why_refused(demand, info, nodes, LASTING)
+
+
+def _view_of(demand: Demand, node: Node, tables: ReadTables) -> NodeSet:
+    """Return a view of the node without tasks."""
+    nodes = NodeSet()
+    nodes.put_cluster(next(iter(tables.clusters), None))
+    nodes.put_node(node)
+    if demand.plain_networks and nodes.lacks_tunnels(nodes.nodes[node.id]):
+        # The filter exempts the oldest node.
+        nodes.put_node(min(tables.nodes, key=lambda other: (creation_order(other.meta), other.id)))
+    return nodes
+
+
+def _expect(tasks: Iterable[Task], info: NodeInfo, nodes: NodeSet) -> None:
+    for task in tasks:
+        nodes.expect(task.id, info, Demand.of(task))
 
 
 def _demand(task: Task, tables: ReadTables) -> Demand:

@@ -58,6 +58,8 @@ class Filter(Generic[Need]):
     is_dynamic: bool = False
     # Whether a refusal also counts in a plan for later (eligibility.py).
     is_lasting: bool = True
+    # Whether it expresses the user's choice of nodes, which also holds for the data of a task that is not running.
+    is_selection: bool = False
     # The words that make `reason` understandable without the filter's name.
     introduction: str = ""
     # The code of a refusal in the task's status, if clients need one.
@@ -210,16 +212,17 @@ def _feature_name(demand: Demand) -> str:
     return demand.feature.what if demand.feature is not None else ""
 
 
+READY = Filter(
+    "ready",
+    lambda demand: (demand.despite_drain, demand.despite_pressure),
+    _takes_tasks,
+    "1 node not available for new tasks",
+    "{n} nodes not available for new tasks",
+    _why_not_ready,
+    is_lasting=False,
+)
 FILTERS: tuple[Filter[Any], ...] = (
-    Filter(
-        "ready",
-        lambda demand: (demand.despite_drain, demand.despite_pressure),
-        _takes_tasks,
-        "1 node not available for new tasks",
-        "{n} nodes not available for new tasks",
-        _why_not_ready,
-        is_lasting=False,
-    ),
+    READY,
     Filter(
         "resources",
         lambda demand: demand if demand.cpu or demand.memory or demand.generic else None,
@@ -237,6 +240,7 @@ FILTERS: tuple[Filter[Any], ...] = (
         UNMET_CONSTRAINTS + " on 1 node",
         UNMET_CONSTRAINTS + " on {n} nodes",
         _broken_constraints,
+        is_selection=True,
         introduction="it does not fulfil ",
         cause=TaskStatus.CAUSE_UNMET_CONSTRAINTS,
     ),
@@ -247,6 +251,7 @@ FILTERS: tuple[Filter[Any], ...] = (
         "unsupported platform on 1 node",
         "unsupported platform on {n} nodes",
         _other_platform,
+        is_selection=True,
     ),
     Filter(
         "host ports",
@@ -341,6 +346,7 @@ FILTERS: tuple[Filter[Any], ...] = (
         "1 node is reserved for other services",
         "{n} nodes are reserved for other services",
         _reserved_for_others,
+        is_selection=True,
     ),
     Filter(
         "default max replicas",
@@ -353,6 +359,8 @@ FILTERS: tuple[Filter[Any], ...] = (
         is_lasting=False,
     ),
 )
+LASTING = tuple(filter for filter in FILTERS if filter.is_lasting)
+SELECTION = tuple(filter for filter in FILTERS if filter.is_selection)
 
 
 def static_checks(demand: Demand) -> Checks:
@@ -374,6 +382,12 @@ def passing(checks: Checks, infos: list[NodeInfo], nodes: NodeSet) -> list[NodeI
 def first_refusal(demand: Demand, info: NodeInfo, nodes: NodeSet) -> Filter[Any] | None:
     """The first filter that keeps the task from this node, or None if it can go there."""
     return next((one for one in FILTERS if not one.passes(demand, info, nodes)), None)
+
+
+def why_refused(demand: Demand, info: NodeInfo, nodes: NodeSet, filters: Iterable[Filter[Any]] = FILTERS) -> str:
+    """Return the reason of the first of these filters that keeps the task from the node, or an empty string."""
+    refusal = next((filter for filter in filters if not filter.passes(demand, info, nodes)), None)
+    return refusal.sentence(demand, info, nodes) if refusal is not None else ""
 
 
 def refusals(demand: Demand, info: NodeInfo, nodes: NodeSet) -> list[Filter[Any]]:

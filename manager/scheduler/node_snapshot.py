@@ -64,6 +64,10 @@ class NodeSnapshot:
         """Return the task's requirements on a node."""
         return homes.bound(self.demand_without_homes(task), task, self.tables)
 
+    def demand_after_move(self, task: Task) -> Demand:
+        """Return the task's requirements on a node to which its volumes go along."""
+        return replace(self.demand_without_homes(task), volumes=())
+
     def demand_without_homes(self, task: Task) -> Demand:
         """Return the task's requirements as if its data were on no node yet."""
         service = self.tables.services.get(task.service_id) if is_replica(task) else None

@@ -9,7 +9,7 @@ filters but not for ranking, so that start-first updates spread a service as eve
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from flota.manager.availability import availability, stable_from
@@ -66,6 +66,12 @@ class Held:
         return cls(task.node_id, counted_as(task), cpu, memory, host_ports(task), given, active, limit)
 
 
+def is_available(node: Node) -> bool:
+    """Whether the node's state and availability let it take new tasks."""
+    is_active = availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+    return is_active and node.status.state == NodeState.NODE_STATE_READY
+
+
 class NodeInfo:
     """One node as the scheduler sees it. `cpu` (nano-CPUs) and `memory` (bytes) are the free amounts."""
 
@@ -115,10 +121,7 @@ class NodeInfo:
         """Update from the node's current description. `held` lists the resources of its tasks."""
         self.node = node
         self.version = node.meta.version.index
-        self.available = (
-            node.status.state == NodeState.NODE_STATE_READY
-            and availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-        )
+        self.available = is_available(node)
         # A node under pressure keeps its tasks but gets no more, since those would harm the existing ones.
         self.ready = self.available and not node.description.pressures
         resources = node.description.resources
@@ -368,6 +371,10 @@ class NodeSet:
             Held(info.id, demand.service_id, demand.cpu, demand.memory, demand.ports, given, True, demand.memory_limit),
         )
         return given
+
+    def expect(self, task_id: str, info: NodeInfo, demand: Demand) -> None:
+        """Like `assume`, for a task that is planned for the node and may not fit there."""
+        self.assume(task_id, info, demand if info.generic.has(demand.generic) else replace(demand, generic=()))
 
     def _hold(self, task_id: str, info: NodeInfo, held: Held) -> None:
         self._held[task_id] = held

@@ -352,8 +352,7 @@ PLACEMENT_QUESTIONS = {
     "scheduler/slot_reservations findings/data findings/nodes moves/decide moves/loop",
     "which nodes may keep a service's images": "images/replicator images/rights images/service_copies update/prefetch "
     "stacks/build_architectures images/grants controllers/job_images",
-    "which nodes may keep a service's data": "copies/plan placement/homes placement/common_homes "
-    "placement/empty_starts "
+    "which nodes may keep a service's data": "placement/homes placement/common_homes "
     "placement/bind_homes placement/bind_placement placement/external_volumes preflight/forecast control/one_offs",
     "whose firewalls a host-mode port may bypass": "findings/settings",
     "what managers of earlier releases do not report": "provisioning/uninstall_impact",

@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
 from flota.base.disk_reserve import beyond_reserve, while_space_remains
-from flota.specs.volumes.free_space import Size, shortage
+from flota.specs.volumes.free_space import NO_ROOM, Size, shortage
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.tree import TransferError
@@ -98,4 +98,4 @@ def release_for_promotion(copy: Path) -> None:
 
 
 def _nearly_full(what: str) -> str:
-    return f"too little room for {what}: the disk is nearly full, and the rest is reserved for tasks"
+    return f"{NO_ROOM} for {what}: the disk is nearly full, and the rest is reserved for tasks"

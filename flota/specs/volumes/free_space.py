@@ -4,6 +4,9 @@ from typing import NamedTuple
 
 from flota.specs.syntax.units import format_size
 
+# The beginning of every message about a lack of space.
+NO_ROOM = "too little room"
+
 
 class Size(NamedTuple):
     """An amount of disk space: bytes and inodes."""
@@ -16,7 +19,7 @@ def shortage(what: str, needed: Size, free: Size) -> str:
     """The message for users if `needed` does not fit into `free`; empty if it fits."""
     if needed.bytes > free.bytes:
         available = format_size(max(free.bytes, 0))
-        return f"too little room for {what}: {format_size(needed.bytes)} needed, {available} available"
+        return f"{NO_ROOM} for {what}: {format_size(needed.bytes)} needed, {available} available"
     if needed.files > free.files:
-        return f"too little room for {what}: {needed.files} inodes needed, {free.files} available"
+        return f"{NO_ROOM} for {what}: {needed.files} inodes needed, {free.files} available"
     return ""

@@ -19,6 +19,7 @@ from flota.manager.orchestrator.supervision.relocation_policy import moves_befor
 from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
+from flota.manager.scheduler.nodes import is_available
 from flota.manager.store import ReadTables, Store
 from flota.manager.volumes.handover.groups import Group, groups_on
 from flota.manager.volumes.moves import targets
@@ -29,7 +30,7 @@ from flota.specs.services.service_tasks import is_job
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot, PlannedTask
 from flota.v1.task_states import is_one_off, is_replica, is_wanted
-from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, TaskState
+from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, TaskState
 
 _MOVES, _NO_ROOM = PlannedTask.OUTCOME_MOVES, PlannedTask.OUTCOME_NO_ROOM
 _AWAY, _STOPS = PlannedTask.OUTCOME_AWAY, PlannedTask.OUTCOME_STOPS
@@ -117,13 +118,7 @@ class _Forecast:
         return list(planned.values())
 
     def _has_other_node(self, service: Service) -> bool:
-        available = (
-            node
-            for node in self._tables.nodes
-            if node.status.state == NodeState.NODE_STATE_READY
-            and node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-        )
-        return any(eligible_nodes(service.spec, available, self._tables))
+        return any(eligible_nodes(service.spec, filter(is_available, self._tables.nodes), self._tables))
 
     def _why_not_moved(self, service: Service, task: Task) -> PlannedTask | None:
         if is_one_off(task) or is_job(service):
@@ -175,7 +170,7 @@ class _Forecast:
                 continue
             for task in group.future:
                 if task.id:
-                    snapshot.nodes.assume(f"after {task.id}", snapshot.nodes.nodes[node.id], snapshot.demand_of(task))
+                    snapshot.nodes.expect(f"after {task.id}", snapshot.nodes.nodes[node.id], snapshot.demand_of(task))
             reason = f"with volume {', '.join(group.names)}; it is down during the last pass"
             return PlannedTask(outcome=_MOVES, target=node_name(node), volumes=group.names, reason=reason)
         why = "; ".join(reasons[:_MAX_REASONS]) or "there is no other node"

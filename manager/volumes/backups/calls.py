@@ -28,6 +28,7 @@ from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable
 from flota.specs.errors import SpecError
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.rules.mounts import check_mount
 from flota.specs.volumes.backup_rules import check_plan
 from flota.v1 import backups_pb2_grpc
@@ -224,7 +225,11 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         ready = sorted(filter(is_ready, self._store.nodes), key=lambda node: (node.id != default.id, node.id))
         tasks = list(map(next_task, services))
         able = (node for node in ready if not any(why_no_failover(task, node, self._store) for task in tasks))
-        suitable = next(able, default)
+        stored = (task for service in services for task in self._store.tasks.by("service", service.id))
+        unplaced = (task for task in stored if not task.node_id and runs_or_will_run(task))
+        waiting = homes.mounting(location.volume, unplaced)
+        planned_node = homes.node_for_restore(location.volume, waiting[0], self._store) if waiting else None
+        suitable = planned_node or next(able, default)
         if location.node_id or not services or suitable.id == default.id:
             return default
         with suppress(FlotaError):

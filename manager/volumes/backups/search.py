@@ -93,7 +93,7 @@ class BackupSearches(KeyedController[str]):
         try:
             target = find_target(self._store, target_name)
             async with asyncio.timeout(_TIMEOUT):
-                node, newest = await self._newest_backup(target, name, _searchers(task, target, self._store))
+                node, newest = await self._newest_backup(target, name, _searchers(task, name, target, self._store))
         except (FlotaError, TimeoutError) as error:
             search.error = str(error)[:_MAX_ERROR] or f"no answer within {_TIMEOUT:g} s"
             return search
@@ -159,12 +159,13 @@ def _is_directory(target: BackupTarget) -> bool:
     return target.url.startswith("/")
 
 
-def _searchers(task: Task, target: BackupTarget, tables: ReadTables) -> list[Node]:
+def _searchers(task: Task, name: str, target: BackupTarget, tables: ReadTables) -> list[Node]:
     """The nodes to ask. Those that may run the task come first, as they would make its backups."""
+    preferred = homes.node_for_restore(name, task, tables) or Node()
 
-    def rank(node: Node) -> tuple[bool, bool, str]:
+    def rank(node: Node) -> tuple[bool, bool, bool, str]:
         is_active = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-        return bool(why_excluded(task, node, tables)), not is_active, node.id
+        return node.id != preferred.id, bool(why_excluded(task, node, tables)), not is_active, node.id
 
     limit = _MAX_NODES_FOR_DIRECTORY if _is_directory(target) else _MAX_NODES_FOR_SERVER
     return sorted(filter(is_ready, tables.nodes), key=rank)[:limit]

@@ -13,6 +13,9 @@ from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.placement.replaced_volumes import is_bound, is_replaced
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FlotaError
+from flota.specs.node_names import node_name
+from flota.specs.syntax.units import format_size
+from flota.specs.volumes.free_space import NO_ROOM
 from flota.specs.volumes.kept_names import original_of
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import lacks, needs_choice
@@ -25,6 +28,7 @@ from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 # Seconds for walking the trees, and until the next attempt.
 _TIMEOUT = 600.0
 _RETRY_DELAY = 30.0
+_MAX_NAMED = 5
 
 
 class KeptStates(KeyedController[str]):
@@ -67,6 +71,23 @@ class KeptStates(KeyedController[str]):
 def is_kept(volume: Volume, node: Node, tables: ReadTables) -> bool:
     """Whether the node's volume is a state that was taken out of use."""
     return bool(original_of(volume.name)) or is_replaced(volume, node, tables)
+
+
+def with_kept_states(error: str, node_id: str, tables: ReadTables) -> str:
+    """Return a node's error. If it is a lack of space, add the node's kept states, the largest first."""
+    node = tables.nodes.get(node_id)
+    if node is None or NO_ROOM not in error:
+        return error
+    sizes = dict(node.kept_volume_bytes)
+    names = [volume.name for volume in node.description.volumes if is_kept(volume, node, tables)]
+    if not names:
+        return error
+    names.sort(key=lambda name: (-sizes.get(name, 0), name))
+    listed = ", ".join(f"{name} ({format_size(sizes[name])})" if name in sizes else name for name in names[:_MAX_NAMED])
+    if len(names) > _MAX_NAMED:
+        listed += f" and {len(names) - _MAX_NAMED} more"
+    command = f"flota volume rm --node {node_name(node)} {names[0]}"
+    return f"{error}; it keeps {listed}: save what you need, then free space with `{command}`"
 
 
 def _record(tx: Transaction, node_id: str, sizes: dict[str, int]) -> None:

@@ -6,15 +6,16 @@ from dataclasses import dataclass
 from itertools import islice
 
 from flota.manager.clock import seconds, timestamp
-from flota.manager.scheduler.eligibility import next_task, why_excluded
+from flota.manager.scheduler.eligibility import next_task, selected_nodes, why_excluded
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes.placement.homes import own_home
+from flota.manager.volumes.placement.homes import mounting, own_home
 from flota.manager.volumes.states import lineages
-from flota.specs.constraints import placement_selects
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.copies import every, is_copied
 from flota.specs.volumes.states import newest_first, of_sync_cycle
+from flota.specs.volumes.writers import is_global
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
+from flota.v1.task_states import template_slot
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
 
 # Seconds for which a down node remains a copy holder, since a new copy elsewhere transfers the whole volume.
@@ -111,15 +112,36 @@ def why_no_failover(task: Task, node: Node, tables: ReadTables) -> str:
     return why_excluded(task, node, tables) or ("" if is_active(node) else "it is not active")
 
 
+def next_user(service: Service, home: VolumeHome, tables: ReadTables) -> Task:
+    """Return the service's task that would use the volume after a failover."""
+    slot = next(map(template_slot, mounting(home.name, tables.tasks.by("service", service.id))), 1)
+    return next_task(service, slot or 1, home.node_id)
+
+
+def _other_users(group: Group, tables: ReadTables) -> tuple[list[Task], list[Task]]:
+    """Return the tasks of other services that follow the group's volumes: the writers, and the readers."""
+    writers: dict[str, Task] = {}
+    readers: dict[str, Task] = {}
+    for home in group.homes:
+        recorded = filter(None, map(tables.services.by_name, home.writers))
+        for service in (*recorded, *tables.services.by("volume", home.name)):
+            if service.id != group.service.id and not is_global(service.spec):
+                users = writers if service.spec.annotations.name in home.writers else readers
+                users[service.id] = next_user(service, home, tables)
+    return list(writers.values()), list(readers.values())
+
+
 def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collection[str] = ()) -> list[Node]:
     """Choose the nodes that should hold copies. A node with a copy stays a holder during a short outage.
 
-    A node that could not start the task is the last choice. It gets no new copy if it is not active, or if the
-    service's own placement excludes it.
+    A node that could not start the volumes' writers is the last choice, after one that could not start their readers.
+    It gets no new copy if it is not active, or if the service's own placement excludes it.
     """
     has_copy = {copy.node_id for home in group.homes for copy in home.copies}
     load = Counter(copy.node_id for home in tables.volume_homes for copy in home.copies)
     overwritten = {move_target(home) for home in group.homes}
+    task = next_task(group.service, group.slot, group.node_id)
+    selected = {node.id for node in selected_nodes(task, filter(is_active, tables.nodes))}
 
     def has_files(node: Node) -> bool:
         return node.id in has_copy or is_retiring(node, group) or reports(node, f"{group.homes[0].name}.copy")
@@ -130,15 +152,22 @@ def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collecti
         if not is_ready(node):
             is_gone = node.status.state == NodeState.NODE_STATE_DOWN and now > seconds(node.status.since) + _DOWN_GRACE
             return node.id in has_copy and not is_gone
-        return (is_active(node) and placement_selects(group.service.spec, node)) or has_files(node)
+        return node.id in selected or has_files(node)
 
     def rank(node: Node) -> tuple[bool, bool, bool, int, str]:
         return node.id in failing, node.id not in has_copy, not has_files(node), load[node.id], node.id
 
     candidates, wanted = sorted(filter(is_candidate, tables.nodes), key=rank), group.mount.volume_copies - 1
-    task = next_task(group.service, group.slot, group.node_id)
-    able = set(islice((node.id for node in candidates if not why_no_failover(task, node, tables)), wanted))
-    return sorted(candidates, key=lambda node: (node.id in failing, node.id not in able))[:wanted]
+
+    def first_able(tasks: list[Task]) -> set[str]:
+        able = (node.id for node in candidates if not any(why_no_failover(user, node, tables) for user in tasks))
+        return set(islice(able, wanted))
+
+    writers, readers = _other_users(group, tables)
+    for_writers = first_able([task, *writers])
+    for_all = first_able([task, *writers, *readers]) if readers else for_writers
+    candidates.sort(key=lambda node: (node.id in failing, node.id not in for_all, node.id not in for_writers))
+    return candidates[:wanted]
 
 
 def oldest_allowed(mount: Mount) -> float:

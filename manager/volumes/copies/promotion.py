@@ -11,7 +11,6 @@ from random import Random
 
 from flota.manager.availability import is_restarting, runs_without_daemon
 from flota.manager.clock import seconds
-from flota.manager.scheduler.eligibility import next_task
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.handover.commit import hand_over
@@ -25,7 +24,7 @@ from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import every, lease_of
 from flota.specs.volumes.states import compare, of_sync_cycle
 from flota.v1.objects_pb2 import Node, Task, VolumeCopy, VolumeHome
-from flota.v1.task_states import is_terminal, task_name, template_slot
+from flota.v1.task_states import is_terminal, task_name
 from flota.v1.types_pb2 import NodeState, OnLoss, TaskState
 
 # A copy is not promoted automatically if, when its home was lost, it was older than both _PERIODS sync periods and
@@ -179,8 +178,7 @@ def why_no_start(home: VolumeHome, copy: VolumeCopy, tables: ReadTables) -> str:
     """Return why a writer of the volume could not start on the copy's node, or an empty string."""
     node = tables.nodes.get(copy.node_id) or Node()
     for service in filter(None, map(tables.services.by_name, home.writers)):
-        slot = next(map(template_slot, mounting(home.name, tables.tasks.by("service", service.id))), 1)
-        if why := plan.why_no_failover(next_task(service, slot or 1, home.node_id), node, tables):
+        if why := plan.why_no_failover(plan.next_user(service, home, tables), node, tables):
             return why
     return ""
 

@@ -12,6 +12,7 @@ from flota.base.backoff import doubled
 from flota.manager.clock import Clock, seconds
 from flota.manager.store import Store, StoreError
 from flota.manager.volumes.copies import plan, restored_nodes
+from flota.manager.volumes.copies.kept_states import with_kept_states
 from flota.manager.volumes.copies.nodes import CopyNodes, Link
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.copies import every, pause
@@ -97,7 +98,7 @@ class Rounds:
                     while await self._round(link):
                         failures = 0
             except (FlotaError, StoreError) as error:
-                self.fault = str(error)
+                self.fault = with_kept_states(str(error), self.group.node_id, self._store)
             _log.warning("a sync cycle failed", volume=self.group.homes[0].name, reason=self.fault)
             await asyncio.sleep(doubled(_RETRY, max(_RETRY, every(self.group.mount)), failures))
             failures += 1
@@ -153,8 +154,11 @@ class Rounds:
         self._serial = serial = max(self._serial, recorded, link.last_serial, self._store.index) + 1
         began, at = time(), self._clock.now()
         outcome = await link.round(group.homes, serial, pause(group.mount), self._rate)
-        faults = (f"{self._targets[id].description.hostname}: {why}" for id, why in sorted(outcome.faults.items()))
-        self.fault = outcome.no_state or "; ".join(faults)
+        faults = (
+            f"{self._targets[id].description.hostname}: {with_kept_states(why, id, self._store)}"
+            for id, why in sorted(outcome.faults.items())
+        )
+        self.fault = with_kept_states(outcome.no_state, group.node_id, self._store) or "; ".join(faults)
         if outcome.no_state:
             _log.warning("no state of a volume was taken", volume=group.homes[0].name, reason=outcome.no_state)
         else:

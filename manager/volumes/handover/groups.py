@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from flota.manager.scheduler.eligibility import next_task
 from flota.manager.store import ReadTables
 from flota.manager.volumes.placement import homes
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.replicas import replicas_of
-from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task, VolumeHome
 from flota.v1.task_states import is_release, is_replica, is_terminal
@@ -93,10 +93,4 @@ def _slots(service: Service, node_id: str, tables: ReadTables) -> Iterator[tuple
     for slot, tasks in sorted(slots.items()):
         tasks.sort(key=lambda task: (creation_order(task.meta), task.id))
         wanted = [task for task in tasks if runs_or_will_run(task)]
-        yield wanted[-1] if wanted else _from_spec(service, slot), tasks
-
-
-def _from_spec(service: Service, slot: int) -> Task:
-    task = example_task(service, slot)
-    task.endpoint.CopyFrom(service.endpoint)
-    return task
+        yield wanted[-1] if wanted else next_task(service, slot), tasks

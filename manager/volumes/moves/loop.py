@@ -11,6 +11,7 @@ from flota.manager.keyed_controller import KeyedController
 from flota.manager.orchestrator.model.tasks import is_news_for_tasks
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store, Transaction
+from flota.manager.volumes.copies.kept_states import with_kept_states
 from flota.manager.volumes.handover.groups import Group, group_of, groups_on
 from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import cause_of, has_turn, retry_at
@@ -105,7 +106,7 @@ class Moves(KeyedController[_Key]):
                 cluster, size = self._store.cluster, sum(use.bytes for use in source.volumes.values())
                 rate = cluster.spec.volume_move_rate if cluster is not None else 0
                 return VolumeMove(id=new_id(self._rng), target_id=node_id, size_bytes=size, bytes_per_second=rate)
-            reasons.append(f"{targets.name_of(node_id, self._store)}: {why}")
+            reasons.append(f"{targets.name_of(node_id, self._store)}: {with_kept_states(why, node_id, self._store)}")
         raise Refused("; ".join(reasons[:_MAX_NAMED]), fitting[0])
 
     async def _unmet_need(self, group: Group, node: Node) -> str:

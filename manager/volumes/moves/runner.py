@@ -15,6 +15,7 @@ from flota.base.background import cancel
 from flota.manager.clock import Clock
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Store, StoreError, Transaction
+from flota.manager.volumes.copies.kept_states import with_kept_states
 from flota.manager.volumes.handover.groups import Group, group_of
 from flota.manager.volumes.handover.receive_requests import receive_request
 from flota.manager.volumes.handover.transfers import STALL_LIMIT, Pass, last_pass
@@ -76,7 +77,7 @@ class Runner:
             try:
                 await _first_of(self._transfer(), self._guard())
             except (FlotaError, StoreError) as error:
-                why = str(error)
+                why = with_kept_states(str(error), move.target_id, self._store)
                 _log.warning("a volume was not moved", move=move.id, reason=why)
                 await self._write(lambda tx: writes.fail(tx, move, why, self._clock.now()))
         if self._phase() == VolumeMove.PHASE_ARRIVED:

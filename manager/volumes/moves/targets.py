@@ -2,10 +2,10 @@
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import replace
+from contextlib import ExitStack
 
 from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.filters import first_refusal
+from flota.manager.scheduler.filters import FILTERS, READY, SELECTION, first_refusal, why_refused
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.nodes import NodeInfo
 from flota.manager.store import ReadTables
@@ -18,6 +18,7 @@ from flota.specs.services.task_templates import expand
 from flota.specs.volumes.states import is_before_copy
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Node, Task
+from flota.v1.task_states import is_one_off
 from flota.v1.types_pb2 import Mount, OnLoss
 from flota.v1.volume_moves import is_moving, newest_state, recorded_serial
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
@@ -50,29 +51,54 @@ def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables)
     info = snapshot.nodes.nodes.get(node.id)
     if info is None:
         return "it was removed"
-    if (refusal := first_refusal(Demand(), info, snapshot.nodes)) is not None:
-        return refusal.reason(Demand(), info, snapshot.nodes)
+    nodes = snapshot.nodes
+    if why := why_refused(Demand(), info, nodes, [READY]):
+        return why
+    with ExitStack() as undo:
+        for task in group.placed:
+            if nodes.holds(task.id):
+                undo.enter_context(nodes.without(task.id))
+        for number, task in enumerate(_arriving_tasks(node.id, group, tables)):
+            nodes.expect(f"arriving {number}", info, snapshot.demand_after_move(task))
+            undo.callback(nodes.release, f"arriving {number}")
+        return _first_refusal(group.future, info, snapshot, undo)
+
+
+def _arriving_tasks(node_id: str, group: Group, tables: ReadTables) -> list[Task]:
+    """Return the tasks of other moves to the node."""
     own = {home.id for home in group.homes}
-    others = {home.move.id: home for home in tables.volume_homes.by("target", node.id) if home.id not in own}
-    coming = [task for home in others.values() if is_moving(home) for task in group_of(home, tables).future]
-    # Place a task with an affinity after the task that it must be near.
-    tasks = sorted(group.future, key=lambda task: bool(snapshot.demand_of(task).near))
-    assumed: list[str] = []
-    try:
-        for task in (*coming, *tasks):
-            demand = replace(snapshot.demand_of(task), homes=(), volumes=())
-            if not task.id and len(assumed) >= len(coming):
-                # A hypothetical task may never run, so it reserves nothing.
-                demand = Demand(constraints=demand.constraints, platforms=demand.platforms)
-            refusal = first_refusal(demand, info, snapshot.nodes)
-            if refusal is not None and len(assumed) >= len(coming):
-                return f"{slot_name(task)}: {refusal.sentence(demand, info, snapshot.nodes)}"
-            assumed.append(f"moved {len(assumed)}")
-            snapshot.nodes.assume(assumed[-1], info, demand)
-        return ""
-    finally:
-        for id in assumed:
-            snapshot.nodes.release(id)
+    others = {home.move.id: home for home in tables.volume_homes.by("target", node_id) if home.id not in own}
+    return [task for home in others.values() if is_moving(home) for task in group_of(home, tables).future]
+
+
+def _first_refusal(tasks: list[Task], info: NodeInfo, snapshot: NodeSnapshot, undo: ExitStack) -> str:
+    """Place the tasks on the node until `undo` is closed. Return why one of them does not fit, or ""."""
+    while tasks:
+        refused: list[tuple[Task, str]] = []
+        for task in tasks:
+            demand = snapshot.demand_after_move(task)
+            starts = _starts_on_arrival(task)
+            if why := why_refused(demand, info, snapshot.nodes, FILTERS if starts else SELECTION):
+                refused.append((task, why))
+            elif starts:
+                snapshot.nodes.assume(f"moved {task.id}", info, demand)
+                undo.callback(snapshot.nodes.release, f"moved {task.id}")
+        if len(refused) == len(tasks):
+            # A refused affinity is often only the consequence of another refusal.
+            task, why = min(refused, key=lambda pair: bool(snapshot.demand_after_move(pair[0]).near))
+            return f"{slot_name(task)}: {why}"
+        # A task with an affinity may fit once the task that it follows is placed.
+        tasks = [task for task, _ in refused]
+    return ""
+
+
+def _starts_on_arrival(task: Task) -> bool:
+    """Whether the task needs capacity on the target.
+
+    A hypothetical task may never run, and a move waits for the end of a job's task or a one-off task.
+    """
+    ends_first = bool(task.node_id) and (task.HasField("job_iteration") or is_one_off(task))
+    return bool(task.id) and not ends_first
 
 
 def _left_behind(task: Task, group: Group, target: Node, tables: ReadTables) -> str:
@@ -105,13 +131,13 @@ def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables, now: floa
     """Return all other nodes, by their scores for the group's tasks. An existing copy outweighs the load.
 
     The node with the only complete copy ranks last. So does the previous target, after two failed moves or a failed
-    start.
+    start. Before them rank the nodes on which a task that is not running now could not start.
     """
     last = group.homes[0].move
     avoided = {home.copies[0].node_id for home in group.homes if len(home.copies) == 1}
     avoided.update([last.target_id] if last.failures >= 2 or last.start_failure else [])
     copies = {f"{name}.copy" for name in group.names}
-    demands = [replace(snapshot.demand_of(task), homes=(), volumes=()) for task in group.future] or [Demand()]
+    demands = [snapshot.demand_after_move(task) for task in group.future] or [Demand()]
     scorers = [snapshot.placement.scorer(demand, now) for demand in demands]
     own = {home.id for home in group.homes}
     others = {home.move.id: home for home in tables.volume_homes if is_moving(home) and home.id not in own}
@@ -121,6 +147,9 @@ def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables, now: floa
         for task, target_id in coming:
             if task.service_id in (scorer.demand.service_id, *scorer.demand.peers):
                 scorer.suppose(target_id, 1)
+        for node_id in _nodes_of_idle_members(scorer.demand, snapshot, tables):
+            scorer.suppose(node_id, 1)
+    idle = [snapshot.demand_after_move(task) for task in group.future if not _starts_on_arrival(task)]
     arrivals = Counter(home.move.target_id for home in others.values())
 
     def rank(info: NodeInfo) -> tuple[object, ...]:
@@ -128,9 +157,21 @@ def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables, now: floa
         penalty = sum(score.penalty for score in scores)
         load = max(scorer.load(info, 1 + arrivals[info.id]) for scorer in scorers)
         spread = [score.spread for score in scores]
-        return info.id in avoided, penalty, spread, -len(copies & info.volumes), load, info.id
+        is_unfit = any(first_refusal(demand, info, snapshot.nodes) for demand in idle)
+        return info.id in avoided, is_unfit, penalty, spread, -len(copies & info.volumes), load, info.id
 
     return [info.node for info in sorted(snapshot.nodes.nodes.values(), key=rank) if info.id != group.node_id]
+
+
+def _nodes_of_idle_members(demand: Demand, snapshot: NodeSnapshot, tables: ReadTables) -> list[str]:
+    """Return the nodes that have a volume of the service or of its quorum, but no task of that volume's service."""
+    node_ids = []
+    for service in filter(None, map(tables.services.get, (demand.service_id, *demand.peers))):
+        name = service.spec.annotations.name
+        holders = {home.node_id for home in tables.volume_homes if name in home.writers and not is_moving(home)}
+        present = sorted(holders & snapshot.nodes.nodes.keys())
+        node_ids += [node_id for node_id in present if not snapshot.nodes.replicas(service.id, node_id)]
+    return node_ids
 
 
 def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> str:

@@ -1,34 +1,210 @@
-"""Chooses the node that the remedy "start empty" names for a lost volume. Pure."""
+"""Chooses the node on which a lost volume starts anew, empty or from a backup. Pure.
 
-from collections.abc import Collection
+Several members of a cluster may wait at once. They choose in a fixed order, and each counts the choices before its own.
+The remedies therefore fit together, and those that are left stay valid when one of them has been run.
+"""
 
-from flota.manager.availability import availability
-from flota.manager.scheduler.eligibility import why_excluded
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection
+from itertools import islice
+from typing import NamedTuple
+
+from flota.manager.quorums import peer_services
+from flota.manager.scheduler.eligibility import fits_now, next_task, selected_nodes, why_excluded
+from flota.manager.scheduler.nodes import is_available
 from flota.manager.store import ReadTables
 from flota.manager.volumes.placement import bind_homes, common_homes
 from flota.manager.volumes.states import lineages
-from flota.specs.constraints import placement_selects
+from flota.specs.constraints import affinities_of
 from flota.specs.node_names import node_name
-from flota.v1.objects_pb2 import Node, Task
-from flota.v1.types_pb2 import NodeAvailability, NodeState
+from flota.specs.ownership import STACK
+from flota.specs.rollout.lifecycle import runs_or_will_run
+from flota.specs.services.quorums import has_members
+from flota.specs.services.replicas import has_one_replica
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_one_off
+
+# The choice is made for each waiting task, so its cost is bounded: the number of tasks that are planned together, and
+# of nodes that are checked for free capacity.
+_MAX_PLANNED, _MAX_CHECKED = 16, 8
+# Returns the names of a task's local volumes.
+VolumesOf = Callable[[Task], Collection[str]]
 
 
-def hostname_for(name: str, task: Task, volumes: Collection[str], tables: ReadTables) -> str:
-    """Return a node on which the task could run with a new volume `name`, or "". `volumes` are all of the task's."""
-    with_data = {node.id for node in lineages.data_holders(name, tables)}
-    with_other_data = {home.node_id for other in volumes for home in tables.volume_homes.by("name", other)}
-    with_other_data |= {home.node_id for home in bind_homes.homes_of(task, tables)}
-    with_volumes = {node.id for other in volumes for node in lineages.data_holders(other, tables)}
-    linked = common_homes.linked_specs(task, tables)
+class _Rank(NamedTuple):
+    """A node's place among the candidates. The best sorts first."""
 
-    def rank(node: Node) -> tuple[bool, bool, bool, str]:
-        suits_others = all(placement_selects(spec, node) for spec in linked)
-        return node.id not in with_other_data, node.id not in with_volumes, not suits_others, node_name(node)
+    lacks_other_homes: bool
+    lacks_other_volumes: bool
+    excludes_other_users: bool
+    missed_affinities: int
+    members: int
+    planned_members: int
+    hostname: str
 
-    candidates = sorted((node for node in tables.nodes if _is_usable(node) and node.id not in with_data), key=rank)
-    return next((node_name(node) for node in candidates if not why_excluded(task, node, tables)), "")
+    @property
+    def needs(self) -> tuple[bool, bool, bool, int]:
+        """The parts that outrank free capacity."""
+        return self.lacks_other_homes, self.lacks_other_volumes, self.excludes_other_users, self.missed_affinities
 
 
-def _is_usable(node: Node) -> bool:
-    is_active = availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-    return is_active and node.status.state == NodeState.NODE_STATE_READY and not lineages.is_read_only(node)
+def node_for(name: str, task: Task, volumes_of: VolumesOf, tables: ReadTables) -> Node | None:
+    """Return a node on which the task could run with a new volume `name`. All users of a volume get the same one."""
+    first = min(_users(name, task, volumes_of, tables), key=lambda user: (_only_reads(user), _order(user)))
+    waiting = _waiting_tasks(first, tables)
+    plan = _Plan(volumes_of, tables)
+    earlier = []
+    for other in waiting:
+        if other is first or name in volumes_of(other):
+            continue
+        if (node := plan.home_of(other)) is not None:
+            plan.add(other, node)
+        elif _order(other) < _order(first) and volumes_of(other) and not _only_reads(other):
+            earlier.append(other)
+    without_node: set[str] = set()
+    for other in earlier:
+        if other.service_id in without_node:
+            continue
+        if (node := plan.choose(min(volumes_of(other)), other)) is not None:
+            plan.add(other, node)
+        else:
+            without_node.add(other.service_id)
+    return plan.choose(name, first)
+
+
+def is_member(task: Task, tables: ReadTables) -> bool:
+    """Whether the task is one of several that each have their own data."""
+    service = tables.services.get(task.service_id)
+    return service is not None and (has_members(service.spec) or len(_member_services(service, tables)) > 1)
+
+
+class _Plan:
+    """The nodes on which waiting tasks will start."""
+
+    def __init__(self, volumes_of: VolumesOf, tables: ReadTables) -> None:
+        self._volumes_of = volumes_of
+        self._tables = tables
+        self._usable = [node for node in tables.nodes if is_available(node) and not lineages.is_read_only(node)]
+        self._planned = defaultdict[str, list[Task]](list)
+
+    def add(self, task: Task, node: Node) -> None:
+        self._planned[node.id].append(task)
+
+    def home_of(self, task: Task) -> Node | None:
+        """Return the node that is the home of one of the task's volumes, if it is still in the swarm."""
+        stored = (home for name in self._volumes_of(task) for home in self._tables.volume_homes.by("name", name))
+        return next(filter(None, (self._tables.nodes.get(home.node_id) for home in stored)), None)
+
+    def choose(self, name: str, task: Task) -> Node | None:
+        """Return the best node that may run the task beside the planned ones. One with free capacity comes first."""
+        tables = self._tables
+        with_data = {node.id for node in lineages.data_holders(name, tables)}
+        rank = self._ranking(name, task)
+        candidates = sorted((node for node in self._usable if node.id not in with_data), key=rank)
+        allowed = (node for node in candidates if not why_excluded(task, node, tables, beside=self._planned[node.id]))
+        best = None
+        for node in islice(allowed, _MAX_CHECKED):
+            best = best or node
+            if rank(node).needs != rank(best).needs:
+                break
+            if fits_now(task, node, tables, self._planned[node.id]):
+                return node
+        return best
+
+    def _ranking(self, name: str, task: Task) -> Callable[[Node], _Rank]:
+        tables, volumes = self._tables, self._volumes_of(task)
+        with_homes = {home.node_id for other in volumes for home in tables.volume_homes.by("name", other)}
+        with_homes |= {home.node_id for home in bind_homes.homes_of(task, tables)}
+        with_volumes = {node.id for other in volumes for node in lineages.data_holders(other, tables)}
+        suitable = self._usable
+        linked = [next_task(Service(spec=spec)) for spec in common_homes.linked_specs(task, tables)]
+        for user in (*linked, *_users(name, task, self._volumes_of, tables)):
+            suitable = list(selected_nodes(user, suitable)) if user is not task else suitable
+        suitable_ids = {node.id for node in suitable}
+        followed = {affinity.service for affinity in affinities_of(task.spec.placement.constraints) if affinity.same}
+        service = tables.services.get(task.service_id)
+        member_ids = {member.id for member in _member_services(service, tables)} if service is not None else set()
+        members = (member for id in member_ids for member in tables.tasks.by("service", id))
+        placed = Counter(member.node_id for member in members if member.node_id and runs_or_will_run(member))
+
+        def rank(node: Node) -> _Rank:
+            planned = self._planned[node.id]
+            planned_members = sum(other.service_id in member_ids for other in planned)
+            return _Rank(
+                lacks_other_homes=node.id not in with_homes,
+                lacks_other_volumes=node.id not in with_volumes,
+                excludes_other_users=node.id not in suitable_ids,
+                missed_affinities=len(followed.difference(other.service_annotations.name for other in planned)),
+                members=placed[node.id] + planned_members,
+                planned_members=planned_members,
+                hostname=node_name(node),
+            )
+
+        return rank
+
+
+def _order(task: Task) -> tuple[bool, int, str, int]:
+    """Return the task's place in the order of choices.
+
+    Older tasks choose first, so that a new one changes no remedy. A task that follows another service chooses after it.
+    """
+    follows = any(affinity.same for affinity in affinities_of(task.spec.placement.constraints))
+    return follows, task.meta.created_index, task.service_annotations.name, task.slot
+
+
+def _only_reads(task: Task) -> bool:
+    return all(mount.read_only for mount in task.spec.container.mounts)
+
+
+def _unplaced(service: Service, tables: ReadTables) -> list[Task]:
+    tasks = tables.tasks.by("service", service.id) if service.spec.task.container.mounts else ()
+    return [task for task in tasks if not task.node_id and runs_or_will_run(task) and not is_one_off(task)]
+
+
+def _users(name: str, task: Task, volumes_of: VolumesOf, tables: ReadTables) -> list[Task]:
+    """Return the task, and one waiting task of each other service that mounts the volume."""
+    services = (service for service in tables.services.by("volume", name) if service.id != task.service_id)
+    others = (min(_unplaced(service, tables), key=_order, default=None) for service in services)
+    return [task, *(other for other in others if other is not None and name in volumes_of(other))]
+
+
+def _waiting_tasks(task: Task, tables: ReadTables) -> list[Task]:
+    """Return the tasks without a node that are planned together with this one, in their order."""
+    service = tables.services.get(task.service_id)
+    if service is None:
+        return [task]
+    for services in (_related_services(service, tables), _member_services(service, tables)):
+        by_slot = {(other.service_id, other.slot): other for one in services for other in _unplaced(one, tables)}
+        by_slot[task.service_id, task.slot] = task
+        if len(by_slot) <= _MAX_PLANNED:
+            break
+    waiting = sorted(by_slot.values(), key=_order)
+    position = next(index for index, other in enumerate(waiting) if other is task)
+    start = position - position % _MAX_PLANNED
+    return waiting[start : start + _MAX_PLANNED]
+
+
+def _related_services(service: Service, tables: ReadTables) -> list[Service]:
+    """Return the services that compete with this one for nodes: its stack, its quorum, and those of its affinities."""
+    affinities = affinities_of(service.spec.task.placement.constraints)
+    named = filter(None, (tables.services.by_name(affinity.service) for affinity in affinities))
+    naming = tables.services.by("affinity", service.spec.annotations.name)
+    return [service, *_in_stack_of(service, tables), *peer_services(service, tables), *named, *naming]
+
+
+def _member_services(service: Service, tables: ReadTables) -> list[Service]:
+    """Return the service and those that form a cluster with it: by a declared quorum, or by one stack and one image."""
+    members = [service, *peer_services(service, tables)]
+    if len(members) > 1 or not has_one_replica(service.spec):
+        return members
+    for other in _in_stack_of(service, tables):
+        container = other.spec.task.container
+        is_alike = container.image == service.spec.task.container.image and has_one_replica(other.spec)
+        if is_alike and container.mounts and other.id != service.id:
+            members.append(other)
+    return members
+
+
+def _in_stack_of(service: Service, tables: ReadTables) -> list[Service]:
+    stack = service.spec.annotations.labels.get(STACK, "")
+    return list(tables.services.by("stack", stack)) if stack else []

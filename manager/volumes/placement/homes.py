@@ -308,6 +308,17 @@ def backup_searches(task: Task, tables: ReadTables) -> Iterator[tuple[str, str, 
                 yield name, target, search
 
 
+def new_home_node(name: str, task: Task, tables: ReadTables) -> Node | None:
+    """Return the node on which the task's lost volume should start anew."""
+    return empty_starts.node_for(name, task, lambda user: local_volumes(user, tables), tables)
+
+
+def node_for_restore(name: str, task: Task, tables: ReadTables) -> Node | None:
+    """Return the node on which a member's volume should be restored, if it has none. Other volumes have a default."""
+    has_node = any(tables.nodes.get(home.node_id) is not None for home in tables.volume_homes.by("name", name))
+    return new_home_node(name, task, tables) if not has_node and empty_starts.is_member(task, tables) else None
+
+
 def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
     """Yield a `Wait` for each volume that blocks the task: its data is lost, or exists only as a copy or backup.
 
@@ -315,7 +326,8 @@ def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
     """
 
     def empty_on(name: str) -> str:
-        return empty_starts.hostname_for(name, task, local_volumes(task, tables), tables)
+        node = new_home_node(name, task, tables)
+        return node_name(node) if node is not None else ""
 
     copied = {name: nodes for name, _, nodes in awaited_copies(task, tables)}
     yield from (lost_volumes.of_copies(name, nodes, empty_on(name)) for name, nodes in copied.items())

@@ -1,6 +1,7 @@
 """Single-event scenarios from "Lost and swapped data" in docs/reference/volumes.md."""
 
 import asyncio
+import re
 import shutil
 from contextlib import asynccontextmanager
 from unittest.mock import patch
@@ -374,3 +375,29 @@ async def test_a_restore_in_place_is_not_mistaken_for_swapped_storage(world, mac
     assert await state(world) == "runs"
     await asyncio.sleep(20)
     assert await codes(world) == {"volume-state-kept"}
+
+
+@asynccontextmanager
+async def five_nodes():
+    async with BackupWorld(1).alive(5) as world:
+        yield (world,)
+
+
+@in_scene(five_nodes, provided=1)
+async def test_the_printed_remedies_start_two_lost_members_on_different_nodes(world):
+    names = ["kv1", "kv2", "kv3"]
+    for name in names:
+        spec = world.spec(name)
+        spec.ClearField("endpoint")
+        spec.task.container.mounts.append(parse_mount(f"source={name},target=/data,on-loss=wait"))
+        spec.task.placement.constraints.extend(f"service.{other}==other-node" for other in names if other != name)
+        await world.create(spec)
+    await asyncio.sleep(15)
+    for name in ("kv3", "kv2"):
+        await world.remove_node(world.home_of(name))
+        await asyncio.sleep(15)
+    for printed in [errors(world, world.service_id(name)) for name in ("kv2", "kv3")]:
+        [command] = re.findall("start empty with `(.*?)`", printed)
+        assert not isinstance(await world.run_command(command), Exception)
+    assert [await state(world, name) for name in names] == ["runs"] * 3
+    assert len({world.home_of(name) for name in names}) == 3

@@ -80,6 +80,34 @@ async def test_the_second_copy_is_deleted_after_a_completed_or_cancelled_move(wo
         assert [copy.epoch for copy in home(world).copies] == [home(world).epoch]
 
 
+@with_volume("copies=2,every=1h")
+async def test_the_second_copy_is_deleted_from_a_node_that_no_sync_cycle_reaches(world, service_id):
+    target = world.machine(home(world).copies[0].node_id)
+    duplicate = target.volumes.directory / "data.copy/incoming"
+    # A container that cannot move with the volume keeps the move from ending.
+    [source] = machines(world, service_id)
+    assert not await begin_move(world, "data", target.id)
+    await source.volumes.hold_existing("container", "data")
+    await asyncio.sleep(90)
+    assert duplicate.exists()
+    assert target.id not in [copy.node_id for copy in home(world).copies]
+    await world.store.update(lambda tx: writes.fail(tx, home(world).move, "cancelled", world.clock.now()))
+    await asyncio.sleep(25)
+    assert not duplicate.exists()
+    assert (target.volumes.mountpoint("data.copy") / "rows").exists()
+
+
+@with_volume("on-loss=wait", nodes=2)
+async def test_a_volume_follows_its_service_to_a_reserved_node(world, service_id):
+    [source] = machines(world, service_id)
+    [target] = (one for one in world.machines if one is not source)
+    await world.change_node(target.id, lambda node: setattr(node.spec, "reserved_for", "db"))
+    assert "it is reserved" in str(await begin_move(world, "data", target.id))
+    await world.update(service_id, lambda spec: spec.task.placement.constraints.append("node.reserved-for==db"))
+    await asyncio.sleep(40)
+    assert (machines(world, service_id), home(world).node_id) == ([target], target.id)
+
+
 @with_volume("copies=2,every=5s")
 async def test_a_home_that_was_restored_to_an_older_state_does_not_move(world, service_id):
     [machine] = machines(world, service_id)

@@ -42,6 +42,7 @@ COPIED, TWO_VOLUMES = service("db", "data,copies=2"), service("db", "data,copies
 FAILOVER = service("db", "data,copies=2,on-loss=copy")
 ON_B, ON_C = home(copies=[copy_on("b")]), home(copies=[copy_on("c")])
 NO_B, NO_C, A_DOWN = Without(node("b")), Without(node("c")), node("a", "data", state=DOWN)
+RESERVED_C = node("c", spec__reserved_for="db")
 READ_ONLY = node("a", volume(is_read_only=True))
 
 
@@ -79,6 +80,14 @@ def test_each_slot_has_a_group_and_each_volume_one():
     last_holder_paused=("c", ON_C, NO_B, node("c", **PAUSED)),
     only_paused=("", NO_B, node("c", **PAUSED)),
     only_excluded=("", service("db", "data,copies=2", where="node.id==a")),
+    reserved_for_it=("c", service("db", "data,copies=2", where="node.reserved-for==db"), RESERVED_C),
+    reserved_for_others=("", NO_B, RESERVED_C),
+    only_too_small=("b", changed(COPIED, spec__task__resources__reservations__memory_bytes=1 << 40)),
+    other_writer=("c", service("cron", where="node.id!=b"), home(writers=["db", "cron"])),
+    reader=("c", service("web", "data,ro", where="node.id!=b")),
+    reader_nowhere=("b", service("web", "data,ro", where="node.id==a")),
+    writer_before_reader=("b", service("web", "data,ro", where="node.id!=b"), node("c", "data.copy", **PAUSED)),
+    global_reader=("b", service("web", "data,ro", replicas=None, where="node.id!=b")),
     holder_awaited_by_new_leader=("c", ON_C, node("c", state=UNKNOWN, status__since=1)),
 )
 def test_copies_stay_on_nodes_that_could_run_the_task(expected, given):

@@ -184,6 +184,27 @@ async def test_a_failed_cycle_records_its_reason_and_no_copy(expected, given):
     assert (expected in leader.home.copy_trouble, list(leader.home.copies)) == (True, [])
 
 
+KEEPING = node(
+    "b", "data.diverged-1", "logs.replaced-20260101-000000-abcd", "other", kept_volume_bytes={"data.diverged-1": 2048}
+)
+KEPT = "it keeps data.diverged-1 (2KiB), logs.replaced-20260101-000000-abcd: save what you need, then free space with "
+
+
+@cases(
+    refused=(f"{KEPT}`flota volume rm --node b data.diverged-1`", {}, {"bytes": 1}, KEEPING),
+    filled_up=(KEPT, {"faults": {"b": "too little room for the arriving data"}}, {}, KEEPING),
+    snapshot=("--node a x.diverged-1`", {"no_state": "too little room"}, {}, node("a", "data", "x.diverged-1")),
+    other_fault=("", {"faults": {"b": "disk error"}}, {}, KEEPING),
+    on_other_node=("", {}, {"bytes": 1}, node("a", "data", "x.diverged-1")),
+)
+@on_virtual_time
+async def test_a_lack_of_space_names_the_kept_states_of_that_node(expected, given):
+    leader = Leader(home(copy_trouble="behind"), Without(node("c")), given[2], a={"volumes": {"data": given[1]}})
+    leader.outcome = RoundOutcome(**given[0])
+    await leader.run(3)
+    assert says("".join(leader.home.copy_trouble.partition("it keeps")[1:]), expected)
+
+
 @cases(
     unwanted=(0, DB),
     other_volume=(0, service("db", "data", "logs,copies=2")),

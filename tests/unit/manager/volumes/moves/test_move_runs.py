@@ -137,6 +137,14 @@ BIG, BIG_WEB = reserving("db", "data"), reserving("web", "logs")
 ONE_GIB = node("b", description__resources__memory_bytes=1 << 30)
 COMING = home("c", "logs", writers=["web"], move=move(id="other", source_id="c"))
 WITH_CONF, CONF_ON_A = service("db", "data", "conf,ro"), node("a", "data", "conf")
+RESERVED_B = node("b", spec__reserved_for="db")
+ADMITTED = service(where="node.reserved-for==db")
+TOGETHER = service(where="service.db==same-node")
+FOLLOWER = service("b-web", "data,ro", where="service.db==same-node")
+SECOND_FOLLOWER = service("a-proxy", "data,ro", where="service.b-web==same-node")
+ONE_PER_NODE = service("db", "data", spec__task__placement__max_replicas=1)
+WITH_GPU = service("web", "logs", spec__task__resources__reservations__generic=[{"kind": "gpu", "count": 1}])
+BIG_JOB = changed(reserving("dump", "data,ro"), spec__replicated_job={})
 COPY_ON_B = {"copies": {"data": {"bytes": 100, "files": 2}}, "free_bytes": 0, "free_files": 0}
 
 
@@ -145,6 +153,23 @@ COPY_ON_B = {"copies": {"data": {"bytes": 100, "files": 2}}, "free_bytes": 0, "f
     other_home=("home of another volume", {}, home("b", id="other", writers=[])),
     paused=("b: ", {}, NO_DB, node("b", **PAUSED)),
     excluded=("b: db.1: ", {}, service(where="node.id!=b")),
+    reserved_for_it=("", {}, RESERVED_B, ADMITTED, task(of=ADMITTED)),
+    reserved_for_it_without_task=("", {}, RESERVED_B, ADMITTED),
+    reserved_and_unused=("", {}, RESERVED_B, NO_DB),
+    reserved_for_others=("b: db.1: it is reserved", {}, RESERVED_B, task()),
+    reserved_for_others_without_task=("b: db.1: it is reserved", {}, RESERVED_B),
+    reserved_for_one_user=("b: web.1: it is reserved", {}, RESERVED_B, ADMITTED, service("web", "data,ro")),
+    reserved_and_paused=("b: its availability is pause", {}, changed(RESERVED_B, **PAUSED), ADMITTED),
+    other_platform=("the image is for", {}, service(spec__task__placement__platforms=[{"os": "windows"}])),
+    beside_itself=("", {}, TOGETHER, task(of=TOGETHER)),
+    beside_other_replica=("wants to be beside", {}, TOGETHER, task(of=TOGETHER), task("c", of=TOGETHER, slot=2)),
+    chain_of_followers=("", {}, task(), FOLLOWER, task(of=FOLLOWER), SECOND_FOLLOWER, task(of=SECOND_FOLLOWER)),
+    followed_is_stopped=("b-web.1: the service it wants", {}, FOLLOWER, task(of=FOLLOWER)),
+    followed_is_too_large=("b: db.1: ", {}, task(of=BIG), FOLLOWER, task(of=FOLLOWER)),
+    other_member=("it has 1 already", {}, task(of=ONE_PER_NODE), task("b", of=ONE_PER_NODE, slot=2)),
+    job_ends_first=("", {}, BIG_JOB, task(of=BIG_JOB, job_iteration={})),
+    job_is_pending=("b: dump.1: ", {}, BIG_JOB, task("", of=BIG_JOB, job_iteration={})),
+    other_move_lacks_a_resource=("", {}, WITH_GPU, COMING),
     too_small=("b: db.1: ", {}, task(of=BIG)),
     too_small_without_task=("", {}, BIG),
     large_enough=("", {}, task(of=BIG), ONE_GIB, home(move=move())),
@@ -177,6 +202,7 @@ COPY_ON_B = {"copies": {"data": {"bytes": 100, "files": 2}}, "free_bytes": 0, "f
     target_in_use=("which container x uses", {"b": using(users=["x"])}),
     target_read=("", {"b": using(users=["agent@b"])}, AGENT, task("b", of=AGENT)),
     no_space=("too little room", {"b": {"free_bytes": 99}}),
+    kept_state=("it keeps data.diverged-1: ", {"b": {"free_bytes": 99}}, node("b", "data.diverged-1")),
     no_inodes=("2 inodes needed", {"b": {"free_files": 1}}),
     space_promised=("too little room", {}, changed(COMING, move__size_bytes=1)),
     space_already_used=("", {}, changed(COMING, move__size_bytes=1, move__phase=ARRIVED)),
@@ -210,6 +236,10 @@ async def test_a_move_is_planned_only_if_the_data_and_its_tasks_fit(expected, gi
     other_arrival=("c", {}, COMING),
     finished_arrival=("b", {}, changed(COMING, move__phase=VolumeMove.PHASE_DONE)),
     unrelated_volume=("b", {}, node("c", "logs")),
+    stopped_and_large=("c", {}, BIG, node("c", description__resources__memory_bytes=1 << 30)),
+    stopped_and_too_large=("b", {}, BIG),
+    stopped_member=("c", {}, home("b", "data2")),
+    stopped_stranger=("b", {}, home("b", "data2", writers=["web"])),
 )
 @on_virtual_time
 async def test_the_best_target_is_chosen(expected, given):
