@@ -25,7 +25,7 @@ from flota.cli.take_over.docker import Docker, connect_docker
 from flota.cli.take_over.facts import Facts
 from flota.cli.take_over.journal import Journal, Journals, Phase
 from flota.cli.take_over.machine import RealMachine
-from flota.cli.take_over.plan import Plan, make_plan, stop_command, unknown_project
+from flota.cli.take_over.plan import Plan, constrain_services, make_plan, stop_command, unknown_project
 from flota.cli.take_over.survey import survey
 from flota.client.errors import Missing, NotConverged
 from flota.client.lines import lines_of, multiline
@@ -85,8 +85,7 @@ async def take_over(session: Session, stack: Stack, options: Options, flags: Fla
             # The take-over fills these volumes, so --ship-files need not insist that they exist.
             stack.local_data = {}
             plan = make_plan(facts)
-            for spec in plan.pinned:
-                spec.task.placement.constraints.append(f"node.id=={info.node_id}")
+            constrain_services(plan)
             printer = _Printer(flags.quiet)
             printer.warned.update(at_least(Severity.WARNING, stack.warnings))
             machine = RealMachine(

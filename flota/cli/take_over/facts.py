@@ -59,6 +59,10 @@ class Facts:
     # The node on which the command runs.
     node: Node = field(default_factory=Node)
     has_other_nodes: bool = False
+    # By service name: the constraints of the stack's services in flota.
+    deployed_constraints: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    # The names of those that have had a task on another node.
+    placed_elsewhere: Collection[str] = ()
 
     @property
     def own(self) -> list[Container]:

@@ -11,6 +11,7 @@ from flota.cli.take_over.facts import Facts
 from flota.specs.constraints import node_fits
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.volumes.writers import is_global, may_be_local, placing_binds
+from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 
@@ -35,3 +36,17 @@ def services_to_pin(facts: Facts, volumes: Collection[str]) -> list[ServiceSpec]
         and node_fits(spec.task.placement.constraints, facts.node)
         and any(needs_this_node(spec, mount) for mount in spec.task.container.mounts)
     ]
+
+
+def has_moved(spec: ServiceSpec, facts: Facts) -> bool:
+    """Whether the service has left this node since an interrupted take-over deployed it. Its data here is outdated."""
+    name = spec.annotations.name
+    constraints = facts.deployed_constraints.get(name)
+    if constraints is None or pin_to(facts.node) in constraints:
+        return False
+    return name in facts.placed_elsewhere or not node_fits(constraints, facts.node)
+
+
+def pin_to(node: Node) -> str:
+    """Return the constraint that only this node meets."""
+    return f"node.id=={node.id}"

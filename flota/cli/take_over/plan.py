@@ -10,7 +10,7 @@ from flota.cli.take_over.facts import Facts, containers_of, key_of
 from flota.cli.take_over.journal import Journal, Phase
 from flota.cli.take_over.mounts import Data, match_mounts, other_writers, users_of
 from flota.cli.take_over.names import generated_name_warnings
-from flota.cli.take_over.placement import services_to_pin
+from flota.cli.take_over.placement import has_moved, pin_to, services_to_pin
 from flota.specs.enum_names import word
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import has_job_mode
@@ -37,6 +37,8 @@ class Plan:
     networks: list[str] = field(default_factory=list)
     # The services that the deploy constrains to this node, because they could otherwise start without their data.
     pinned: list[ServiceSpec] = field(default_factory=list)
+    # Those that have moved since an interrupted take-over instead. They keep the constraints that they have in flota.
+    moved: list[ServiceSpec] = field(default_factory=list)
     lost: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
@@ -67,11 +69,20 @@ def make_plan(facts: Facts) -> Plan:
         for kind, name in facts.stack.external
         if kind == "network" and name not in PREDEFINED and name not in facts.flota_networks
     ]
-    plan.pinned = services_to_pin(facts, {*plan.data.copies, *plan.shared})
+    for spec in services_to_pin(facts, {*plan.data.copies, *plan.shared}):
+        (plan.moved if has_moved(spec, facts) else plan.pinned).append(spec)
     plan.refusals = _unique([*_refusals(plan), *plan.data.refusals, *other_writers(plan.guarded, facts.others)])
     plan.lost = _unique([*plan.data.lost, *_lost(plan)])
     plan.warnings = _unique([*_warnings(plan), *generated_name_warnings(facts)])
     return plan
+
+
+def constrain_services(plan: Plan) -> None:
+    """Change the stack's constraints so that the deploy leaves each service where its data is."""
+    for spec in plan.pinned:
+        spec.task.placement.constraints.append(pin_to(plan.facts.node))
+    for spec in plan.moved:
+        spec.task.placement.constraints[:] = plan.facts.deployed_constraints[spec.annotations.name]
 
 
 def unknown_project(plan: Plan) -> str:
@@ -227,6 +238,8 @@ def _warnings(plan: Plan) -> Iterator[str]:
             "Docker may have run the project since the last copy, and what it has written is not carried over. "
             f"To start again from Docker's data: flota stack rm {facts.stack.name}"
         )
+    for spec in plan.moved:
+        yield f"service {key_of(spec, facts.stack)} has moved to another node since, and keeps its present constraints"
     if plan.pinned:
         yield (
             f"this deploy pins {', '.join(key_of(spec, facts.stack) for spec in plan.pinned)} to this node, which has "

@@ -21,7 +21,7 @@ from flota.specs.image_ownership import image_key
 from flota.stacks.compose.loading import project_folder
 from flota.stacks.default_files import DEFAULT_FILES
 from flota.stacks.model import Stack
-from flota.v1.control_pb2 import ListNetworksRequest, ListNodesRequest
+from flota.v1.control_pb2 import ListFilters, ListNetworksRequest, ListNodesRequest, ListTasksRequest
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import ListVolumesRequest
 from flota.v1.specs_pb2 import ServiceSpec
@@ -76,9 +76,20 @@ async def _read_flota(session: Session, facts: Facts, node_id: str) -> None:
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
     facts.flota_volumes = volumes
     facts.flota_networks = {network.spec.annotations.name for network in networks}
-    facts.is_deployed = bool(await services_of(session, facts.stack.name))
     facts.node = next(node for node in nodes if node.id == node_id)
     facts.has_other_nodes = len(nodes) > 1
+    await _read_services(session, facts)
+
+
+async def _read_services(session: Session, facts: Facts) -> None:
+    services = await services_of(session, facts.stack.name)
+    if not services:
+        return
+    facts.is_deployed = True
+    names = {service.id: service.spec.annotations.name for service in services}
+    facts.deployed_constraints = {names[service.id]: service.spec.task.placement.constraints for service in services}
+    tasks = (await session.control.ListTasks(ListTasksRequest(filters=ListFilters(service_ids=names)))).tasks
+    facts.placed_elsewhere = {names[task.service_id] for task in tasks if task.node_id not in ("", facts.node.id)}
 
 
 async def _image(session: Session, docker: Docker, spec: ServiceSpec, facts: Facts) -> DockerImage | None:

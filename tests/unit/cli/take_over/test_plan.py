@@ -9,7 +9,7 @@ from flota.cli.failures import CommandFailed
 from flota.cli.take_over.containers import PROJECT, Container, DockerMount, DockerVolume
 from flota.cli.take_over.facts import DockerImage, Size
 from flota.cli.take_over.journal import FormerState, Journal, Journals, Phase
-from flota.cli.take_over.plan import make_plan, unknown_project
+from flota.cli.take_over.plan import constrain_services, make_plan, unknown_project
 from flota.cli.take_over.report import ending_lines, plan_lines
 from flota.cli.take_over.survey import measure
 from flota.v1.objects_pb2 import Node
@@ -191,6 +191,31 @@ def test_a_service_that_could_start_without_its_data_is_pinned(service, volume, 
     given = facts(f"services: {{db: {{image: postgres, {service}}}}}\nvolumes: {{db: {volume}}}", [DB, WRITES_FOLDER])
     assert not make_plan(given).pinned
     assert bool(make_plan(replace(given, has_other_nodes=True)).pinned) == is_pinned
+
+
+@pytest.mark.parametrize(
+    ("deployed", "has_left", "expected"),
+    [
+        # The kill came before the service was created, or before its pin was needed.
+        (None, False, ["node.id==old"]),
+        ([], False, ["node.id==old"]),
+        # It was moved by a drain, or by a constraint.
+        ([], True, []),
+        (["node.hostname==new"], False, ["node.hostname==new"]),
+        # It was brought back.
+        (["node.id==old"], True, ["node.id==old"]),
+    ],
+)
+def test_a_resumed_take_over_does_not_bring_a_moved_service_back(deployed, has_left, expected):
+    given = facts(
+        db("/srv/db:/data"), [replace(IN_FOLDER[0], is_running=False)], node=Node(id="old"), has_other_nodes=True
+    )
+    given.journal, given.is_deployed = Journal(Phase.DEPLOYING), True
+    given.deployed_constraints = {} if deployed is None else {"s_db": deployed}
+    given.placed_elsewhere = {"s_db"} if has_left else set()
+    plan = make_plan(given)
+    constrain_services(plan)
+    assert (plan.refusals, given.stack.services[0].task.placement.constraints) == ([], expected)
 
 
 @pytest.mark.parametrize(
