@@ -5,13 +5,15 @@ A read never returns more than was asked for, whatever the compression ratio.
 
 import bz2
 import lzma
+import tarfile
 from collections.abc import Callable
 from typing import Protocol
 
 from zlib_ng import zlib_ng
 
 _CHUNK = 256 << 10
-MAX_MAGIC = 6
+# The number of bytes from which a format is detected.
+HEAD_SIZE = tarfile.BLOCKSIZE
 _GZIP_MAGIC = b"\x1f\x8b"
 # Some compressors write a skippable frame first (RFC 8878, 3.1.2).
 _ZSTD_MAGICS = (b"\x28\xb5\x2f\xfd", *(bytes((number, 0x2A, 0x4D, 0x18)) for number in range(0x50, 0x60)))
@@ -35,18 +37,27 @@ def plain(source: Readable, *, exact: bool = False) -> Readable:
     `exact` is for data without a digest: a truncated zstd frame and data after a gzip stream are then damage too.
     """
     begin = b""
-    while len(begin) < MAX_MAGIC and (more := source.read(MAX_MAGIC - len(begin))):
+    while len(begin) < HEAD_SIZE and (more := source.read(HEAD_SIZE - len(begin))):
         begin += more
     whole = _Whole(begin, source)
     for magic, opener in (*_EXACT_FORMATS, *_FORMATS) if exact else _FORMATS:
-        if begin.startswith(magic):
+        if begin.startswith(magic) and not _is_tar_header(begin):
             return opener(whole)
     return whole
 
 
 def is_compressed(begin: bytes) -> bool:
     """Whether data that starts with `begin` is in a format that `plain` decompresses."""
-    return begin.startswith(tuple(magic for magic, _ in _FORMATS))
+    return begin.startswith(tuple(magic for magic, _ in _FORMATS)) and not _is_tar_header(begin)
+
+
+def _is_tar_header(begin: bytes) -> bool:
+    """Whether `begin` is a header with a correct checksum. A tar starts with a name, which may look like any magic."""
+    try:
+        tarfile.TarInfo.frombuf(begin[:HEAD_SIZE], "utf-8", "surrogateescape")
+    except tarfile.HeaderError:
+        return False
+    return True
 
 
 class _Whole:

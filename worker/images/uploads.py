@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import BinaryIO, cast
 
-from flota.worker.images.compression import MAX_MAGIC, is_compressed, plain
+from flota.worker.images.compression import HEAD_SIZE, is_compressed, plain
 from flota.worker.images.contents import Extent
 
 _CHUNK = 1 << 20
@@ -36,7 +36,7 @@ def new_file(directory: Path) -> BinaryIO:
 
 def make_plain(file: BinaryIO, directory: Path) -> BinaryIO:
     """The file itself, or a decompressed copy if it is compressed. Blocks. Raises Damaged, OSError."""
-    if not is_compressed(Extent(file).read(MAX_MAGIC)):
+    if not is_compressed(Extent(file).read(HEAD_SIZE)):
         return file
     source, target = plain(Extent(file)), new_file(directory)
     try:

@@ -17,6 +17,7 @@ from queue import Queue
 from urllib.parse import unquote
 
 from flota.base.complete_io import read_at, write_at
+from flota.base.own_memory import reusing_large_blocks
 from flota.worker.images.chroot_thread import confined
 from flota.worker.images.chunks import CHUNK, ChunkStream
 from flota.worker.images.compression import Damaged, Readable, plain
@@ -34,6 +35,8 @@ _END_MARKER = 2 * tarfile.BLOCKSIZE
 _DEFAULT_ACL = acls.ATTRIBUTES["SCHILY.acl.default"]
 # Other systems' attributes, such as com.apple.quarantine, have no place on Linux (xattr(7)).
 _NAMESPACES = ("user.", "trusted.", "security.", "system.")
+# GNU tar's entry types for the archive's label, an incremental dump's directory, and the rest of a divided file.
+_LABEL, _DUMPED_DIRECTORY, _CONTINUATION = b"V", b"D", b"M"
 _TRUNCATED = "the archive ends too early"
 
 
@@ -74,6 +77,12 @@ class _VolumeUnpacker(Unpacker):
                 os.setxattr(path, _DEFAULT_ACL, value, follow_symlinks=False)
 
     def _take(self, entry: tarfile.TarInfo) -> None:
+        if entry.type == _LABEL:
+            return
+        if entry.type == _DUMPED_DIRECTORY or "GNU.dumpdir" in entry.pax_headers:
+            raise BadLayer("an incremental archive may lack files: make it without --listed-incremental")
+        if entry.type == _CONTINUATION or "GNU.volume.filename" in entry.pax_headers:
+            raise BadLayer("it is a part of a larger archive: make it without --multi-volume")
         for name in (entry.name, entry.linkname if entry.islnk() else ""):
             if os.pardir in name.split("/"):
                 raise BadLayer(f"entry {entry.name!r}: a path with .. could lead out of the volume")
@@ -195,8 +204,10 @@ def unpack(source: Readable, directory: Path) -> dict[str, int]:
 
 
 if __name__ == "__main__":
+    helper.widen_pipe(sys.stdin)
     try:
-        helper.say(**unpack(sys.stdin.buffer, Path(sys.argv[1])))
+        with reusing_large_blocks():
+            helper.say(**unpack(sys.stdin.buffer, Path(sys.argv[1])))
     except helper.FAILURES as failure:
         helper.say(error=helper.words(failure))
     # A normal exit would wait for the stdin lock, which the decompressing thread may hold.

@@ -1,6 +1,7 @@
 """Shared code of the transfer helper processes: they exchange JSON lines with the worker, and exit when it does."""
 
 import errno
+import fcntl
 import json
 import os
 import queue
@@ -8,12 +9,14 @@ import struct
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any
+from contextlib import suppress
+from typing import Any, TextIO
 
 from flota.worker.volumes.transfer.system import SyncFailed
 from flota.worker.volumes.transfer.tree import TransferError, UnreadableFile
 
 Order = dict[str, Any]
+_PIPE_SIZE = 1 << 20
 _speaking = threading.Lock()
 
 
@@ -21,6 +24,12 @@ def say(**fields: object) -> None:
     """Send one JSON line to the worker."""
     with _speaking:
         os.write(sys.stdout.fileno(), json.dumps(fields).encode() + b"\n")
+
+
+def widen_pipe(stream: TextIO) -> None:
+    """Enlarge a pipe that carries files, so that the processes at its ends wait less for each other."""
+    with suppress(OSError):
+        fcntl.fcntl(stream, fcntl.F_SETPIPE_SZ, _PIPE_SIZE)
 
 
 def words(error: Exception) -> str:

@@ -6,6 +6,7 @@ import io
 import lzma
 import random
 import struct
+import tarfile
 
 import pytest
 import zstandard
@@ -47,3 +48,12 @@ def test_an_exact_read_takes_only_whole_streams_and_padding(name) -> None:
 
 def test_data_after_the_gzip_stream_of_a_layer_is_ignored() -> None:
     assert content_of(gzip.compress(b"layer") + b"signature", exact=False) == b"layer"
+
+
+@pytest.mark.parametrize("name", [b"BZh91AY&SY", b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd", b"P*M\x18", b"\xfd7zXZ"])
+@pytest.mark.parametrize("exact", [False, True])
+def test_a_tar_whose_first_name_looks_like_a_magic_number_is_plain(name, exact) -> None:
+    tar = tarfile.TarInfo(name.decode(errors="surrogateescape")).tobuf(tarfile.GNU_FORMAT, "utf-8") + bytes(1024)
+    assert (is_compressed(tar), content_of(tar, exact)) == (False, tar)
+    # Stored without compression, the header is still there, but further on.
+    assert content_of(gzip.compress(tar, 0), exact) == tar

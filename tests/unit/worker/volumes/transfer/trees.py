@@ -31,7 +31,8 @@ def account(root):
 
 
 def write_at(path, offset, data):
-    with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o644), "r+b") as file:
+    # With fs.protected_regular, O_CREAT fails on another user's file in a sticky directory.
+    with open(os.open(path, os.O_RDWR | (0 if os.path.exists(path) else os.O_CREAT), 0o644), "r+b") as file:
         file.seek(offset)
         file.write(data)
 
