@@ -81,6 +81,12 @@ class Output:
             await self._fill()
         return self._take(len(self._buffer))
 
+    async def read_full(self, size: int) -> bytes:
+        """Return the next `size` bytes, or fewer only at the end of the stream."""
+        while len(self._buffer) < size and await self._fill():
+            pass
+        return self._take(size)
+
     async def readline(self, max_bytes: int = _MAX_OUTPUT) -> bytes:
         """Return the next line with its newline; empty at the end of the stream. Raises TooMuchOutput."""
         searched = 0

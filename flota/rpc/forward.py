@@ -7,13 +7,15 @@ certificate (interceptor.py). When the caller cancels, the forwarded call is can
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
 from functools import partial
 from typing import Any, TypeAlias, cast
 
 import grpc
 import grpc.aio
 
+from flota.base.own_memory import reusing_large_blocks
 from flota.rpc.auth.callers import Caller
 from flota.rpc.contract import Method, methods
 from flota.rpc.errors import FlotaError, Unavailable, Undecided
@@ -35,6 +37,9 @@ CALLER_KEY = "flota-caller"
 WORKLOAD_KEY = "flota-workload"
 REQUEST_ID_KEY = "flota-request-id"
 DROPPED = "the called manager is no longer the leader: try again"
+
+# The calls whose streams carry gigabytes in large messages.
+_ARCHIVE_CALLS = ("/ImportVolume", "/ExportVolume")
 
 RENEWED = "this manager's certificate was replaced while it asked the leader: try again"
 
@@ -139,7 +144,7 @@ def forwarding_handler(
                 return await context.abort(error.code(), *_broken(method, words))
             return await context.abort(error.code(), words, forwarded_trailers(error))
 
-    async def many(request: Any, context: Any) -> AsyncIterator[Any]:
+    async def many(request: Any, context: Any) -> AsyncGenerator[Any, None]:
         call: Any = None
         try:
             call = begin(request, context)
@@ -172,7 +177,13 @@ def forwarding_handler(
             if call is not None:
                 call.cancel()
 
-    return rpc_handler(method, one, many, None, None)
+    async def many_large(request: Any, context: Any) -> AsyncIterator[Any]:
+        with reusing_large_blocks():
+            async with aclosing(many(request, context)) as messages:
+                async for message in messages:
+                    yield message
+
+    return rpc_handler(method, one, many_large if method.path.endswith(_ARCHIVE_CALLS) else many, None, None)
 
 
 async def forward_staleness(call: Any, context: Any) -> None:

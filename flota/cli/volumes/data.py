@@ -20,7 +20,7 @@ from flota.v1.types_pb2 import NodeRole
 from flota.v1.volume_data_pb2 import DataProgress, ExportRequest, ImportResult, ImportStart
 
 _STDIO = "-"
-_CHUNK = 256 << 10
+_CHUNK = 1 << 20
 # Seconds until the first line of progress, and between further ones where they cannot overwrite each other.
 _FIRST_REPORT, _REPORT_INTERVAL = 1.0, 5.0
 _TERMINAL_INTERVAL = 0.2

@@ -5,10 +5,11 @@ An import that replaces data fills a spare volume. The steps of a restore in pla
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import aclosing, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any
 
 from flota.base.background import to_the_end
+from flota.base.own_memory import reusing_large_blocks
 from flota.manager.access.permissions import is_admin, needs_role
 from flota.manager.access.privileged_settings import holds
 from flota.manager.access.volume_rights import admit_volume, check_own_files
@@ -68,7 +69,7 @@ class DataCalls:
             async for request in requests:
                 yield request.SerializeToString()
 
-        async with aclosing(self._nodes.call(node.id, f"{_SERVICE}ImportVolume", relayed())) as answers:
+        async with self._relay(node, "ImportVolume", relayed()) as answers:
             async for answer in answers:
                 response = ImportResponse.FromString(answer)
                 if response.HasField("result"):
@@ -86,9 +87,18 @@ class DataCalls:
         await self._store.catch_up()
         self._check_caller(request.name)
         node = _supporting(data_nodes.for_export(request.name, request.node_id, self._store))
-        async with aclosing(self._nodes.call(node.id, f"{_SERVICE}ExportVolume", only(request))) as answers:
+        async with self._relay(node, "ExportVolume", only(request)) as answers:
             async for answer in answers:
                 yield ExportResponse.FromString(answer)
+
+    @asynccontextmanager
+    async def _relay(
+        self, node: Node, method: str, requests: AsyncIterator[bytes]
+    ) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Provide the answers of a node's call that carries an archive."""
+        with reusing_large_blocks():
+            async with aclosing(self._nodes.call(node.id, f"{_SERVICE}{method}", requests)) as answers:
+                yield answers
 
     def _check_caller(self, name: str) -> None:
         """Allow an operator the volumes whose files `flota cp` would give them. Raises PermissionDenied."""

@@ -8,6 +8,7 @@ from typing import Any
 import structlog
 
 from flota.base.background import cancel
+from flota.base.own_memory import reusing_large_blocks
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.v1 import volume_data_pb2_grpc
 from flota.v1.volume_data_pb2 import (
@@ -60,9 +61,10 @@ class DataCalls(volume_data_pb2_grpc.VolumeDataServicer):
         running = asyncio.create_task(self._imports.run(start, archive, reports.put_nowait), name="import")
         running.add_done_callback(lambda _: reports.put_nowait(None))
         try:
-            while (report := await reports.get()) is not None:
-                if reports.empty():
-                    yield ImportResponse(progress=report)
+            with reusing_large_blocks():
+                while (report := await reports.get()) is not None:
+                    if reports.empty():
+                        yield ImportResponse(progress=report)
             with self._explained():
                 result = running.result()
                 data = self._volumes.mountpoint(result.volume.name)
@@ -80,7 +82,7 @@ class DataCalls(volume_data_pb2_grpc.VolumeDataServicer):
 
     async def ExportVolume(self, request: ExportRequest, context: Any) -> AsyncIterator[ExportResponse]:
         """Yield a volume's files as a tar archive."""
-        with self._explained(), disk_errors.noted(self._volumes, [request.name]):
+        with self._explained(), disk_errors.noted(self._volumes, [request.name]), reusing_large_blocks():
             async with aclosing(exports.export(self._volumes, self._take_snapshot, request)) as parts:
                 async for part in parts:
                     yield part

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 
+from flota.base.own_memory import reusing_large_blocks
 from flota.worker.volumes.data import directory_import
 from flota.worker.volumes.transfer import helper
 from flota.worker.volumes.transfer.helper import Order
@@ -30,4 +31,5 @@ def main(next_order: Callable[[], Order]) -> None:
 
 
 if __name__ == "__main__":
-    helper.run(main)
+    with reusing_large_blocks():
+        helper.run(main)

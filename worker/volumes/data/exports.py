@@ -21,6 +21,8 @@ from flota.worker.volumes.transfer import sessions
 # Copies volumes into new directories under one freeze, which lasts at most the given number of seconds.
 TakeSnapshot = Callable[[Mapping[str, Path], float], Awaitable[None]]
 _DEFAULT_PAUSE = 5.0
+# Each message has a cost in every process that relays it.
+_PART = 1 << 20
 _PROGRAM = (sys.executable, "-P", "-X", "utf8", "-m", "flota.worker.volumes.data.pack_program")
 
 
@@ -41,7 +43,7 @@ async def export(
         async with programs.spawn((*_PROGRAM, str(data)), timeout=None, stderr=programs.PIPE) as child:
             if (first := await child.receive()) is not None:
                 yield ExportResponse(**first)
-                while chunk := await child.stdout.read():
+                while chunk := await child.stdout.read_full(_PART):
                     yield ExportResponse(data=chunk)
             reason = (await child.stderr.read_all()).decode(errors="replace").strip()
             if status := await child.wait():

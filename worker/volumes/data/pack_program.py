@@ -10,17 +10,16 @@ writes none of the last, and marks binary values with a record about which GNU t
 """
 
 import errno
-import fcntl
 import json
 import os
 import stat
 import sys
 import tarfile
-from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
 from flota.base.complete_io import read_at
+from flota.base.own_memory import reusing_large_blocks
 from flota.worker.volumes import storage_markers
 from flota.worker.volumes.data import acls, changes
 from flota.worker.volumes.transfer import attributes, helper, tree
@@ -192,11 +191,9 @@ def _padded(data: bytes) -> bytes:
 
 
 if __name__ == "__main__":
-    # A larger pipe gives larger messages.
-    with suppress(OSError):
-        fcntl.fcntl(sys.stdout, fcntl.F_SETPIPE_SZ, _CHUNK)
+    helper.widen_pipe(sys.stdout)
     try:
-        with open(sys.stdout.fileno(), "wb", _CHUNK) as stdout:
+        with reusing_large_blocks(), open(sys.stdout.fileno(), "wb", _CHUNK) as stdout:
             pack(Path(sys.argv[1]), stdout)
     except helper.FAILURES as failure:
         sys.exit(json.dumps(helper.report(failure)))

@@ -6,13 +6,13 @@ It writes the changes of one pass to its standard output, and their index to the
 FAILED. It exits at its next write after the importing process has ended.
 """
 
-import fcntl
 import os
 import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from flota.base.own_memory import reusing_large_blocks
 from flota.worker.volumes.data import changes, saved_index
 from flota.worker.volumes.transfer import frames, helper
 from flota.worker.volumes.transfer.differ import Differ
@@ -39,8 +39,6 @@ def read(source: Path, index: Path, seed: int, output: BinaryIO) -> None:
 
 
 if __name__ == "__main__":
-    # With a larger pipe, the two processes wait less for each other.
-    with suppress(OSError):
-        fcntl.fcntl(sys.stdout, fcntl.F_SETPIPE_SZ, _BUFFER)
-    with suppress(BrokenPipeError), open(sys.stdout.fileno(), "wb", _BUFFER // 4) as stdout:
+    helper.widen_pipe(sys.stdout)
+    with reusing_large_blocks(), suppress(BrokenPipeError), open(sys.stdout.fileno(), "wb", _BUFFER // 4) as stdout:
         read(Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3]), stdout)
