@@ -1,6 +1,6 @@
 """`flota volume import` of a directory compared with rsync.
 
-    python -m bench.worker.imports [--bytes 1g,10g] [--files 50000,500000]
+    python -m bench.worker.imports [--bytes 1g,10g] [--files 50000,500000] [--no-archives]
 
 The lab has one node. The baseline is a local `rsync -aHAXS` on the same disk, followed by a sync of that disk, because
 an import also syncs. flota also reads back and verifies what it writes. The source is synced, and has been read once,
@@ -10,7 +10,7 @@ before both. Large files have up to 1 GiB, and small ones 2 KiB. Rows:
     rsync_cpu_s, import_cpu_s   the processor time of rsync, and of the import's reading and writing process
     again_rsync_s, again_s      a second run, after one file was added
     helpers_mib                 the peak memory of those two together
-    export_s, archive_s         `flota volume export` to a file, and an import of that file
+    export_s, archive_s         `flota volume export` to a file, and an import of that file; not with --no-archives
 """
 
 import argparse
@@ -71,7 +71,7 @@ def _watched_import(node: LabNode, name: str, source: Path) -> Row:
     return {"import_s": running.result()[0], "import_cpu_s": seconds, "helpers_mib": sum(kibibytes.values()) >> 10}
 
 
-def _measure(node: LabNode, name: str, fill: Callable[[Path], None]) -> Row:
+def _measure(node: LabNode, name: str, fill: Callable[[Path], None], *, with_archives: bool) -> Row:
     work = node.disk / "flota" / name
     source, archive = work / "source", work / "archive.tar"
     source.mkdir(parents=True)
@@ -92,20 +92,30 @@ def _measure(node: LabNode, name: str, fill: Callable[[Path], None]) -> Row:
     (source / "added").write_bytes(b"added")
     row["again_rsync_s"] = rsync()
     row["again_s"] = timed(node, "flota", "volume", "import", "--quiet", name, str(source))[0]
-    timed(node, "diff", "--recursive", str(source), f"{node.disk}/flota/volumes/{name}/_data")
-    row["export_s"] = timed(node, "flota", "volume", "export", "--quiet", "--output", str(archive), name)[0]
-    row["archive_s"] = timed(node, "flota", "volume", "import", "--quiet", f"{name}-2", str(archive))[0]
-    # Delete only now, because ext4 is slow to reuse recently freed inodes.
-    timed(node, "flota", "volume", "rm", name, f"{name}-2")
-    shutil.rmtree(work)
+    # This compares names, sizes and attributes. The import has verified the content.
+    data = f"{node.disk}/flota/volumes/{name}/_data/"
+    if differences := timed(node, "rsync", "-a", "--dry-run", "--itemize-changes", "--delete", f"{source}/", data)[1]:
+        raise SystemExit(f"the volume differs from its source: {differences[:200]}")
+    if with_archives:
+        row["export_s"] = timed(node, "flota", "volume", "export", "--quiet", "--output", str(archive), name)[0]
+        row["archive_s"] = timed(node, "flota", "volume", "import", "--quiet", f"{name}-2", str(archive))[0]
     return row
 
 
+def _clean_up(node: LabNode, name: str) -> None:
+    """Delete the trees of a measurement side by side. Not earlier: ext4 is slow to reuse recently freed inodes."""
+    state = node.disk / "flota"
+    trees = [*(state / name).iterdir(), *state.glob(f"volumes/{name}/_data"), *state.glob(f"volumes/{name}-2/_data")]
+    with ThreadPoolExecutor(len(trees)) as pool:
+        list(pool.map(lambda tree: timed(node, "rm", "-rf", str(tree)), trees))
+
+
 def main() -> None:
-    """Print one line of JSON for each measurement. The disk needs five times the largest size."""
+    """Print one line of JSON for each measurement. The disk needs 5 times the largest size, or 3 without archives."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--bytes", default="1g", help="sizes of volumes with large files, separated by commas")
     parser.add_argument("--files", default="50000", help="numbers of files of 2 KiB, separated by commas")
+    parser.add_argument("--no-archives", action="store_true", help="leave out export_s and archive_s")
     options = parser.parse_args()
     sizes = [parse_size(size) for size in options.bytes.split(",") if size]
     cases = [(format_size(size), large_files(size)) for size in sizes]
@@ -113,8 +123,11 @@ def main() -> None:
     if shutil.which("rsync") is None:
         raise SystemExit("rsync is needed: apt-get install rsync")
     with Lab.up(f"imports{os.getpid()}", 1, 0) as lab:
+        node = lab.node("m1")
         for number, (words, fill) in enumerate(cases):
-            print(json.dumps({"volume": words} | _measure(lab.node("m1"), f"data{number}", fill)), flush=True)
+            row = _measure(node, f"data{number}", fill, with_archives=not options.no_archives)
+            print(json.dumps({"volume": words} | row), flush=True)
+            _clean_up(node, f"data{number}")
 
 
 if __name__ == "__main__":

@@ -60,11 +60,15 @@ def small_files(count: int) -> Callable[[Path], None]:
     """Return a function that fills a directory with `count` files of 2 KiB."""
 
     def fill(data: Path) -> None:
-        for number in range(count):
-            directory = data / str(number // _IN_DIRECTORY)
-            if not number % _IN_DIRECTORY:
-                directory.mkdir()
-            (directory / str(number)).write_bytes(os.urandom(_SMALL_FILE))
+        for first in range(0, count, _IN_DIRECTORY):
+            directory = data / str(first // _IN_DIRECTORY)
+            directory.mkdir()
+            parent = os.open(directory, os.O_RDONLY)
+            for number in range(first, min(count, first + _IN_DIRECTORY)):
+                file = os.open(str(number), os.O_WRONLY | os.O_CREAT, 0o666, dir_fd=parent)
+                os.write(file, os.urandom(_SMALL_FILE))
+                os.close(file)
+            os.close(parent)
 
     return fill
 
