@@ -15,7 +15,7 @@ from ipaddress import ip_network
 from typing import Any
 
 from flota.docker_api.docker_swarm import DockerSwarm, Json
-from flota.docker_api.migration_data import NO_NODE, Hold, hold_of
+from flota.docker_api.migration_data import NO_NODE, Hold, VolumesHere, hold_of
 from flota.docker_api.migration_differences import differences
 from flota.docker_api.translation import requests
 from flota.docker_api.translation.fields import Fields
@@ -39,11 +39,12 @@ MIRROR, INSECURE = "registry mirror", "insecure registry"
 class ThisSwarm:
     """What exists in this swarm before the migration."""
 
-    # By kind, which also includes "volume".
+    # By kind, which also includes "volume" for those with data.
     names: Mapping[str, Collection[str]] = field(default_factory=dict)
     services: Mapping[str, ServiceSpec] = field(default_factory=dict)
     # By id.
     network_names: Mapping[str, str] = field(default_factory=dict)
+    seeded_volumes: Collection[str] = ()
 
     def has(self, kind: str, name: str) -> bool:
         return name in self.names.get(kind, ())
@@ -68,8 +69,12 @@ class Step:
     is_skipped: bool = False
     # The settings in which the existing service differs from Docker's.
     differences: tuple[str, ...] = ()
-    # For a stopped service: the commands that finish its move, in order.
-    commands: tuple[str, ...] = ()
+    # For a stopped service: what finishes its move.
+    hold: Hold = field(default_factory=Hold)
+
+    @property
+    def commands(self) -> tuple[str, ...]:
+        return self.hold.commands(self.name)
 
     @property
     def key(self) -> Key:
@@ -235,14 +240,15 @@ def _service(given: Json, source: DockerSwarm, here: ThisSwarm, networks: Mappin
     if NO_NODE in task.placement.constraints:
         task.placement.constraints.remove(NO_NODE)
     notes = [*clean_service(service), *_service_notes(service, source, here)]
-    hold = hold_of(service, given.get("ID", ""), source, here.names.get("volume", ()))
+    volumes = VolumesHere(here.names.get("volume", ()), here.seeded_volumes)
+    hold = hold_of(service, given.get("ID", ""), source, volumes)
     if here.has("service", name):
         return _existing_service(service, hold, here)
     if not hold.reasons:
         return Step("service", name, service, notes=tuple(notes))
     service.stopped = True
     notes.insert(0, f"it is created stopped: {'; '.join(dict.fromkeys(hold.reasons))}")
-    return Step("service", name, service, notes=tuple(notes), commands=hold.commands(name))
+    return Step("service", name, service, notes=tuple(notes), hold=hold)
 
 
 def _existing_service(in_docker: ServiceSpec, hold: Hold, here: ThisSwarm) -> Step:
@@ -251,8 +257,8 @@ def _existing_service(in_docker: ServiceSpec, hold: Hold, here: ThisSwarm) -> St
     step = Step("service", name, None, exists=True)
     if (existing := here.services.get(name)) is None:
         return step
-    commands = hold.commands(name) if existing.stopped else ()
-    return replace(step, differences=tuple(differences(in_docker, existing, here.network_names)), commands=commands)
+    remaining = hold if existing.stopped else Hold()
+    return replace(step, differences=tuple(differences(in_docker, existing, here.network_names)), hold=remaining)
 
 
 def _needs(step: Step) -> list[Key]:

@@ -11,6 +11,8 @@ import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import chain
+from typing import NamedTuple
 
 from flota.docker_api.docker_swarm import DockerSwarm, Json
 from flota.specs.schedules import asks_for_runs
@@ -35,16 +37,57 @@ class Hold:
     reasons: list[str] = field(default_factory=list)
     stops: list[str] = field(default_factory=list)
     imports: list[str] = field(default_factory=list)
+    # Where to run the imports, in a swarm with several nodes.
+    remarks: list[str] = field(default_factory=list)
+    has_ended: bool = False
 
     def commands(self, service: str) -> tuple[str, ...]:
         """All commands, in order: stop in Docker, import, start."""
-        start = shlex.join(["flota", "service", "start", service])
-        if not (self.stops or self.imports):
-            start += "  # only to run it again"
-        return tuple(dict.fromkeys([*self.stops, *self.imports, start])) if self.reasons else ()
+        return tuple(dict.fromkeys([*self.stops, *self.imports, _start_command(service)])) if self.reasons else ()
 
 
-def hold_of(spec: ServiceSpec, service_id: str, source: DockerSwarm, volumes_here: Collection[str]) -> Hold:
+class VolumesHere(NamedTuple):
+    """The names of flota's volumes."""
+
+    with_data: Collection[str] = ()
+    # These have only an image's files. That is no data to start on, but an import does not merge with it either.
+    seeded: Collection[str] = ()
+
+
+def scripts(holds: Mapping[str, Hold]) -> Iterator[tuple[list[str], list[str]]]:
+    """Yield the names of services, with the lines of a shell script that starts them.
+
+    Services that share an import share a script, because a volume that one of them uses takes no second import.
+    """
+    groups: list[list[str]] = []
+    for name, hold in holds.items():
+        imports = set(hold.imports)
+        related = [group for group in groups if any(imports.intersection(holds[other].imports) for other in group)]
+        groups = [group for group in groups if group not in related]
+        groups.append([*chain.from_iterable(related), name])
+    for group in groups:
+        yield group, _script({name: holds[name] for name in group})
+
+
+def _script(holds: Mapping[str, Hold]) -> list[str]:
+    """Chain the commands, so that a shell stops at the first that fails.
+
+    Comments stay outside the chain: an interactive zsh takes one for a command, which would end the chain.
+    """
+    remarks = dict.fromkeys(f"# {remark}" for hold in holds.values() for remark in hold.remarks)
+    stops = [command for hold in holds.values() for command in hold.stops]
+    imports = [command for hold in holds.values() for command in hold.imports]
+    starts = [_start_command(name) for name, hold in holds.items() if not hold.has_ended]
+    commands = list(dict.fromkeys([*stops, *imports, *starts]))
+    reruns = [f"# Only to run it again: {_start_command(name)}" for name, hold in holds.items() if hold.has_ended]
+    return [*remarks, *(f"{command} &&" for command in commands[:-1]), *commands[-1:], *reruns]
+
+
+def _start_command(service: str) -> str:
+    return shlex.join(["flota", "service", "start", service])
+
+
+def hold_of(spec: ServiceSpec, service_id: str, source: DockerSwarm, volumes_here: VolumesHere) -> Hold:
     """Decide whether the copy of a Docker service may start."""
     hold = Hold()
     mounts = spec.task.container.mounts
@@ -56,6 +99,7 @@ def hold_of(spec: ServiceSpec, service_id: str, source: DockerSwarm, volumes_her
         elif not mount.read_only:
             _hold_for_directory(hold, mount, f"the storage of volume {mount.source}", source)
     if _has_ended(spec, source.tasks_of(service_id)):
+        hold.has_ended = True
         hold.reasons.append("it has already run to its end")
     return hold
 
@@ -67,7 +111,7 @@ def _hold_for_directory(hold: Hold, mount: Mount, shown: str, source: DockerSwar
         hold.stops += stops
 
 
-def _hold_for_volume(hold: Hold, mount: Mount, source: DockerSwarm, volumes_here: Collection[str]) -> None:
+def _hold_for_volume(hold: Hold, mount: Mount, source: DockerSwarm, volumes_here: VolumesHere) -> None:
     pattern = ".+".join(map(re.escape, _TEMPLATE.split(mount.source)))
     known = {volume["Name"]: volume for volume in source.volumes if re.fullmatch(pattern, volume.get("Name", ""))}
     has_other_nodes = len(source.nodes) > 1
@@ -76,10 +120,11 @@ def _hold_for_volume(hold: Hold, mount: Mount, source: DockerSwarm, volumes_here
     stops = list(_stop_writers(mount, source))
     for name, volume in sorted(known.items()):
         options = volume.get("Options") or {}
-        if options.get("type") == "tmpfs" or (name in volumes_here and not stops):
+        has_data = name in volumes_here.with_data
+        if options.get("type") == "tmpfs" or (has_data and not stops):
             continue
         hold.stops += stops
-        if name in volumes_here and options:
+        if has_data and options:
             hold.reasons.append(f"Docker writes to the storage of volume {name}")
             continue
         hold.reasons.append(f"the data of volume {name} is still in Docker")
@@ -87,10 +132,12 @@ def _hold_for_volume(hold: Hold, mount: Mount, source: DockerSwarm, volumes_here
             hold.imports.append(_create_command(name, options))
             continue
         default = posixpath.join(source.info.get("DockerRootDir") or "/var/lib/docker", "volumes", name, "_data")
-        replace = ["--replace"] if name in volumes_here else []
+        replace = ["--replace"] if has_data or name in volumes_here.seeded else []
         command = shlex.join(["flota", "volume", "import", *replace, name, volume.get("Mountpoint") or default])
-        where = "for each such volume, on its node" if "{{" in name else "on the node that has the data"
-        hold.imports.append(f"{command}  # {where}" if has_other_nodes else command)
+        hold.imports.append(command)
+        if has_other_nodes:
+            which = "each volume of the template" if "{{" in name else f"volume {name}"
+            hold.remarks.append(f"Import {which} on the node that has its data.")
 
 
 def _create_command(name: str, options: Mapping[str, str]) -> str:

@@ -58,7 +58,7 @@ def _try(op: Operation, word: str, call: Any, tx: Transaction) -> None:
         case "create_config":
             secrets_and_configs.create_file(tx, op, secrets_and_configs.CONFIG, spec_of("config", call), head_only=True)
         case "create_service":
-            services.create_service(tx, op, spec_of("service", call))
+            services.create_service(tx, op, spec_of("service", call), may_defer_ports=call.defers_ports)
         case "update_service":
             update_as_requested(tx, op, call)
         case _:

@@ -70,7 +70,11 @@ class Services(ControlBase):
         Raises InvalidArgument, NotFound (a reference), AlreadyExists (the name, a port), Unsupported.
         """
         spec, id = spec_of("service", request), self._id_for(request)
-        made = await self._operate(lambda tx, op: services.create_service(tx, op, spec, id, request.as_given))
+        made = await self._operate(
+            lambda tx, op: services.create_service(
+                tx, op, spec, id, request.as_given, may_defer_ports=request.defers_ports
+            )
+        )
         created = self._store.services.get(id) or made
         findings = await self._findings(Change(None, created))
         return CreateServiceResponse(

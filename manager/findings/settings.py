@@ -13,7 +13,7 @@ from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.findings import PORT_HELD_BY_DOCKER, Finding, Severity
 from flota.specs.networks.bypassed_firewalls import bypasses, has_firewall
 from flota.specs.networks.policy import policy_warnings
-from flota.specs.networks.port_conflicts import ingress_ports, is_held_by_one_docker, port_conflicts
+from flota.specs.networks.port_conflicts import defers_ports, ingress_ports, is_held_by_one_docker, port_conflicts
 from flota.specs.rules.task import is_spread_label, unmeetable
 from flota.specs.schedules import schedule_warnings
 from flota.specs.services.quorums import declared_quorum
@@ -46,7 +46,10 @@ def of_service(tx: Transaction, service: Service) -> Iterator[str]:
     yield from platform_warnings(spec, tx.nodes)
     for port, text in port_conflicts(ingress_ports(spec.endpoint.ports), tx.nodes):
         code = PORT_HELD_BY_DOCKER if is_held_by_one_docker(port, tx.nodes) else ""
-        yield Finding(text, remedy="publish another port", key="ports", code=code)
+        if defers_ports(service):
+            yield Finding(f"once the service is started, {text}", key="ports", code=code)
+        else:
+            yield Finding(text, remedy="publish another port", key="ports", code=code)
     yield from _of_firewalls(tx, spec)
     yield from _of_forwarding(tx, spec)
     if not spec.routes:

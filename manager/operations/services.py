@@ -73,11 +73,20 @@ _LARGEST_AS_GIVEN = 256 << 10
 
 
 def create_service(
-    tx: Transaction, op: Operation, spec: ServiceSpec, id: str = "", as_given: bytes = b"", *, has_passed: bool = False
+    tx: Transaction,
+    op: Operation,
+    spec: ServiceSpec,
+    id: str = "",
+    as_given: bytes = b"",
+    *,
+    has_passed: bool = False,
+    may_defer_ports: bool = False,
 ) -> Service:
     """Create a service, with a random name if `spec` has none. If `id` exists, this is a retry and nothing changes.
 
     `has_passed`: the spec has run before, so its release command does not run again, and it waits for no job.
+
+    `may_defer_ports`: a stopped service leaves its ports to Docker until its first start, if Docker publishes one.
 
     Raises InvalidArgument, PermissionDenied, NotFound (a reference), AlreadyExists (name, port, route), Unsupported.
     """
@@ -101,7 +110,8 @@ def create_service(
     if is_job(service):
         _begin_run(service, op.now())
     service.restored = has_passed
-    if service.spec.stopped:
+    # A leader of an earlier release would start the service without ending the deferral.
+    if may_defer_ports and service.spec.stopped and features.supports(tx.cluster, features.DEFERRED_PORTS):
         ports = ingress_ports(service.spec.endpoint.ports)
         service.defers_ports = any(is_published_by_docker(port, tx.nodes) for port in ports)
     if not has_passed:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -18,10 +21,13 @@ from flota.client.session import failure_of
 if TYPE_CHECKING:
     from flota.docker_api.docker_swarm import DockerSwarm
     from flota.docker_api.migration import Key, MigrationPlan, Step, ThisSwarm
+    from flota.v1.objects_pb2 import Node
     from flota.v1.specs_pb2 import ClusterSpec
 
 # SwarmKit's limit.
 _TOO_LARGE = 500 << 10
+# Seconds for all nodes together to say which of their volumes are really empty.
+_VOLUMES_TIMEOUT = 4.0
 # The mark of each action in the plan, and what follows the object's name.
 _SHOWN = {
     "create": ("+", ""),
@@ -166,6 +172,7 @@ async def _first_refusal(session: Session, plan: MigrationPlan) -> tuple[Step, s
         try:
             if isinstance(step.spec, specs.ServiceSpec):
                 await fit_to_managers(session.control, step.spec)
+                call.defers_ports = step.spec.stopped
             call.spec.CopyFrom(step.spec)
             if isinstance(step.spec, specs.SecretSpec | specs.ConfigSpec):
                 # The leader's trial ignores the data, which may be large or confidential.
@@ -209,7 +216,24 @@ async def _this_swarm(session: Session) -> ThisSwarm:
         "service": {each.spec.annotations.name for each in services},
     }
     specs = {each.spec.annotations.name: each.spec for each in services}
-    return ThisSwarm(names, specs, {each.id: each.spec.annotations.name for each in networks})
+    network_names = {each.id: each.spec.annotations.name for each in networks}
+    return ThisSwarm(names, specs, network_names, await _seeded_volumes(session, nodes))
+
+
+async def _seeded_volumes(session: Session, nodes: Sequence[Node]) -> set[str]:
+    """Return the volumes that are reported as empty, but have an image's files, or may have them."""
+    import grpc
+
+    from flota.client.volume_data import import_state
+
+    doubtful = {(node.id, volume.name) for node in nodes for volume in node.description.volumes if volume.is_empty}
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_VOLUMES_TIMEOUT):
+            for node_id, name in sorted(doubtful):
+                with suppress(grpc.aio.AioRpcError):
+                    if not (await import_state(session, name, node_id=node_id)).has_data:
+                        doubtful.remove((node_id, name))
+    return {name for _, name in doubtful}
 
 
 def _action(step: Step) -> str:
@@ -244,10 +268,11 @@ def _lines(plan: MigrationPlan) -> list[str]:
 
 
 def _print_commands(plan: MigrationPlan) -> None:
-    for step in plan.steps:
-        if step.commands:
-            head = f"To start service {step.name}, run in this order:"
-            echo(multiline([head, *(f"    {command}" for command in step.commands)]))
+    from flota.docker_api.migration_data import scripts
+
+    for names, lines in scripts({step.name: step.hold for step in plan.steps if step.commands}):
+        head = f"To start service{'s' if names[1:] else ''} {', '.join(names)}, run in this order:"
+        echo(multiline([head, *(f"    {line}" for line in lines)]))
 
 
 async def _make(session: Session, plan: MigrationPlan) -> None:
@@ -292,7 +317,8 @@ async def _create(session: Session, step: Step) -> None:
         case specs.SecretSpec():
             await session.control.CreateSecret(control.CreateSecretRequest(spec=step.spec))
         case specs.ServiceSpec():
-            await session.control.CreateService(control.CreateServiceRequest(spec=step.spec))
+            request = control.CreateServiceRequest(spec=step.spec, defers_ports=step.spec.stopped)
+            await session.control.CreateService(request)
 
 
 async def _add_to_swarm(session: Session, more: ClusterSpec) -> None:

@@ -58,14 +58,14 @@ async def left_in_docker(session: Session, stack: Stack) -> list[Finding]:
 
 
 async def _awaits_data(session: Session, node: Node, volume: Volume) -> bool:
-    """Whether an existing volume is empty, and neither deployed nor imported from a directory."""
+    """Whether an existing volume is empty but for an image's files, and neither deployed nor imported."""
     # A volume that has just been imported may still be missing from its node's description.
     is_empty = any(reported.name == volume.name and reported.is_empty for reported in node.description.volumes)
     if not is_empty or volume.services:
         return False
     with suppress(grpc.aio.AioRpcError):
         state = await volume_data.import_state(session, volume.name, node_id=node.id)
-        return not (state.has_data or state.source)
+        return state.has_only_seed or not (state.has_data or state.source)
     return True
 
 

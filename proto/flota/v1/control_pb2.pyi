@@ -411,9 +411,7 @@ class CreateRunTaskRequest(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
-    """An id or a name. With `volumes`, from feature level 10, `.SLOT` may follow, or `.NODE` for a global service. The
-    task then has that slot's templates and node, and the slot starts no task until it has ended.
-    """
+    """An id or a name."""
     tty: _builtins.bool
     stdin: _builtins.bool
     detach: _builtins.bool
@@ -630,8 +628,11 @@ class CreateServiceRequest(_message.Message):
 
     SPEC_FIELD_NUMBER: _builtins.int
     AS_GIVEN_FIELD_NUMBER: _builtins.int
+    DEFERS_PORTS_FIELD_NUMBER: _builtins.int
     as_given: _builtins.bytes
     """From Docker's API: Service.as_given."""
+    defers_ports: _builtins.bool
+    """For a stopped service that replaces one of Docker's: Service.defers_ports. It is ignored below feature level 10."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     def __init__(
@@ -639,10 +640,11 @@ class CreateServiceRequest(_message.Message):
         *,
         spec: _specs_pb2.ServiceSpec | None = ...,
         as_given: _builtins.bytes = ...,
+        defers_ports: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "defers_ports", b"defers_ports", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -133,6 +133,7 @@ CURRENT_VERSIONS = Feature(9, "rotating a secret that a Traefik label or a follo
 DECLARED_PORTS = Feature(10, "waiting for the ports of --wait-for-ports")
 MAINTENANCE_TASKS = Feature(10, "running a command on the volumes of one slot")
 DEPLOY_QUEUES = Feature(10, "a queue of waiting deploys")
+DEFERRED_PORTS = Feature(10, "leaving a port to Docker until a service's first start")
 VOLUME_IMPORTS = Feature(10, "importing or exporting a volume")
 
 

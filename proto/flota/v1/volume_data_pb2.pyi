@@ -254,12 +254,15 @@ class ImportState(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     IS_USED_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
+    HAS_ONLY_SEED_FIELD_NUMBER: _builtins.int
     exists: _builtins.bool
     has_data: _builtins.bool
     source: _builtins.str
     """The directory of the last import; empty if there was none, or if it read an archive."""
     is_used: _builtins.bool
     """Since the last import, a container has mounted the volume or its files have changed."""
+    has_only_seed: _builtins.bool
+    """With `has_data`: the files are those of a read-only container's image, and no task has written to the volume."""
     @_builtins.property
     def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The containers that mount the volume now."""
@@ -272,10 +275,11 @@ class ImportState(_message.Message):
         source: _builtins.str = ...,
         is_used: _builtins.bool = ...,
         users: _abc.Iterable[_builtins.str] | None = ...,
+        has_only_seed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "has_data", b"has_data", "is_used", b"is_used", "source", b"source", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exists", b"exists", "has_data", b"has_data", "has_only_seed", b"has_only_seed", "is_used", b"is_used", "source", b"source", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

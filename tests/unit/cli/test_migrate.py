@@ -117,6 +117,32 @@ def test_a_service_does_not_start_on_an_empty_volume_of_that_name(swarm, docker,
     assert (stored(swarm)["db"].stopped, "flota volume import data " in done.out) == (is_empty, is_empty)
 
 
+@pytest.mark.parametrize("has_files", [True, False])
+def test_an_images_files_in_a_volume_are_replaced(working, docker, migrate, has_files):
+    docker["services"] = [service("db", Mounts=[{"Type": "volume", "Source": "data", "Target": "/a"}])]
+    docker["services"][0]["Spec"]["Mode"] = {"Replicated": {"Replicas": 0}}
+    docker["volumes"] = {"Volumes": [{"Name": "data"}]}
+    node = copy.deepcopy(working.cluster.node("m1"))
+    node.description.volumes.add(name="data", is_empty=True)
+    working.run(working.cluster.put(node))
+    working.node_volumes.import_state.has_data = has_files
+    assert f"flota volume import {'--replace ' * has_files}data " in migrate().out
+
+
+def test_the_warning_of_a_shared_port_says_when_it_changes_hands(swarm, docker, migrate):
+    docker["services"] = [service("web"), service("db", Mounts=[{"Type": "volume", "Source": "data", "Target": "/a"}])]
+    docker["volumes"] = {"Volumes": [{"Name": "data"}]}
+    node = copy.deepcopy(swarm.cluster.node("m1"))
+    for given, port in zip(docker["services"], (80, 5432), strict=True):
+        given["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": port, "PublishedPort": port}]}
+        node.description.listeners.add(port=port, program="dockerd")
+    swarm.run(swarm.cluster.put(node))
+    warnings = migrate("--apply").err
+    assert "published port 80/tcp hides dockerd" in warnings
+    assert re.findall(r"once the service is started, published port (\d+)", warnings) == ["5432"]
+    assert [swarm.cluster.service(name).defers_ports for name in ("web", "db")] == [False, True]
+
+
 def test_the_plan_names_local_images_and_quotes_labels(docker, migrate):
     docker["services"] = [service("web"), service("app", Image="shop/app")]
     docker["images/json"] = [{"RepoTags": ["shop/app:latest"]}, {"RepoTags": ["busybox:latest"], "RepoDigests": ["x"]}]

@@ -27,7 +27,10 @@ def test_a_deploy_names_the_take_over(working, flota, tmp_path, in_docker, state
     assert ("volume shop_data starts empty, but Docker on" in done.err, "--take-over" in done.err) == (warns, warns)
 
 
-@pytest.mark.parametrize(("state", "warns"), [("empty", True), ("filled", False), ("imported", False), ("used", False)])
+@pytest.mark.parametrize(
+    ("state", "warns"),
+    [("empty", True), ("seeded", True), ("filled", False), ("imported", False), ("unpacked", False), ("used", False)],
+)
 def test_a_volume_that_was_only_created_is_no_data(working, flota, tmp_path, state, warns):
     (tmp_path / "compose.yml").write_text(FILE)
     node = copy.deepcopy(working.cluster.node("w1"))
@@ -37,5 +40,7 @@ def test_a_volume_that_was_only_created_is_no_data(working, flota, tmp_path, sta
     volumes.in_docker[node.id] = {"shop_data"}
     volumes.there[node.id] = [Volume(name="shop_data", services=["shop_db"] if state == "used" else [])]
     volumes.import_state.source = "/docker/shop_data" if state == "imported" else ""
+    volumes.import_state.has_data = state in ("seeded", "unpacked")
+    volumes.import_state.has_only_seed = state == "seeded"
     done = flota("stack", "deploy", "--resolve-image", "never", "-c", f"{tmp_path}/compose.yml", "--detach", "shop")
     assert (done.status, "volume shop_data starts empty" in done.err) == (0, warns)

@@ -1,9 +1,12 @@
 """Which migrated services are created stopped, and the commands that start them."""
 
+import subprocess
+
 import pytest
 
 from flota.docker_api.docker_swarm import DockerSwarm
 from flota.docker_api.migration import ThisSwarm, plan
+from flota.docker_api.migration_data import scripts
 
 VOLUME = {"Type": "volume", "Source": "data", "Target": "/data"}
 BIND = {"Type": "bind", "Source": "/srv/pg", "Target": "/data"}
@@ -32,6 +35,11 @@ def commands(*services, here=(), **source):
     return step.commands
 
 
+def scripts_of(*services, **source):
+    steps = plan(DockerSwarm(services=list(services), **source), ThisSwarm(), {}).steps
+    return list(scripts({step.name: step.hold for step in steps}))
+
+
 def test_a_volume_that_is_still_in_docker_is_imported_after_its_writers_stop():
     assert commands(service(VOLUME), volumes=[DATA]) == (*STOP, IMPORT, START)
     assert commands(idle(VOLUME), volumes=[DATA]) == (IMPORT, START)
@@ -52,7 +60,9 @@ def test_a_volume_that_is_here_is_replaced_only_while_docker_writes():
 
 def test_a_volume_that_the_manager_lacks_may_be_on_another_node():
     assert commands(service(VOLUME), nodes=[{}]) == ()
-    assert "/var/lib/docker/volumes/data/_data  # on the node" in commands(service(VOLUME), nodes=[{}, {}])[2]
+    [(_, lines)] = scripts_of(service(VOLUME), nodes=[{}, {}])
+    assert lines[0] == "# Import volume data on the node that has its data."
+    assert lines[3] == "flota volume import data /var/lib/docker/volumes/data/_data &&"
 
 
 def test_each_volume_of_a_template_is_imported():
@@ -106,3 +116,22 @@ def test_a_directory_gets_no_second_writer(mount, expected):
 def test_what_has_run_to_its_end_does_not_run_again(given, states, is_stopped):
     tasks = [{"ServiceID": "db", "Status": {"State": state}} for state in states]
     assert bool(commands(given, tasks=tasks)) == is_stopped
+
+
+@pytest.mark.parametrize(
+    ("failing", "expected"),
+    [
+        ("nothing", ["volume import data", "service start db", "service start backup", "service start files"]),
+        ("volume import", ["volume import data", "service start files"]),
+        ("service scale", []),
+    ],
+)
+def test_pasted_steps_start_no_service_after_a_failure_and_no_finished_job(failing, expected):
+    job = service(VOLUME, name="init", mode={"ReplicatedJob": {}})
+    services = service(VOLUME), service(BIND, name="files"), job, service(VOLUME, name="backup")
+    tasks = [{"ServiceID": "init", "Status": {"State": "complete"}}]
+    found = {"\n".join(lines): names for names, lines in scripts_of(*services, volumes=[DATA], tasks=tasks)}
+    assert sorted(found.values()) == [["db", "init", "backup"], ["files"]]
+    programs = f'docker() {{ [ "$1 $2" != "{failing}" ]; }}; flota() {{ echo "$1 $2 $3"; docker "$@"; }}'
+    done = subprocess.run(["sh", "-c", "\n".join([programs, *found])], capture_output=True, text=True, check=False)
+    assert (sorted(done.stdout.splitlines()), done.stderr) == (sorted(expected), "")

@@ -179,6 +179,7 @@ class Imports:
         state = ImportState(exists=True, users=sorted(filter(is_container, self._volumes.users(name))))
         # Other storage may hang, or be unmounted.
         state.has_data = bool(self._copies.obstacle(volume)) or _has_files(directory / "_data")
+        state.has_only_seed = state.has_data and storage_markers.has_only_seed(directory)
         if (record := import_records.read(directory)) is not None:
             state.source = record.source
             is_changed = state.has_data and not volume.options and changes.differs_from_import(directory, record)

@@ -1,11 +1,14 @@
-"""A service that is created stopped leaves a port to Docker until its first start."""
+"""A service that `migrate` creates stopped leaves a port to Docker until its first start."""
 
 import copy
+from functools import partial
 
 import pytest
+from google.protobuf import text_format
 
 from flota.manager.dispatcher.networks.peers import services_of
 from flota.manager.operations import services
+from flota.v1.specs_pb2 import ServiceSpec
 
 PORT = "endpoint { ports { published_port: 8080 target_port: 80 } }"
 
@@ -14,6 +17,13 @@ async def listen(cluster, program):
     node = copy.deepcopy(cluster.node("m1"))
     node.description.listeners.add(port=8080, program=program)
     await cluster.put(node)
+
+
+async def migrate(swarm, text):
+    spec = text_format.Parse(
+        f'annotations {{ name: "web" }} task {{ container {{ image: "web" }} }} {text} {PORT}', ServiceSpec()
+    )
+    await swarm.do("", partial(services.create_service, may_defer_ports=True), spec)
 
 
 def is_published(cluster):
@@ -30,7 +40,7 @@ async def set_stopped(cluster, swarm, is_stopped):
 
 async def test_docker_keeps_the_port_until_the_first_start_and_never_gets_it_back(cluster, swarm):
     await listen(cluster, "dockerd")
-    await swarm.create("", "web", f"stopped: true {PORT}")
+    await migrate(swarm, "stopped: true")
     await swarm.update("", "web", "task { force_update: 1 }")
     assert not is_published(cluster)
     for is_stopped in (False, True):
@@ -40,7 +50,7 @@ async def test_docker_keeps_the_port_until_the_first_start_and_never_gets_it_bac
 
 async def test_a_rollback_that_starts_the_service_ends_the_deferral_too(cluster, swarm):
     await listen(cluster, "dockerd")
-    await swarm.create("", "web", f"stopped: true {PORT}")
+    await migrate(swarm, "stopped: true")
     for is_stopped, expected in ((True, False), (False, True), (True, True)):
         service = copy.deepcopy(cluster.service("web"))
         service.spec.stopped = is_stopped
@@ -51,5 +61,21 @@ async def test_a_rollback_that_starts_the_service_ends_the_deferral_too(cluster,
 @pytest.mark.parametrize(("program", "stopped"), [("dockerd", "false"), ("nginx", "true")])
 async def test_other_services_take_their_ports_at_once(cluster, swarm, program, stopped):
     await listen(cluster, program)
-    await swarm.create("", "web", f"stopped: {stopped} {PORT}")
+    await migrate(swarm, f"stopped: {stopped}")
     assert is_published(cluster)
+
+
+@pytest.mark.parametrize("text", ["stopped: true", "replicated { replicas: 0 }"])
+async def test_a_users_own_idle_service_takes_its_ports_at_once(cluster, swarm, text):
+    await listen(cluster, "dockerd")
+    await swarm.create("", "web", f"{text} {PORT}")
+    assert is_published(cluster)
+
+
+async def test_no_port_is_deferred_while_an_earlier_release_may_lead(cluster, swarm):
+    await listen(cluster, "dockerd")
+    mixed = copy.deepcopy(cluster.store.cluster)
+    mixed.feature_level = 9
+    await cluster.put(mixed)
+    await migrate(swarm, "stopped: true")
+    assert not cluster.service("web").defers_ports

@@ -149,6 +149,47 @@ async def test_an_archive_of_gnu_tar_arrives_exactly_in_an_empty_volume(node, so
     assert node.volumes.get("db") == empty
 
 
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--format=v7",
+        "--format=ustar",
+        "--format=oldgnu --sparse --blocking-factor=1",
+        "--format=gnu --sparse --label=../monday",
+        "--format=pax --sparse-version=0.0 --label=monday",
+        "--format=pax --sparse-version=0.1",
+        "--format=pax --sparse-version=1.0",
+    ],
+)
+async def test_each_format_of_gnu_tar_is_read(node, tmp_path, flags):
+    (source := tmp_path / "source").mkdir()
+    (source / "BZh9").write_text("not compressed")
+    # An old GNU header has room for four extents.
+    for number in range(30):
+        write_at(source / "sparse", number << 16, b"extent")
+    os.truncate(source / "sparse", 3 << 20)
+    await node.load(gnu_tar("-C", source, *flags.split(), "-c", "BZh9", "sparse"))
+    assert {path.name: path.read_bytes() for path in node.data.iterdir()} == {
+        path.name: path.read_bytes() for path in source.iterdir()
+    }
+    assert ((node.data / "sparse").stat().st_blocks * 512 < 1 << 20) == ("sparse" in flags)
+
+
+@pytest.mark.parametrize("form", ["gnu", "pax"])
+async def test_an_incremental_archive_is_refused(node, source, tmp_path, form):
+    with pytest.raises(FailedPrecondition, match="incremental archive"):
+        await node.load(gnu_tar("-C", source, "-H", form, "-g", tmp_path / "state", "-c", "."))
+
+
+async def test_an_images_files_are_told_from_imported_ones(node):
+    await node.volumes.create("db", Driver(), {})
+    storage_markers.note_seeded(node.data.parent)
+    await node.load(archive_of("file"))
+    assert not (await node.state()).has_only_seed
+    storage_markers.note_seeded(node.data.parent)
+    assert (await node.state()).has_only_seed
+
+
 async def test_a_repeat_writes_only_the_changes_until_a_container_has_mounted_the_volume(node, source):
     await node.load(source)
     await node.export()
