@@ -411,7 +411,9 @@ class CreateRunTaskRequest(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
-    """An id or a name."""
+    """An id or a name. With `volumes`, from feature level 10, `.SLOT` may follow, or `.NODE` for a global service. The
+    task then has that slot's templates and node, and the slot starts no task until it has ended.
+    """
     tty: _builtins.bool
     stdin: _builtins.bool
     detach: _builtins.bool

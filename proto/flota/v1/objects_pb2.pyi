@@ -1688,6 +1688,46 @@ class Task(_message.Message):
     """Runs nothing, and holds the network addresses of a container that belongs to no service."""
 
     @_typing.final
+    class TargetPortsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class LatePortsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class ExpectedVolumesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -1728,204 +1768,182 @@ class Task(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @_typing.final
-    class TargetPortsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.int
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.int = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    @_typing.final
-    class LatePortsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.float
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.float = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    SERVICE_ANNOTATIONS_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     SPEC_VERSION_FIELD_NUMBER: _builtins.int
-    SERVICE_ID_FIELD_NUMBER: _builtins.int
     SLOT_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
-    SERVICE_ANNOTATIONS_FIELD_NUMBER: _builtins.int
-    STATUS_FIELD_NUMBER: _builtins.int
     DESIRED_STATE_FIELD_NUMBER: _builtins.int
-    NETWORKS_FIELD_NUMBER: _builtins.int
-    ENDPOINT_FIELD_NUMBER: _builtins.int
-    LOG_DRIVER_FIELD_NUMBER: _builtins.int
-    ASSIGNED_GENERIC_FIELD_NUMBER: _builtins.int
-    JOB_ITERATION_FIELD_NUMBER: _builtins.int
-    REPLACES_FIELD_NUMBER: _builtins.int
-    NOT_BEFORE_FIELD_NUMBER: _builtins.int
-    MOVES_FIELD_NUMBER: _builtins.int
-    DECISIONS_FIELD_NUMBER: _builtins.int
-    ATTACHMENT_OF_FIELD_NUMBER: _builtins.int
-    ROOM_AFTER_FIELD_NUMBER: _builtins.int
-    EVICTED_FIELD_NUMBER: _builtins.int
-    ON_TRIAL_FIELD_NUMBER: _builtins.int
-    GATE_ATTEMPT_FIELD_NUMBER: _builtins.int
-    MEASURED_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
     RUNNING_SINCE_FIELD_NUMBER: _builtins.int
     RUNNING_SINCE_ON_NODE_FIELD_NUMBER: _builtins.int
-    STANDBY_FIELD_NUMBER: _builtins.int
-    RELEASED_AT_FIELD_NUMBER: _builtins.int
+    UNHEALTHY_AT_ON_NODE_FIELD_NUMBER: _builtins.int
+    RECOVERED_AT_FIELD_NUMBER: _builtins.int
     INTERRUPTED_FIELD_NUMBER: _builtins.int
-    PROVEN_FIELD_NUMBER: _builtins.int
-    RESTARTS_FIELD_NUMBER: _builtins.int
+    DECISIONS_FIELD_NUMBER: _builtins.int
+    NETWORKS_FIELD_NUMBER: _builtins.int
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    ASSIGNED_GENERIC_FIELD_NUMBER: _builtins.int
+    LOG_DRIVER_FIELD_NUMBER: _builtins.int
+    MEASURED_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
+    REPLACES_RUNNING_FIELD_NUMBER: _builtins.int
     FORMER_NODE_ID_FIELD_NUMBER: _builtins.int
+    NOT_BEFORE_FIELD_NUMBER: _builtins.int
+    RESTARTS_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
+    ROOM_AFTER_FIELD_NUMBER: _builtins.int
+    RELEASED_AT_FIELD_NUMBER: _builtins.int
+    ON_TRIAL_FIELD_NUMBER: _builtins.int
+    PROVEN_FIELD_NUMBER: _builtins.int
+    BLOCKED_BY_FIELD_NUMBER: _builtins.int
+    BLOCKED_SINCE_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    EVICTED_FIELD_NUMBER: _builtins.int
+    FAILED_MOVE_FIELD_NUMBER: _builtins.int
     SET_ASIDE_FIELD_NUMBER: _builtins.int
     RESUMED_AT_FIELD_NUMBER: _builtins.int
     RESUMED_INDEX_FIELD_NUMBER: _builtins.int
+    CONFIRMATION_ASKED_AT_FIELD_NUMBER: _builtins.int
+    CONFIRMED_UNTIL_FIELD_NUMBER: _builtins.int
+    HEALTH_HOST_FIELD_NUMBER: _builtins.int
+    DECLARES_PORTS_FIELD_NUMBER: _builtins.int
+    AWAITED_PORTS_FIELD_NUMBER: _builtins.int
+    MUST_LISTEN_FIELD_NUMBER: _builtins.int
+    LISTEN_DEADLINE_FIELD_NUMBER: _builtins.int
+    TARGET_PORTS_FIELD_NUMBER: _builtins.int
+    ROUTED_PORTS_FIELD_NUMBER: _builtins.int
+    PREDECESSOR_PORTS_FIELD_NUMBER: _builtins.int
+    SERVED_PORTS_FIELD_NUMBER: _builtins.int
+    OWN_VERSION_PORTS_FIELD_NUMBER: _builtins.int
+    PASSIVE_FIELD_NUMBER: _builtins.int
+    FRONT_PORT_LEAD_FIELD_NUMBER: _builtins.int
+    LATE_PORTS_FIELD_NUMBER: _builtins.int
+    IN_QUORUM_FIELD_NUMBER: _builtins.int
     HOLDS_LEASE_FIELD_NUMBER: _builtins.int
     EXISTING_VOLUMES_FIELD_NUMBER: _builtins.int
     EXPECTED_VOLUMES_FIELD_NUMBER: _builtins.int
     BACKUP_SEARCHES_FIELD_NUMBER: _builtins.int
     BIND_SEARCH_FIELD_NUMBER: _builtins.int
-    IMAGE_LIMITS_FIELD_NUMBER: _builtins.int
-    ALLOW_FROM_FIELD_NUMBER: _builtins.int
-    CONFIRMATION_ASKED_AT_FIELD_NUMBER: _builtins.int
-    CONFIRMED_UNTIL_FIELD_NUMBER: _builtins.int
-    HEALTH_HOST_FIELD_NUMBER: _builtins.int
-    PREDECESSOR_PORTS_FIELD_NUMBER: _builtins.int
-    ROUTED_PORTS_FIELD_NUMBER: _builtins.int
-    AWAITED_PORTS_FIELD_NUMBER: _builtins.int
-    MUST_LISTEN_FIELD_NUMBER: _builtins.int
-    DECLARES_PORTS_FIELD_NUMBER: _builtins.int
-    TARGET_PORTS_FIELD_NUMBER: _builtins.int
-    LISTEN_DEADLINE_FIELD_NUMBER: _builtins.int
-    FRONT_PORT_LEAD_FIELD_NUMBER: _builtins.int
-    LATE_PORTS_FIELD_NUMBER: _builtins.int
-    SERVED_PORTS_FIELD_NUMBER: _builtins.int
-    OWN_VERSION_PORTS_FIELD_NUMBER: _builtins.int
-    PASSIVE_FIELD_NUMBER: _builtins.int
+    JOB_ITERATION_FIELD_NUMBER: _builtins.int
+    GATE_ATTEMPT_FIELD_NUMBER: _builtins.int
+    ONE_OFF_FIELD_NUMBER: _builtins.int
+    ATTACHMENT_OF_FIELD_NUMBER: _builtins.int
     RUNS_SERVICE_STEPS_FIELD_NUMBER: _builtins.int
     RUNS_ONLY_STEPS_FIELD_NUMBER: _builtins.int
-    ONE_OFF_FIELD_NUMBER: _builtins.int
-    KIND_FIELD_NUMBER: _builtins.int
-    REPLACES_RUNNING_FIELD_NUMBER: _builtins.int
-    FAILED_MOVE_FIELD_NUMBER: _builtins.int
-    UNHEALTHY_AT_ON_NODE_FIELD_NUMBER: _builtins.int
-    RECOVERED_AT_FIELD_NUMBER: _builtins.int
-    BLOCKED_BY_FIELD_NUMBER: _builtins.int
-    BLOCKED_SINCE_FIELD_NUMBER: _builtins.int
+    IMAGE_LIMITS_FIELD_NUMBER: _builtins.int
+    ALLOW_FROM_FIELD_NUMBER: _builtins.int
     IN_STACK_CGROUP_FIELD_NUMBER: _builtins.int
     KEEPS_AFFINITIES_FIELD_NUMBER: _builtins.int
-    IN_QUORUM_FIELD_NUMBER: _builtins.int
     SLICE_ENDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
+    """---- Identity and spec ----"""
+    kind: Global___Task.Kind.ValueType
+    """Unset in tasks that an older release created. Read it with `kind_of` (task_states.py)."""
     service_id: _builtins.str
     slot: _builtins.int
     """From 1 for replicated services, 0 for global ones. Release commands, one-off tasks and canaries have their own (task_states.py)."""
     node_id: _builtins.str
     """Empty until scheduled. A global service's task has it from the start."""
     desired_state: _types_pb2.TaskState.ValueType
-    """Written only by managers."""
+    """---- State ----
+
+    Written only by managers.
+    """
+    interrupted: _builtins.bool
+    """The task was told to stop before it had exited, so its exit never counts as a failure."""
+    measured: _builtins.bool
+    """Its node reports its CPU use."""
     replaces: _builtins.str
-    """The task that this one replaces in its slot. While its desired state is READY, this task waits for the old one to
+    """---- Restarts and replacements ----
+
+    The task that this one replaces in its slot. While its desired state is READY, this task waits for the old one to
     stop.
     """
-    moves: _builtins.bool
-    """The task replaces a running task on another node, because of a drain, an eviction or a rebalance."""
-    attachment_of: _builtins.str
-    """Set for a network attachment task, which runs nothing: the id of the standalone container that it attaches."""
+    replaces_running: _builtins.bool
+    """The task that it replaces kept running, so an exit within the monitor time fails an update whatever the status."""
+    former_node_id: _builtins.str
+    """The node of the task that this one replaces. Resource pressure does not make that node ineligible."""
+    standby: _builtins.bool
+    """The task's desired state is READY, and the task that it replaces keeps running until this one has a node."""
     room_after: _builtins.str
     """While the task is unscheduled: the id of the task that it replaces, if stopping that task would free enough
     capacity on its node.
+    """
+    on_trial: _builtins.bool
+    """The task runs beside the task that it replaces, but gets no traffic until it has proved stable."""
+    proven: _builtins.bool
+    """The task ran for the whole monitor period of the update that created it."""
+    blocked_by: _builtins.str
+    """For people: what the task's planned stop waits for, and how to go on. Only one replica of a service has it."""
+    moves: _builtins.bool
+    """---- Moves ----
+
+    The task replaces a running task on another node, because of a drain, an eviction or a rebalance.
     """
     evicted: _builtins.str
     """Why the task must leave its node, which no longer satisfies its constraints. The task is REJECTED once it has
     stopped.
     """
-    on_trial: _builtins.bool
-    """The task runs beside the task that it replaces, but gets no traffic until it has proved stable."""
-    gate_attempt: _builtins.int
-    """For a release command or a canary: the Gate.attempt that the task belongs to."""
-    measured: _builtins.bool
-    """Its node reports its CPU use."""
-    standby: _builtins.bool
-    """The task's desired state is READY, and the task that it replaces keeps running until this one has a node."""
-    interrupted: _builtins.bool
-    """The task was told to stop before it had exited, so its exit never counts as a failure."""
-    proven: _builtins.bool
-    """The task ran for the whole monitor period of the update that created it."""
-    former_node_id: _builtins.str
-    """The node of the task that this one replaces. Resource pressure does not make that node ineligible."""
+    failed_move: _builtins.bool
+    """A task that moved in this slot ended within the monitor time. This task restarts it, or is the last one that the
+    restart policy allows. It holds up the service's other moves until it has lasted.
+    """
     resumed_index: _builtins.int
     """The task's position in the order of `Meta.created_index` since `resumed_at`; 0 before feature level 5."""
-    holds_lease: _builtins.bool
-    """The task's node was granted a volume lease for it. No other node gets a lease for its volumes until the task has
-    ended.
-    """
     health_host: _builtins.str
-    """The Host header of the HTTP health check, taken from one of the service's routes. Empty = the task's address."""
-    must_listen: _builtins.bool
-    """Its version has yet to serve. It stays STARTING for as long as it listens on none of the published or routed
-    ports among `awaited_ports`.
+    """---- Readiness ----
+
+    The Host header of the HTTP health check, taken from one of the service's routes. Empty = the task's address.
     """
     declares_ports: _builtins.bool
     """`awaited_ports` are those of its service's `wait_for_ports`, and no guess. It stays STARTING until all are open.
     With `must_listen`, it is ready only while they stay open. Workers before 0.8.0 take them for a guess.
     """
+    must_listen: _builtins.bool
+    """Its version has yet to serve. It stays STARTING for as long as it listens on none of the published or routed
+    ports among `awaited_ports`.
+    """
     listen_deadline: _builtins.int
     """The update's explicit deadline in seconds. The task has at least this time to listen."""
-    front_port_lead: _builtins.float
-    """ContainerStatus.front_port_lead of the task that it replaces."""
     passive: _builtins.bool
     """It is not expected to serve, because its slot has run without serving while another one served."""
+    front_port_lead: _builtins.float
+    """ContainerStatus.front_port_lead of the task that it replaces."""
+    in_quorum: _builtins.bool
+    """Its service declares a quorum, so it gets longer to open its ports."""
+    holds_lease: _builtins.bool
+    """---- Volumes ----
+
+    The task's node was granted a volume lease for it. No other node gets a lease for its volumes until the task has
+    ended.
+    """
+    gate_attempt: _builtins.int
+    """For a release command or a canary: the Gate.attempt that the task belongs to."""
+    attachment_of: _builtins.str
+    """Set for a network attachment task, which runs nothing: the id of the standalone container that it attaches."""
     runs_service_steps: _builtins.bool
     """The task also runs the pre_start steps that run once per service."""
     runs_only_steps: _builtins.bool
     """The task completes after its pre_start steps, and its main program is never started."""
-    kind: Global___Task.Kind.ValueType
-    """Unset in tasks that an older release created. Read it with `kind_of` (task_states.py)."""
-    replaces_running: _builtins.bool
-    """The task that it replaces kept running, so an exit within the monitor time fails an update whatever the status."""
-    failed_move: _builtins.bool
-    """A task that moved in this slot ended within the monitor time. This task restarts it, or is the last one that the
-    restart policy allows. It holds up the service's other moves until it has lasted.
-    """
-    blocked_by: _builtins.str
-    """For people: what the task's planned stop waits for, and how to go on. Only one replica of a service has it."""
     in_stack_cgroup: _builtins.bool
     """The task's container runs in the control group of its stack, where a downgraded worker would not find it. Feature
     level 6.
     """
     keeps_affinities: _builtins.bool
     """The task moves if it breaks an affinity. Unset if it got its constraints before 0.5.0, so an upgrade moves nothing."""
-    in_quorum: _builtins.bool
-    """Its service declares a quorum, so it gets longer to open its ports."""
     slice_ends: _builtins.bool
     """As in Service. Read it with `template_functions` (task_templates.py)."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def service_annotations(self) -> _types_pb2.Annotations:
+        """The service's name and labels when the task was created."""
+
     @_builtins.property
     def spec(self) -> _specs_pb2.TaskSpec:
         """A copy of the service's task spec, so that a task is self-contained."""
@@ -1933,31 +1951,7 @@ class Task(_message.Message):
     @_builtins.property
     def spec_version(self) -> _types_pb2.Version: ...
     @_builtins.property
-    def service_annotations(self) -> _types_pb2.Annotations:
-        """The service's name and labels when the task was created."""
-
-    @_builtins.property
     def status(self) -> _types_pb2.TaskStatus: ...
-    @_builtins.property
-    def networks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NetworkAttachment]: ...
-    @_builtins.property
-    def endpoint(self) -> _types_pb2.Endpoint: ...
-    @_builtins.property
-    def log_driver(self) -> _types_pb2.Driver: ...
-    @_builtins.property
-    def assigned_generic(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.GenericResource]: ...
-    @_builtins.property
-    def job_iteration(self) -> _types_pb2.Version:
-        """For jobs: which run it belongs to."""
-
-    @_builtins.property
-    def not_before(self) -> _timestamp_pb2.Timestamp:
-        """The end of the restart delay: the task stays READY until this time. Unset = no delay."""
-
-    @_builtins.property
-    def decisions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Decision]:
-        """The reasons for the task's creation, placement and shutdown, oldest first."""
-
     @_builtins.property
     def running_since(self) -> _timestamp_pb2.Timestamp:
         """When the managers learned that the task is running, and when its node observed that. Unset if it never ran, or
@@ -1967,16 +1961,48 @@ class Task(_message.Message):
     @_builtins.property
     def running_since_on_node(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
-    def released_at(self) -> _timestamp_pb2.Timestamp:
-        """When the task last stopped waiting for another task. An update's deadline counts from this time."""
+    def unhealthy_at_on_node(self) -> _timestamp_pb2.Timestamp:
+        """When the running task first failed its health check, by its node's clock."""
+
+    @_builtins.property
+    def recovered_at(self) -> _timestamp_pb2.Timestamp:
+        """When the managers last learned that the task is healthy again, or was restarted in place."""
+
+    @_builtins.property
+    def decisions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Decision]:
+        """The reasons for the task's creation, placement and shutdown, oldest first."""
+
+    @_builtins.property
+    def networks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NetworkAttachment]:
+        """---- Resources and networks ----"""
+
+    @_builtins.property
+    def endpoint(self) -> _types_pb2.Endpoint: ...
+    @_builtins.property
+    def assigned_generic(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.GenericResource]: ...
+    @_builtins.property
+    def log_driver(self) -> _types_pb2.Driver: ...
+    @_builtins.property
+    def not_before(self) -> _timestamp_pb2.Timestamp:
+        """The end of the restart delay: the task stays READY until this time. Unset = no delay."""
 
     @_builtins.property
     def restarts(self) -> Global___Restarts:
         """The earlier failures in the task's slot."""
 
     @_builtins.property
+    def released_at(self) -> _timestamp_pb2.Timestamp:
+        """When the task last stopped waiting for another task. An update's deadline counts from this time."""
+
+    @_builtins.property
+    def blocked_since(self) -> _timestamp_pb2.Timestamp:
+        """When `blocked_by` was set. A drain's wait for a job counts from this time."""
+
+    @_builtins.property
     def set_aside(self) -> Global___SetAside:
-        """Set while the task is presumed lost: its desired state is SHUTDOWN only because its node is unreachable. The worker
+        """---- Unreachable nodes ----
+
+        Set while the task is presumed lost: its desired state is SHUTDOWN only because its node is unreachable. The worker
         is not told to stop the task, and the task may be resumed when the node returns.
         """
 
@@ -1985,6 +2011,47 @@ class Task(_message.Message):
         """When the task was resumed after being presumed lost, or ended as the last of its slot. From then on, it counts as
         the slot's newest task.
         """
+
+    @_builtins.property
+    def confirmation_asked_at(self) -> _timestamp_pb2.Timestamp:
+        """When the leader asked the task's node whether it still runs; unset once the node has answered. Feature level 5."""
+
+    @_builtins.property
+    def confirmed_until(self) -> _timestamp_pb2.Timestamp:
+        """The time of the last confirmation request to which the node answered that the task is running."""
+
+    @_builtins.property
+    def awaited_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ports that the task must open before it is RUNNING, numbered as in listening_ports.py. Empty with
+        `predecessor_ports`: any port will do.
+        """
+
+    @_builtins.property
+    def target_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The port of this task's version for each route and published port. target_ports.py defines the keys."""
+
+    @_builtins.property
+    def routed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ports to which its service's routes led when it was created."""
+
+    @_builtins.property
+    def predecessor_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """---- Readiness: the guess, for a service that declares no ports ----
+
+        The TCP ports on which its service's earlier tasks listened. Without a health check it is STARTING until it listens too.
+        """
+
+    @_builtins.property
+    def served_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The published or routed ports that its slot has served. An update waits until its version has opened one."""
+
+    @_builtins.property
+    def own_version_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The ports among `served_ports` and `awaited_ports` that no other version had when the task was created."""
+
+    @_builtins.property
+    def late_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """ContainerStatus.late_ports of the task that it replaces. Since 0.8.0."""
 
     @_builtins.property
     def existing_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2005,8 +2072,22 @@ class Task(_message.Message):
         """Set once nodes have been asked for the bind sources of a task that has no home, or cannot run on it."""
 
     @_builtins.property
+    def job_iteration(self) -> _types_pb2.Version:
+        """---- Tasks that are no ordinary replicas ----
+
+        For jobs: which run it belongs to.
+        """
+
+    @_builtins.property
+    def one_off(self) -> Global___OneOff:
+        """Set for the tasks of `flota run` and `flota debug`. Feature level 5."""
+
+    @_builtins.property
     def image_limits(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """As in Service. The node enforces them."""
+        """---- Settings that the task keeps from its creation ----
+
+        As in Service. The node enforces them.
+        """
 
     @_builtins.property
     def allow_from(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2014,134 +2095,80 @@ class Task(_message.Message):
         Feature level 5.
         """
 
-    @_builtins.property
-    def confirmation_asked_at(self) -> _timestamp_pb2.Timestamp:
-        """When the leader asked the task's node whether it still runs; unset once the node has answered. Feature level 5."""
-
-    @_builtins.property
-    def confirmed_until(self) -> _timestamp_pb2.Timestamp:
-        """The time of the last confirmation request to which the node answered that the task is running."""
-
-    @_builtins.property
-    def predecessor_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The TCP ports on which its service's earlier tasks listened. Without a health check it is STARTING until it listens too."""
-
-    @_builtins.property
-    def routed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The ports to which its service's routes led when it was created."""
-
-    @_builtins.property
-    def awaited_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The ports that the task must open before it is RUNNING, numbered as in listening_ports.py. Empty with
-        `predecessor_ports`: any port will do.
-        """
-
-    @_builtins.property
-    def target_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The port of this task's version for each route and published port. target_ports.py defines the keys."""
-
-    @_builtins.property
-    def late_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """ContainerStatus.late_ports of the task that it replaces. Since 0.8.0."""
-
-    @_builtins.property
-    def served_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The published or routed ports that its slot has served. An update waits until its version has opened one."""
-
-    @_builtins.property
-    def own_version_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The ports among `served_ports` and `awaited_ports` that no other version had when the task was created."""
-
-    @_builtins.property
-    def one_off(self) -> Global___OneOff:
-        """Set for the tasks of `flota run` and `flota debug`. Feature level 5."""
-
-    @_builtins.property
-    def unhealthy_at_on_node(self) -> _timestamp_pb2.Timestamp:
-        """When the running task first failed its health check, by its node's clock."""
-
-    @_builtins.property
-    def recovered_at(self) -> _timestamp_pb2.Timestamp:
-        """When the managers last learned that the task is healthy again, or was restarted in place."""
-
-    @_builtins.property
-    def blocked_since(self) -> _timestamp_pb2.Timestamp:
-        """When `blocked_by` was set. A drain's wait for a job counts from this time."""
-
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         meta: _types_pb2.Meta | None = ...,
+        kind: Global___Task.Kind.ValueType = ...,
+        service_id: _builtins.str = ...,
+        service_annotations: _types_pb2.Annotations | None = ...,
         spec: _specs_pb2.TaskSpec | None = ...,
         spec_version: _types_pb2.Version | None = ...,
-        service_id: _builtins.str = ...,
         slot: _builtins.int = ...,
         node_id: _builtins.str = ...,
-        service_annotations: _types_pb2.Annotations | None = ...,
-        status: _types_pb2.TaskStatus | None = ...,
         desired_state: _types_pb2.TaskState.ValueType = ...,
-        networks: _abc.Iterable[_types_pb2.NetworkAttachment] | None = ...,
-        endpoint: _types_pb2.Endpoint | None = ...,
-        log_driver: _types_pb2.Driver | None = ...,
-        assigned_generic: _abc.Iterable[_types_pb2.GenericResource] | None = ...,
-        job_iteration: _types_pb2.Version | None = ...,
-        replaces: _builtins.str = ...,
-        not_before: _timestamp_pb2.Timestamp | None = ...,
-        moves: _builtins.bool = ...,
-        decisions: _abc.Iterable[_types_pb2.Decision] | None = ...,
-        attachment_of: _builtins.str = ...,
-        room_after: _builtins.str = ...,
-        evicted: _builtins.str = ...,
-        on_trial: _builtins.bool = ...,
-        gate_attempt: _builtins.int = ...,
-        measured: _builtins.bool = ...,
+        status: _types_pb2.TaskStatus | None = ...,
         running_since: _timestamp_pb2.Timestamp | None = ...,
         running_since_on_node: _timestamp_pb2.Timestamp | None = ...,
-        standby: _builtins.bool = ...,
-        released_at: _timestamp_pb2.Timestamp | None = ...,
+        unhealthy_at_on_node: _timestamp_pb2.Timestamp | None = ...,
+        recovered_at: _timestamp_pb2.Timestamp | None = ...,
         interrupted: _builtins.bool = ...,
-        proven: _builtins.bool = ...,
-        restarts: Global___Restarts | None = ...,
+        decisions: _abc.Iterable[_types_pb2.Decision] | None = ...,
+        networks: _abc.Iterable[_types_pb2.NetworkAttachment] | None = ...,
+        endpoint: _types_pb2.Endpoint | None = ...,
+        assigned_generic: _abc.Iterable[_types_pb2.GenericResource] | None = ...,
+        log_driver: _types_pb2.Driver | None = ...,
+        measured: _builtins.bool = ...,
+        replaces: _builtins.str = ...,
+        replaces_running: _builtins.bool = ...,
         former_node_id: _builtins.str = ...,
+        not_before: _timestamp_pb2.Timestamp | None = ...,
+        restarts: Global___Restarts | None = ...,
+        standby: _builtins.bool = ...,
+        room_after: _builtins.str = ...,
+        released_at: _timestamp_pb2.Timestamp | None = ...,
+        on_trial: _builtins.bool = ...,
+        proven: _builtins.bool = ...,
+        blocked_by: _builtins.str = ...,
+        blocked_since: _timestamp_pb2.Timestamp | None = ...,
+        moves: _builtins.bool = ...,
+        evicted: _builtins.str = ...,
+        failed_move: _builtins.bool = ...,
         set_aside: Global___SetAside | None = ...,
         resumed_at: _timestamp_pb2.Timestamp | None = ...,
         resumed_index: _builtins.int = ...,
+        confirmation_asked_at: _timestamp_pb2.Timestamp | None = ...,
+        confirmed_until: _timestamp_pb2.Timestamp | None = ...,
+        health_host: _builtins.str = ...,
+        declares_ports: _builtins.bool = ...,
+        awaited_ports: _abc.Iterable[_builtins.int] | None = ...,
+        must_listen: _builtins.bool = ...,
+        listen_deadline: _builtins.int = ...,
+        target_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        routed_ports: _abc.Iterable[_builtins.int] | None = ...,
+        predecessor_ports: _abc.Iterable[_builtins.int] | None = ...,
+        served_ports: _abc.Iterable[_builtins.int] | None = ...,
+        own_version_ports: _abc.Iterable[_builtins.int] | None = ...,
+        passive: _builtins.bool = ...,
+        front_port_lead: _builtins.float = ...,
+        late_ports: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        in_quorum: _builtins.bool = ...,
         holds_lease: _builtins.bool = ...,
         existing_volumes: _abc.Iterable[_builtins.str] | None = ...,
         expected_volumes: _abc.Mapping[_builtins.str, _types_pb2.VolumeLineage] | None = ...,
         backup_searches: _abc.Iterable[Global___BackupSearch] | None = ...,
         bind_search: Global___BindSearch | None = ...,
-        image_limits: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        allow_from: _abc.Iterable[_builtins.str] | None = ...,
-        confirmation_asked_at: _timestamp_pb2.Timestamp | None = ...,
-        confirmed_until: _timestamp_pb2.Timestamp | None = ...,
-        health_host: _builtins.str = ...,
-        predecessor_ports: _abc.Iterable[_builtins.int] | None = ...,
-        routed_ports: _abc.Iterable[_builtins.int] | None = ...,
-        awaited_ports: _abc.Iterable[_builtins.int] | None = ...,
-        must_listen: _builtins.bool = ...,
-        declares_ports: _builtins.bool = ...,
-        target_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
-        listen_deadline: _builtins.int = ...,
-        front_port_lead: _builtins.float = ...,
-        late_ports: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
-        served_ports: _abc.Iterable[_builtins.int] | None = ...,
-        own_version_ports: _abc.Iterable[_builtins.int] | None = ...,
-        passive: _builtins.bool = ...,
+        job_iteration: _types_pb2.Version | None = ...,
+        gate_attempt: _builtins.int = ...,
+        one_off: Global___OneOff | None = ...,
+        attachment_of: _builtins.str = ...,
         runs_service_steps: _builtins.bool = ...,
         runs_only_steps: _builtins.bool = ...,
-        one_off: Global___OneOff | None = ...,
-        kind: Global___Task.Kind.ValueType = ...,
-        replaces_running: _builtins.bool = ...,
-        failed_move: _builtins.bool = ...,
-        unhealthy_at_on_node: _timestamp_pb2.Timestamp | None = ...,
-        recovered_at: _timestamp_pb2.Timestamp | None = ...,
-        blocked_by: _builtins.str = ...,
-        blocked_since: _timestamp_pb2.Timestamp | None = ...,
+        image_limits: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        allow_from: _abc.Iterable[_builtins.str] | None = ...,
         in_stack_cgroup: _builtins.bool = ...,
         keeps_affinities: _builtins.bool = ...,
-        in_quorum: _builtins.bool = ...,
         slice_ends: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "recovered_at", b"recovered_at", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
@@ -2161,13 +2188,20 @@ class OneOff(_message.Message):
     ATTACHED_FIELD_NUMBER: _builtins.int
     TARGET_ID_FIELD_NUMBER: _builtins.int
     SOLE_VOLUMES_FIELD_NUMBER: _builtins.int
+    REPLICA_SLOT_FIELD_NUMBER: _builtins.int
     attached: _builtins.bool
     """The program starts when a client attaches, and is stopped after a minute without a client."""
     target_id: _builtins.str
     """For a debug task: the task whose user, network namespace and PID namespace it shares."""
+    replica_slot: _builtins.int
+    """Set for a maintenance task: the slot whose templates and storage it has. 0 for a global service, whose slot is the
+    task's node. Feature level 10.
+    """
     @_builtins.property
     def sole_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The single-writer volumes that the task mounts. The service starts no task until this one has ended."""
+        """The single-writer volumes that the task mounts. Until it has ended, the service starts no task, or with
+        `replica_slot` only none that writes to them.
+        """
 
     def __init__(
         self,
@@ -2175,12 +2209,15 @@ class OneOff(_message.Message):
         attached: _builtins.bool = ...,
         target_id: _builtins.str = ...,
         sole_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        replica_slot: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_replica_slot", b"_replica_slot", "replica_slot", b"replica_slot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "sole_volumes", b"sole_volumes", "target_id", b"target_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replica_slot", b"_replica_slot", "attached", b"attached", "replica_slot", b"replica_slot", "sole_volumes", b"sole_volumes", "target_id", b"target_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__replica_slot: _TypeAlias = _typing.Literal["replica_slot"]  # noqa: Y015
+    _WhichOneofArgType__replica_slot: _TypeAlias = _typing.Literal["_replica_slot", b"_replica_slot"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__replica_slot) -> _WhichOneofReturnType__replica_slot | None: ...
 
 Global___OneOff: _TypeAlias = OneOff  # noqa: Y015
 
