@@ -7,7 +7,7 @@
 # Clients join the network redis_default, and ask sentinel-1, sentinel-2 or sentinel-3, on port 26379, for the primary
 # "main". The secret redis_password is the password of both Redis and Sentinel.
 #
-# The manual's guide "Run a replicated database" says how to replace a member, grow and shrink.
+# The manual's guide "Run a replicated database" says how to replace or repair a member, and change the password.
 x-member: &member
   build: .
   image: flota-redis:8
@@ -27,8 +27,14 @@ services:
   redis:
     <<: *member
     hostname: "redis-{{.Task.Slot}}"
-    # The primary refuses writes while it has no replica. Add your own settings to this command.
-    command: [start-redis, --appendonly, "yes", --min-replicas-to-write, "1"]
+    # Add your own settings to this command.
+    command: [
+      start-redis, --appendonly, "yes",
+      # A primary that no replica answers refuses writes within 4 seconds. The Sentinels replace it after 5.
+      --min-replicas-to-write, "1", --min-replicas-max-lag, "2",
+      # Otherwise a replica that has just got its copy ignores the stop signal.
+      --shutdown-on-sigterm, force,
+    ]
     stop_grace_period: 1m
     # A replica is ready once it has the primary's data.
     healthcheck:
@@ -44,6 +50,16 @@ services:
     hostname: "sentinel-{{.Task.Slot}}"
     command: [start-sentinel]
     depends_on: {redis: {condition: service_healthy}}
+    # DNS has no address for an unreachable member. A Sentinel that hears of a failover and cannot resolve the new
+    # primary keeps the former one for good. These addresses stand in while DNS has none, and refuse connections.
+    # Sentinel resolves the name again for each attempt. List every member here.
+    extra_hosts:
+      redis-1: 127.0.1.1
+      redis-2: 127.0.1.2
+      redis-3: 127.0.1.3
+      redis-4: 127.0.1.4
+      redis-5: 127.0.1.5
+    configs: [{source: dns-first, target: /etc/nsswitch.conf}]
     healthcheck:
       test: redis-cli -p 26379 sentinel ckquorum main | grep -q ^OK
       interval: 5s
@@ -54,5 +70,7 @@ services:
 
 volumes:
   member: {name: "{{.Service.Name}}-{{.Task.Slot}}"}
+configs:
+  dns-first: {content: "hosts: dns files\n"}
 secrets:
   password: {x-generate: true}

@@ -99,6 +99,7 @@ def _create_what_the_page_assumes(swarm: Daemon, flota: Flota, commands: list[li
         "shop_db": "--mount source=shop_data,target=/data",
         "notes_web": "--label com.docker.stack.namespace=notes",
         "postgres_pg": "",
+        "redis_redis": "",
         "billing": "",
         "scratch": "",
     }
