@@ -23,10 +23,11 @@ from pathlib import Path
 from bench.replication import results
 from bench.replication.example import Example, StepFailed
 from bench.replication.postgres import Postgres
+from bench.replication.redis import Redis
 from bench.replication.swarm import MANAGERS, Swarm
 from flota.lab import Lab, LabError
 
-EXAMPLES: dict[str, type[Example]] = {"postgres": Postgres}
+EXAMPLES: dict[str, type[Example]] = {"postgres": Postgres, "redis": Redis}
 
 
 def run(name: str, chosen: list[str], *, as_json: bool) -> list[str]:
