@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from flota.manager.operations.lookup import find
 from flota.manager.orchestrator.model.tasks import is_active
-from flota.manager.store import ReadTables, Transaction, tasks_of
+from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.placement import homes, maintenance
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unsupported
 from flota.specs.limits import MAX_TASKS
@@ -17,14 +17,14 @@ from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify, is_desired_to_run, is_down, was_assigned
 from flota.specs.rollout.monitoring import is_expected_to_crash
 from flota.specs.rollout.slots import is_global, name_of
-from flota.specs.services.replicas import max_replicas, replicas_of
+from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job, task_order
 from flota.specs.services.task_names import splits_of
 from flota.specs.services.task_templates import example_task, expand, slice_ends_in
 from flota.specs.volumes.writers import is_only_writer, is_slot_storage, is_written_storage, written_alone
 from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
-from flota.v1.task_states import REPLICAS, is_one_off, is_terminal
+from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import Mount
 
 
@@ -39,21 +39,6 @@ def find_service(tables: ReadTables, reference: str) -> tuple[Service, str]:
             with suppress(NotFound):
                 return find(tables.services, "service", name), slot
         raise
-
-
-def implied_slot(tx: Transaction, service: Service) -> str:
-    """Return the only slot of a service, if a run with its volumes needs that slot. Otherwise return ""."""
-    if is_job(service) or is_global(service) or max_replicas(service.spec) > 1:
-        return ""
-    has_writer = bool(written_alone(service.spec)) and max_replicas(service.spec) == 1 and not is_idle(service)
-    if not has_writer and not any(map(is_slot_storage, written_alone(service.spec))):
-        return ""
-    tasks = tasks_of(tx, service.id, REPLICAS)
-    last = max(tasks, key=lambda task: (is_desired_to_run(task), task_order(task)), default=None)
-    node = tx.nodes.get(last.node_id) if last is not None else None
-    if not all(features.supports(subject, features.MAINTENANCE_TASKS) for subject in (tx.cluster, node or tx.cluster)):
-        return ""
-    return str(last.slot if last is not None else 1)
 
 
 def tie_to_slot(tx: Transaction, service: Service, task: Task, slot: str, now: float) -> None:

@@ -79,7 +79,7 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
     if not request.detach:
         _expect_client(task)
     check_entry(tx, caller, task, "run")
-    if request.volumes and (slot := slot or maintenance.implied_slot(tx, service)):
+    if slot:
         maintenance.tie_to_slot(tx, service, task, slot, op.now())
     elif request.volumes:
         task.one_off.sole_volumes.extend(_sole_volumes(tx, service, task))
@@ -226,11 +226,11 @@ def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
     Raises FailedPrecondition if another writer may exist.
     """
     name, tasks = service.spec.annotations.name, tx.tasks.by("service", service.id)
+    has_slots = features.supports(tx.cluster, features.MAINTENANCE_TASKS) and not is_job(service)
+    slot_command = f"`flota run --volumes {name}.{'NODE' if is_global(service.spec) else 'SLOT'} COMMAND`"
     for mount in lasting_volumes(task.spec.container.mounts):
         if ".Task.Slot" in mount.source:
-            has_slots = features.supports(tx.cluster, features.MAINTENANCE_TASKS) and not is_job(service)
-            example = f"{name}.{'NODE' if is_global(service.spec) else 'SLOT'}"
-            remedy = f"name one, as in `flota run --volumes {example} COMMAND`" if has_slots else "use exec"
+            remedy = f"name one, as in {slot_command}" if has_slots else "use exec"
             raise FailedPrecondition(f"each replica of service {name} has its own volume {mount.source}: {remedy}")
     volumes = [expand(mount.source, task, None) for mount in written_alone(service.spec)]
     for volume in volumes:
@@ -238,7 +238,10 @@ def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
             raise FailedPrecondition(f"volume {volume} has one writer at a time: wait for {other}")
         # A crashing service may have no running task right now, but its next task can start at any moment.
         if max_replicas(service.spec) and not is_idle(service):
-            raise FailedPrecondition(f"volume {volume} has one writer at a time: first run `flota service stop {name}`")
+            remedy = f"first run `flota service stop {name}`"
+            if has_slots:
+                remedy += f", or name a task that cannot start, as in {slot_command}"
+            raise FailedPrecondition(f"volume {volume} has one writer at a time: {remedy}")
         if writer := next((one for one in mounting(volume, tasks) if not is_terminal(one)), None):
             raise FailedPrecondition(f"volume {volume} has one writer at a time: task {task_name(writer)} still runs")
     return volumes

@@ -189,14 +189,16 @@ async def test_a_node_that_cannot_run_the_command_is_refused(swarm, text, error,
         await run(swarm)
 
 
-async def test_a_single_replica_needs_no_slot_once_all_managers_know_maintenance(swarm):
+async def test_only_a_named_slot_stops_a_starting_task_and_needs_current_managers(swarm):
     await swarm.create("", "db", volume("data"))
     await swarm.cluster.add_task("db", 2, "w1", state=STARTING)
-    task = await run(swarm, "db")
+    with pytest.raises(FailedPrecondition, match=r"`flota service stop db`, or .* `flota run --volumes db.SLOT"):
+        await run(swarm, "db")
+    task = await run(swarm, "db.2")
     assert task.one_off.replica_slot == 2
     await change(swarm, task, "status { state: TASK_STATE_COMPLETE }")
     await change(swarm, swarm.store.cluster, "feature_level: 9")
-    with pytest.raises(FailedPrecondition, match="first run `flota service stop db`"):
+    with pytest.raises(FailedPrecondition, match=r"first run `flota service stop db`$"):
         await run(swarm, "db")
     with pytest.raises(FailedPrecondition, match=r"needs flota 0\.8\.0 on all managers"):
         await run(swarm, "db.2")
