@@ -45,6 +45,7 @@ TOOLS: dict[str, Path | str] = {
     "mkfs.xfs": "mkfs.xfs",
     "pebble": CACHE / "pebble/pebble",
     "pgrep": "pgrep",
+    "postgres": CACHE / "postgres/bin/postgres",
     "prometheus": CACHE / "prometheus/prometheus",
     "promtool": CACHE / "prometheus/promtool",
     "rclone": CACHE / "rclone/bin/rclone",

@@ -22,6 +22,8 @@ fetch_conda() {  # FOLDER PROGRAM PACKAGE…: the packages are installed in .cac
   fetch_conda cosign cosign cosign=3.0
   fetch_conda sops sops go-sops
   fetch_conda compose docker-compose docker-compose
+  # The version of stacks/examples/postgres.
+  fetch_conda postgres postgres postgresql=17
 } &
 trap wait EXIT
 

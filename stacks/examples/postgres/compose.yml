@@ -7,7 +7,7 @@
 #   host=pg-1,pg-2,pg-3 target_session_attrs=read-write connect_timeout=2 user=app dbname=app
 #   tcp_user_timeout=5000 keepalives_idle=2 keepalives_interval=1
 #
-# The manual's guide "Run a replicated database" says how to replace a member, grow, shrink and restore.
+# The manual's guide "Run a replicated database" says how to repair and replace members, grow, shrink and restore.
 x-image: &image
   build: .
   image: flota-postgres:17
@@ -67,7 +67,7 @@ services:
     command: [backup]
     environment:
       PGHOST: pg-1,pg-2,pg-3,pg-4,pg-5
-      PGTARGETSESSIONATTRS: read-write
+      PGTARGETSESSIONATTRS: primary
       PGCONNECT_TIMEOUT: 10
       PGPASSWORD: '{{secret "admin-password"}}'
       KEEP_BACKUPS: 7
