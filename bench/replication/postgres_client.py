@@ -10,9 +10,9 @@ from pathlib import Path
 
 import psycopg2  # type: ignore[import-untyped]
 
-# As in the example's Compose file.
+# As in the guide. PGHOST lists the members.
 CONNECTION = (
-    "host=pg-1,pg-2,pg-3 target_session_attrs=read-write connect_timeout=2 tcp_user_timeout=5000"
+    "target_session_attrs=read-write connect_timeout=2 tcp_user_timeout=5000"
     " keepalives_idle=2 keepalives_interval=1 user=app dbname=app"
 )
 PAUSE = 0.1

@@ -9,12 +9,13 @@ from pathlib import Path
 from bench.replication import base_image
 from bench.replication.guide import ROOT, Guide
 from bench.swarm import note
-from flota.lab import Lab
+from flota.lab import Lab, LabNode
 
 MANAGERS = ("m1", "m2", "m3")
 CLIENT_NODE = "w1"
 # In seconds, for each command and each wait.
 TIMEOUT = 300
+_BUILD_TIMEOUT = 1200
 
 
 def wait_until(condition: Callable[[], bool], otherwise: str) -> None:
@@ -38,11 +39,15 @@ class Swarm:
         for node in self._spares:
             self.flota("node", "update", "--availability", "drain", node)
 
+    def manager(self) -> LabNode:
+        """Return the first manager that is powered on."""
+        return next(self.lab.nodes[node] for node in MANAGERS if self.lab.nodes[node].running)
+
     def flota(self, *arguments: str, check: bool = True, input: str | None = None) -> str:
-        """Run `flota` in the repository's root, on the first manager that is powered on, and return its output."""
-        manager = next(self.lab.nodes[node] for node in MANAGERS if self.lab.nodes[node].running)
+        """Run `flota` in the repository's root, and return its output."""
         command = ["env", "--chdir", str(ROOT), "flota", *arguments]
-        return manager.exec(command, check=check, input=input, timeout=TIMEOUT).stdout
+        timeout = _BUILD_TIMEOUT if "--build" in arguments else TIMEOUT
+        return self.manager().exec(command, check=check, input=input, timeout=timeout).stdout
 
     def follow(
         self, command: str, names: dict[str, str] | None = None, *, check: bool = True, input: str | None = None
