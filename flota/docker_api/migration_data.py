@@ -37,7 +37,7 @@ class Hold:
     reasons: list[str] = field(default_factory=list)
     stops: list[str] = field(default_factory=list)
     imports: list[str] = field(default_factory=list)
-    # Where to run the imports, in a swarm with several nodes.
+    # What the user must know before running the commands.
     remarks: list[str] = field(default_factory=list)
     has_ended: bool = False
 
@@ -98,6 +98,8 @@ def hold_of(spec: ServiceSpec, service_id: str, source: DockerSwarm, volumes_her
             _hold_for_volume(hold, mount, source, volumes_here)
         elif not mount.read_only:
             _hold_for_directory(hold, mount, f"the storage of volume {mount.source}", source)
+    if hold.stops and len(source.nodes) > 1:
+        hold.remarks.append("Run each line with docker wait on the nodes of that service. It sees no other node.")
     if _has_ended(spec, source.tasks_of(service_id)):
         hold.has_ended = True
         hold.reasons.append("it has already run to its end")
@@ -135,6 +137,8 @@ def _hold_for_volume(hold: Hold, mount: Mount, source: DockerSwarm, volumes_here
         replace = ["--replace"] if has_data or name in volumes_here.seeded else []
         command = shlex.join(["flota", "volume", "import", *replace, name, volume.get("Mountpoint") or default])
         hold.imports.append(command)
+        if has_data:
+            hold.remarks.append(f"Volume {name} has data in flota. The import sets it aside as {name}.replaced-TIME.")
         if has_other_nodes:
             which = "each volume of the template" if "{{" in name else f"volume {name}"
             hold.remarks.append(f"Import {which} on the node that has its data.")
@@ -202,7 +206,8 @@ def _stop_service(spec: Json) -> Iterator[str]:
         yield shlex.join(["docker", "service", "scale", "--detach", f"{name}=0"])
     # Neither command waits for a container's exit, before which a database still writes.
     label = shlex.quote(f"label={_SERVICE_LABEL}={name}")
-    yield f"docker ps -q --filter {label} | xargs -r docker wait"
+    # In a pipe, a failure of `docker ps` would go unnoticed.
+    yield f"running=$(docker ps -q --filter {label}) && echo $running | xargs -r docker wait"
 
 
 def _state(task: Json) -> str:

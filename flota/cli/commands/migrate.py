@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 # SwarmKit's limit.
 _TOO_LARGE = 500 << 10
-# Seconds for all nodes together to say which of their volumes are really empty.
+# Seconds for a node to say which of its volumes have only an image's files.
 _VOLUMES_TIMEOUT = 4.0
 # The mark of each action in the plan, and what follows the object's name.
 _SHOWN = {
@@ -98,7 +98,7 @@ async def migrate(
     if apply:
         await _make(session, made)
     if not form:
-        _print_commands(made)
+        _print_commands(made, is_applied=apply)
 
 
 async def _read(source: str) -> DockerSwarm:
@@ -221,19 +221,25 @@ async def _this_swarm(session: Session) -> ThisSwarm:
 
 
 async def _seeded_volumes(session: Session, nodes: Sequence[Node]) -> set[str]:
-    """Return the volumes that are reported as empty, but have an image's files, or may have them."""
+    """Return the volumes whose node confirms that they have only an image's files.
+
+    A node's report may be outdated, so any other volume may have data, which an import must not replace unasked.
+    """
     import grpc
 
     from flota.client.volume_data import import_state
 
-    doubtful = {(node.id, volume.name) for node in nodes for volume in node.description.volumes if volume.is_empty}
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_VOLUMES_TIMEOUT):
-            for node_id, name in sorted(doubtful):
-                with suppress(grpc.aio.AioRpcError):
-                    if not (await import_state(session, name, node_id=node_id)).has_data:
-                        doubtful.remove((node_id, name))
-    return {name for _, name in doubtful}
+    seeded = set()
+
+    async def ask(node: Node) -> None:
+        with suppress(TimeoutError, grpc.aio.AioRpcError):
+            async with asyncio.timeout(_VOLUMES_TIMEOUT):
+                for volume in node.description.volumes:
+                    if volume.is_empty and (await import_state(session, volume.name, node_id=node.id)).has_only_seed:
+                        seeded.add(volume.name)
+
+    await asyncio.gather(*map(ask, nodes))
+    return seeded
 
 
 def _action(step: Step) -> str:
@@ -267,9 +273,11 @@ def _lines(plan: MigrationPlan) -> list[str]:
     return lines or ["there is nothing to copy"]
 
 
-def _print_commands(plan: MigrationPlan) -> None:
+def _print_commands(plan: MigrationPlan, *, is_applied: bool) -> None:
     from flota.docker_api.migration_data import scripts
 
+    if not is_applied and any(step.commands and not step.exists for step in plan.steps):
+        echo("Run the following steps only after --apply: they stop services in Docker that flota does not have yet.")
     for names, lines in scripts({step.name: step.hold for step in plan.steps if step.commands}):
         head = f"To start service{'s' if names[1:] else ''} {', '.join(names)}, run in this order:"
         echo(multiline([head, *(f"    {line}" for line in lines)]))

@@ -93,7 +93,9 @@ def test_dockers_api_is_read_as_docker_means_it(swarm, docker, migrate):
 def test_a_second_run_names_changes_and_the_remaining_steps(swarm, docker, migrate):
     docker["services"] = [service("web"), service("db", Mounts=[{"Type": "volume", "Source": "data", "Target": "/a"}])]
     docker["volumes"] = {"Volumes": [{"Name": "data"}]}
+    assert "only after --apply" in migrate().out
     first = migrate("--apply")
+    assert "only after --apply" not in first.out
     assert (stored(swarm)["web"].stopped, stored(swarm)["db"].stopped) == (False, True)
     assert migrate().lines == ["= service web: is here already", "= service db: is here already", *first.lines[-5:]]
     docker["services"][0] = service("web", Env=["A=1"], Image="nginx")
@@ -117,16 +119,19 @@ def test_a_service_does_not_start_on_an_empty_volume_of_that_name(swarm, docker,
     assert (stored(swarm)["db"].stopped, "flota volume import data " in done.out) == (is_empty, is_empty)
 
 
-@pytest.mark.parametrize("has_files", [True, False])
-def test_an_images_files_in_a_volume_are_replaced(working, docker, migrate, has_files):
+@pytest.mark.parametrize("state", ["empty", "seeded", "written since the report", "unknown"])
+def test_only_an_images_files_in_a_volume_are_replaced(working, docker, migrate, monkeypatch, state):
     docker["services"] = [service("db", Mounts=[{"Type": "volume", "Source": "data", "Target": "/a"}])]
     docker["services"][0]["Spec"]["Mode"] = {"Replicated": {"Replicas": 0}}
     docker["volumes"] = {"Volumes": [{"Name": "data"}]}
     node = copy.deepcopy(working.cluster.node("m1"))
     node.description.volumes.add(name="data", is_empty=True)
     working.run(working.cluster.put(node))
-    working.node_volumes.import_state.has_data = has_files
-    assert f"flota volume import {'--replace ' * has_files}data " in migrate().out
+    working.node_volumes.import_state.has_data = state != "empty"
+    working.node_volumes.import_state.has_only_seed = state == "seeded"
+    if state == "unknown":
+        monkeypatch.setattr("flota.cli.commands.migrate._VOLUMES_TIMEOUT", 0)
+    assert f"flota volume import {'--replace ' * (state == 'seeded')}data " in migrate().out
 
 
 def test_the_warning_of_a_shared_port_says_when_it_changes_hands(swarm, docker, migrate):

@@ -14,7 +14,7 @@ NFS = {"type": "nfs", "device": ":/export", "o": "addr=192.0.2.1,password=hidden
 DATA = {"Name": "data", "Mountpoint": "/docker/data/_data"}
 STOP = (
     "docker service scale --detach db=0",
-    "docker ps -q --filter label=com.docker.swarm.service.name=db | xargs -r docker wait",
+    "running=$(docker ps -q --filter label=com.docker.swarm.service.name=db) && echo $running | xargs -r docker wait",
 )
 IMPORT, START = "flota volume import data /docker/data/_data", "flota service start db"
 
@@ -62,7 +62,21 @@ def test_a_volume_that_the_manager_lacks_may_be_on_another_node():
     assert commands(service(VOLUME), nodes=[{}]) == ()
     [(_, lines)] = scripts_of(service(VOLUME), nodes=[{}, {}])
     assert lines[0] == "# Import volume data on the node that has its data."
-    assert lines[3] == "flota volume import data /var/lib/docker/volumes/data/_data &&"
+    assert lines[-2] == "flota volume import data /var/lib/docker/volumes/data/_data &&"
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_the_steps_say_that_the_wait_misses_a_writer_on_another_node(nodes):
+    [(_, lines)] = scripts_of(service(BIND), nodes=[{}] * nodes)
+    assert lines[0].startswith("# Run each line with docker wait on the nodes") == (nodes > 1)
+
+
+@pytest.mark.parametrize("has_data", [True, False])
+def test_the_steps_say_when_they_replace_data(has_data):
+    here = ThisSwarm({"volume": {"data"}}) if has_data else ThisSwarm(seeded_volumes={"data"})
+    [step] = plan(DockerSwarm(services=[service(VOLUME)], volumes=[DATA]), here, {}).steps
+    [(_, lines)] = scripts({"db": step.hold})
+    assert ("--replace" in lines[-2], lines[0].startswith("# Volume data has data in flota.")) == (True, has_data)
 
 
 def test_each_volume_of_a_template_is_imported():
@@ -124,6 +138,7 @@ def test_what_has_run_to_its_end_does_not_run_again(given, states, is_stopped):
         ("nothing", ["volume import data", "service start db", "service start backup", "service start files"]),
         ("volume import", ["volume import data", "service start files"]),
         ("service scale", []),
+        ("ps -q", []),
     ],
 )
 def test_pasted_steps_start_no_service_after_a_failure_and_no_finished_job(failing, expected):
