@@ -63,16 +63,16 @@ class Duplicates(KeyedController[str]):
 
     async def _is_abandoned(self, name: str, node: Node, copy: MeasureVolumesResponse.Use) -> bool:
         is_complete = copy.serial > MOVE_SERIALS
-        if is_complete and not await self._is_superseded(name, copy):
+        if is_complete and not await self._is_superseded(name, node, copy):
             return False
         homes = self._store.volume_homes.by("name", name)
         return not any(_may_resume(home, node.id, self._clock.now()) for home in homes)
 
-    async def _is_superseded(self, name: str, last_pass: MeasureVolumesResponse.Use) -> bool:
+    async def _is_superseded(self, name: str, holder: Node, last_pass: MeasureVolumesResponse.Use) -> bool:
         """Whether the home has all the writes of a move's last pass, and a failover would not use that pass."""
         for home in self._store.volume_homes.by("name", name):
             node = self._store.nodes.get(home.node_id)
-            if node is None or not lineages.has_volume(home, node) or _is_best_copy(home, self._store):
+            if node is None or not lineages.has_volume(home, node) or _is_best_copy(home, holder, self._store):
                 continue
             answer = (await surveys.ask(self._nodes, [node], [name])).get(node.id, MeasureVolumesResponse())
             own = answer.volumes.get(name)
@@ -101,8 +101,14 @@ def _may_resume(home: VolumeHome, node_id: str, now: float) -> bool:
     return will_retry or now < seconds(move.since) + _SHORT_INTERVAL
 
 
-def _is_best_copy(home: VolumeHome, tables: ReadTables) -> bool:
+def _is_best_copy(home: VolumeHome, holder: Node, tables: ReadTables) -> bool:
     """Whether the last pass of the home's failed move may be newer than all its copies, and is not in their way."""
-    if not plan.is_wanted_copied(home, tables) or NO_ROOM in home.copy_trouble:
+    if not plan.is_wanted_copied(home, tables) or _lacks_space(home, holder):
         return False
     return not any(seconds(copy.taken_at) > seconds(home.move.since) for copy in home.copies)
+
+
+def _lacks_space(home: VolumeHome, holder: Node) -> bool:
+    """Whether sync cycles fail for lack of space on this node. Deleting its duplicate does not help any other node."""
+    faults = home.copy_trouble.split("; ")
+    return any(fault.startswith(f"{holder.description.hostname}: ") and NO_ROOM in fault for fault in faults)

@@ -62,6 +62,8 @@ class Nodes:
     newest_copy=(False, COMPLETE, ON_B),
     copied_since=(True, COMPLETE, COPIED_SINCE),
     blocks_the_next_cycle=(True, COMPLETE, changed(ON_B, copy_trouble="b: too little room for the copy")),
+    home_is_full=(False, COMPLETE, changed(ON_B, copy_trouble="too little room for a snapshot")),
+    other_holder_is_full=(False, COMPLETE, changed(ON_B, copy_trouble="b: refused; c: too little room for the copy")),
     no_copies_wanted=(True, COMPLETE, ON_B, NO_DB),
     home_down=(False, COMPLETE, COPIED_SINCE, node("a", "data", state=DOWN)),
     home_lost_it=(False, COMPLETE, COPIED_SINCE, node("a")),
