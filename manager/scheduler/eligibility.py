@@ -55,13 +55,16 @@ def fits_now(task: Task, node: Node, tables: ReadTables, beside: Sequence[Task] 
     return not why_refused(demand, nodes.nodes[node.id], nodes)
 
 
-def selected_nodes(task: Task, nodes: Iterable[Node]) -> Iterator[Node]:
-    """Yield the nodes that the user has chosen for the task, whether or not it would fit there."""
+def selection_of(task: Task) -> Callable[[Node], bool]:
+    """Return a test of whether the user has chosen a node for the task, whether or not it would fit there."""
     demand, no_tasks = Demand.of(task), NodeSet()
-    for node in nodes:
+    checks = [(filter.test, need) for filter in SELECTION if (need := filter.need(demand))]
+
+    def is_selected(node: Node) -> bool:
         info = NodeInfo(node)
-        if all(filter.passes(demand, info, no_tasks) for filter in SELECTION):
-            yield node
+        return all(test(need, info, no_tasks) for test, need in checks)
+
+    return is_selected
 
 
 def eligible_nodes(spec: ServiceSpec, nodes: Iterable[Node], tables: ReadTables) -> Iterator[Node]:

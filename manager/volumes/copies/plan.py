@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from flota.manager.clock import seconds, timestamp
-from flota.manager.scheduler.eligibility import next_task, selected_nodes, why_excluded
+from flota.manager.scheduler.eligibility import next_task, selection_of, why_excluded
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.placement.homes import mounting, own_home
 from flota.manager.volumes.states import lineages
@@ -141,7 +141,7 @@ def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collecti
     load = Counter(copy.node_id for home in tables.volume_homes for copy in home.copies)
     overwritten = {move_target(home) for home in group.homes}
     task = next_task(group.service, group.slot, group.node_id)
-    selected = {node.id for node in selected_nodes(task, filter(is_active, tables.nodes))}
+    is_selected = selection_of(task)
 
     def has_files(node: Node) -> bool:
         return node.id in has_copy or is_retiring(node, group) or reports(node, f"{group.homes[0].name}.copy")
@@ -152,7 +152,7 @@ def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collecti
         if not is_ready(node):
             is_gone = node.status.state == NodeState.NODE_STATE_DOWN and now > seconds(node.status.since) + _DOWN_GRACE
             return node.id in has_copy and not is_gone
-        return node.id in selected or has_files(node)
+        return is_active(node) or has_files(node)
 
     def rank(node: Node) -> tuple[bool, bool, bool, int, str]:
         return node.id in failing, node.id not in has_copy, not has_files(node), load[node.id], node.id
@@ -160,14 +160,17 @@ def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collecti
     candidates, wanted = sorted(filter(is_candidate, tables.nodes), key=rank), group.mount.volume_copies - 1
 
     def first_able(tasks: list[Task]) -> set[str]:
-        able = (node.id for node in candidates if not any(why_no_failover(user, node, tables) for user in tasks))
+        selected = filter(is_selected, candidates)
+        able = (node.id for node in selected if not any(why_no_failover(user, node, tables) for user in tasks))
         return set(islice(able, wanted))
 
     writers, readers = _other_users(group, tables)
     for_writers = first_able([task, *writers])
     for_all = first_able([task, *writers, *readers]) if readers else for_writers
     candidates.sort(key=lambda node: (node.id in failing, node.id not in for_all, node.id not in for_writers))
-    return candidates[:wanted]
+    # This runs after each change of the store, so the filters see only as many nodes as are needed.
+    allowed = (node for node in candidates if not is_ready(node) or has_files(node) or is_selected(node))
+    return list(islice(allowed, wanted))
 
 
 def oldest_allowed(mount: Mount) -> float:

@@ -4,13 +4,14 @@ Several members of a cluster may wait at once. They choose in a fixed order, and
 The remedies therefore fit together, and those that are left stay valid when one of them has been run.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Callable, Collection
-from itertools import islice
+import heapq
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from itertools import chain, filterfalse, islice
 from typing import NamedTuple
 
 from flota.manager.quorums import peer_services
-from flota.manager.scheduler.eligibility import fits_now, next_task, selected_nodes, why_excluded
+from flota.manager.scheduler.eligibility import fits_now, next_task, selection_of, why_excluded
 from flota.manager.scheduler.nodes import is_available
 from flota.manager.store import ReadTables
 from flota.manager.volumes.placement import bind_homes, common_homes
@@ -78,17 +79,40 @@ def is_member(task: Task, tables: ReadTables) -> bool:
     return service is not None and (has_members(service.spec) or len(_member_services(service, tables)) > 1)
 
 
+class _Candidates:
+    """The nodes that a service may use. Its waiting tasks share them, so that each node is examined once."""
+
+    def __init__(self, task: Task, usable: list[Node], tables: ReadTables) -> None:
+        service = tables.services.get(task.service_id)
+        self.member_ids = {member.id for member in _member_services(service, tables)} if service is not None else set()
+        members = (member for id in self.member_ids for member in tables.tasks.by("service", id))
+        self.members = Counter(member.node_id for member in members if member.node_id and runs_or_will_run(member))
+        self.in_order = sorted(usable, key=lambda node: (self.members[node.id], node_name(node)))
+        self._is_selected = selection_of(task)
+        self._tables = tables
+        self._verdicts: dict[tuple[str, int], bool] = {}
+
+    def allows(self, task: Task, node: Node, planned: list[Task]) -> bool:
+        """Whether the task may run on the node beside the planned tasks. Their list only ever grows."""
+        key = node.id, len(planned)
+        if key not in self._verdicts:
+            is_selected = self._is_selected(node)
+            self._verdicts[key] = is_selected and not why_excluded(task, node, self._tables, beside=planned)
+        return self._verdicts[key]
+
+
 class _Plan:
     """The nodes on which waiting tasks will start."""
 
     def __init__(self, volumes_of: VolumesOf, tables: ReadTables) -> None:
         self._volumes_of = volumes_of
         self._tables = tables
-        self._usable = [node for node in tables.nodes if is_available(node) and not lineages.is_read_only(node)]
-        self._planned = defaultdict[str, list[Task]](list)
+        self._usable = {node.id: node for node in filter(is_available, tables.nodes) if not lineages.is_read_only(node)}
+        self._planned: dict[str, list[Task]] = {}
+        self._candidates: dict[tuple[str, int], _Candidates] = {}
 
     def add(self, task: Task, node: Node) -> None:
-        self._planned[node.id].append(task)
+        self._planned.setdefault(node.id, []).append(task)
 
     def home_of(self, task: Task) -> Node | None:
         """Return the node that is the home of one of the task's volumes, if it is still in the swarm."""
@@ -97,50 +121,62 @@ class _Plan:
 
     def choose(self, name: str, task: Task) -> Node | None:
         """Return the best node that may run the task beside the planned ones. One with free capacity comes first."""
-        tables = self._tables
-        with_data = {node.id for node in lineages.data_holders(name, tables)}
-        rank = self._ranking(name, task)
-        candidates = sorted((node for node in self._usable if node.id not in with_data), key=rank)
-        allowed = (node for node in candidates if not why_excluded(task, node, tables, beside=self._planned[node.id]))
         best = None
-        for node in islice(allowed, _MAX_CHECKED):
-            best = best or node
-            if rank(node).needs != rank(best).needs:
+        for rank, node in islice(self._allowed(name, task), _MAX_CHECKED):
+            best = best or (rank, node)
+            if rank.needs != best[0].needs:
                 break
-            if fits_now(task, node, tables, self._planned[node.id]):
+            if fits_now(task, node, self._tables, self._planned.get(node.id, [])):
                 return node
-        return best
+        return best[1] if best is not None else None
 
-    def _ranking(self, name: str, task: Task) -> Callable[[Node], _Rank]:
-        tables, volumes = self._tables, self._volumes_of(task)
+    def _candidates_of(self, task: Task) -> _Candidates:
+        key = task.service_id, task.spec_version.index
+        if key not in self._candidates:
+            self._candidates[key] = _Candidates(task, list(self._usable.values()), self._tables)
+        return self._candidates[key]
+
+    def _allowed(self, name: str, task: Task) -> Iterator[tuple[_Rank, Node]]:
+        """Yield the nodes that may run the task, the best first."""
+        tables, volumes, candidates = self._tables, self._volumes_of(task), self._candidates_of(task)
+        with_data = {node.id for node in lineages.data_holders(name, tables)}
         with_homes = {home.node_id for other in volumes for home in tables.volume_homes.by("name", other)}
         with_homes |= {home.node_id for home in bind_homes.homes_of(task, tables)}
         with_volumes = {node.id for other in volumes for node in lineages.data_holders(other, tables)}
-        suitable = self._usable
         linked = [next_task(Service(spec=spec)) for spec in common_homes.linked_specs(task, tables)]
-        for user in (*linked, *_users(name, task, self._volumes_of, tables)):
-            suitable = list(selected_nodes(user, suitable)) if user is not task else suitable
-        suitable_ids = {node.id for node in suitable}
+        users = (*linked, *_users(name, task, self._volumes_of, tables))
+        selections = [selection_of(user) for user in users if user is not task]
         followed = {affinity.service for affinity in affinities_of(task.spec.placement.constraints) if affinity.same}
-        service = tables.services.get(task.service_id)
-        member_ids = {member.id for member in _member_services(service, tables)} if service is not None else set()
-        members = (member for id in member_ids for member in tables.tasks.by("service", id))
-        placed = Counter(member.node_id for member in members if member.node_id and runs_or_will_run(member))
+
+        def suits_other_users(node: Node) -> bool:
+            return all(is_selected(node) for is_selected in selections)
+
+        def is_allowed(node: Node) -> bool:
+            return node.id not in with_data and candidates.allows(task, node, self._planned.get(node.id, []))
 
         def rank(node: Node) -> _Rank:
-            planned = self._planned[node.id]
-            planned_members = sum(other.service_id in member_ids for other in planned)
+            planned = self._planned.get(node.id, [])
+            planned_members = sum(other.service_id in candidates.member_ids for other in planned)
             return _Rank(
                 lacks_other_homes=node.id not in with_homes,
                 lacks_other_volumes=node.id not in with_volumes,
-                excludes_other_users=node.id not in suitable_ids,
+                excludes_other_users=not suits_other_users(node),
                 missed_affinities=len(followed.difference(other.service_annotations.name for other in planned)),
-                members=placed[node.id] + planned_members,
+                members=candidates.members[node.id] + planned_members,
                 planned_members=planned_members,
                 hostname=node_name(node),
             )
 
-        return rank
+        # Only a few nodes have the task's data or planned tasks. The others are in order already, so most of a large
+        # swarm is never ranked.
+        involved = (with_homes | with_volumes | self._planned.keys()) & self._usable.keys()
+        others = [node for node in candidates.in_order if node.id not in involved]
+        runs = (
+            sorted((self._usable[node_id] for node_id in sorted(involved)), key=rank),
+            chain(filter(suits_other_users, others), filterfalse(suits_other_users, others)),
+        )
+        for node in heapq.merge(*(filter(is_allowed, run) for run in runs), key=rank):
+            yield rank(node), node
 
 
 def _order(task: Task) -> tuple[bool, int, str, int]:

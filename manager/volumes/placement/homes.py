@@ -310,7 +310,14 @@ def backup_searches(task: Task, tables: ReadTables) -> Iterator[tuple[str, str, 
 
 def new_home_node(name: str, task: Task, tables: ReadTables) -> Node | None:
     """Return the node on which the task's lost volume should start anew."""
-    return empty_starts.node_for(name, task, lambda user: local_volumes(user, tables), tables)
+    known: dict[str, dict[str, Mount]] = {}
+
+    def volumes_of(user: Task) -> dict[str, Mount]:
+        if user.id not in known:
+            known[user.id] = local_volumes(user, tables)
+        return known[user.id]
+
+    return empty_starts.node_for(name, task, volumes_of, tables)
 
 
 def node_for_restore(name: str, task: Task, tables: ReadTables) -> Node | None:

@@ -1,6 +1,6 @@
 """Which nodes the remedies name when several tasks have lost their volumes."""
 
-from flota.manager.volumes.placement import homes
+from flota.manager.volumes.placement import empty_starts, homes
 from flota.specs.ownership import STACK
 from tests.unit.manager.volumes.objects import NO_DB, NO_HOME, cases, changed, home, node, service, store_with, task
 
@@ -75,6 +75,21 @@ def test_the_remedies_of_waiting_tasks_fit_together(expected, given):
     store = store_with(NO_DB, NO_HOME, *given)
     commands = [wait.remedies[-1].command for one in waiting_tasks(store) for wait in homes.waits(one, store)]
     assert "".join(command.split()[-2] if command else "-" for command in commands) == expected
+
+
+def test_the_members_that_are_planned_together_examine_an_unfit_node_once(monkeypatch):
+    owner = service("db", "v{{.Task.Slot}}", replicas=10, where="node.id!=a", **RESERVING)
+    members = (one for slot in range(1, 11) for one in lost(owner, f"v{slot}", slot))
+    store = store_with(NO_HOME, *members, *(node(f"large{number}", **GIB) for number in range(10)))
+    examined, why_excluded = [], empty_starts.why_excluded
+
+    def examine(waiting, candidate, *arguments, **options):
+        examined.append(candidate.id)
+        return why_excluded(waiting, candidate, *arguments, **options)
+
+    monkeypatch.setattr(empty_starts, "why_excluded", examine)
+    assert homes.new_home_node("v10", store.tasks.get("db.10"), store).id == "large9"
+    assert [examined.count(name) for name in "abc"] == [0, 1, 1]
 
 
 def test_the_volumes_of_one_member_start_on_one_node():
