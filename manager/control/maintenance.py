@@ -52,6 +52,7 @@ def tie_to_slot(tx: Transaction, service: Service, task: Task, slot: str, now: f
         raise InvalidArgument(f"service {name} is a job, whose slots do not last: leave out .{slot}")
     if not any(map(is_written_storage, task.spec.container.mounts)):
         raise InvalidArgument(f"service {name} writes to no named volume or bind mount: leave out .{slot}")
+    _check_own_storage(service, slot)
     if is_global(service):
         task.one_off.replica_slot = 0
         node = _node_of_global_slot(tx, service, slot)
@@ -69,6 +70,18 @@ def tie_to_slot(tx: Transaction, service: Service, task: Task, slot: str, now: f
     for writer in maintenance.writers(task, tx):
         if writer.service_id != service.id or not is_idle(service):
             _check_writer(tx, task, writer, now)
+
+
+def _check_own_storage(service: Service, slot: str) -> None:
+    """Refuse while other replicas may write to all of the slot's storage."""
+    mounts = list(filter(is_written_storage, service.spec.task.container.mounts))
+    if is_global(service) or is_idle(service) or any(is_only_writer(service.spec, mount) for mount in mounts):
+        return
+    name = service.spec.annotations.name
+    raise FailedPrecondition(
+        f"the replicas of service {name} share {mounts[0].source}: first run `flota service stop {name}`, "
+        f"or leave out .{slot} to run beside them"
+    )
 
 
 def _is_sole_volume(service: Service, mount: Mount) -> bool:

@@ -39,7 +39,7 @@ from flota.specs.services.service_tasks import (
 )
 from flota.specs.services.task_images import images_of, only_copy_warnings
 from flota.specs.services.task_templates import expand
-from flota.specs.volumes.writers import is_slot_storage, is_written_storage
+from flota.specs.volumes.writers import is_global, is_only_writer, is_slot_storage, is_written_storage
 from flota.v1 import features
 from flota.v1.listening_ports import has_open_target
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -300,11 +300,11 @@ def crashing(view: View, service: Service) -> Findings:
         text = f"tasks of service {name} keep running out of memory"
     else:
         text = f"tasks of service {name} keep crashing: {reason(last)}"
-        fix = f"flota logs {name}{_volume_repair(view, last)}"
+        fix = f"flota logs {name}{_volume_repair(view, service, last)}"
     yield CRASHING.problem(service, text, fix, cause=failed_update_id(view, service))
 
 
-def _volume_repair(view: View, crashed: Task) -> str:
+def _volume_repair(view: View, service: Service, crashed: Task) -> str:
     """Return the end of a remedy that says how to work on the volume of a crashed task, if it has one."""
     node = view.store.nodes.get(crashed.node_id)
     mounts = crashed.spec.container.mounts
@@ -313,7 +313,10 @@ def _volume_repair(view: View, crashed: Task) -> str:
         return ""
     volume = expand(next(filter(is_slot_storage, volumes), volumes[0]).source, crashed, node)
     slot = f"{crashed.service_annotations.name}.{crashed.slot or node_name(node)}"
-    return f"; to repair volume {volume}: flota run --volumes {slot} COMMAND"
+    command = f"flota run --volumes {slot} COMMAND"
+    if not is_global(service.spec) and not any(is_only_writer(service.spec, mount) for mount in volumes):
+        command = f"flota service stop {service.spec.annotations.name}, and then {command}"
+    return f"; to repair volume {volume}: {command}"
 
 
 @each_service

@@ -189,6 +189,15 @@ async def test_a_node_that_cannot_run_the_command_is_refused(swarm, text, error,
         await run(swarm)
 
 
+async def test_replicas_that_share_their_only_volume_have_to_stop_first(swarm):
+    await swarm.create("", "db", volume("data") + " replicated { replicas: 3 }")
+    await swarm.cluster.add_task("db", 2, "w1", state=FAILED)
+    with pytest.raises(FailedPrecondition, match="share data: first run `flota service stop db`"):
+        await run(swarm)
+    await change(swarm, swarm.store.services.by_name("db"), "spec { stopped: true }")
+    assert is_maintenance(await run(swarm))
+
+
 async def test_only_a_named_slot_stops_a_starting_task_and_needs_current_managers(swarm):
     await swarm.create("", "db", volume("data"))
     await swarm.cluster.add_task("db", 2, "w1", state=STARTING)
