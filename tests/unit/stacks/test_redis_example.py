@@ -19,7 +19,7 @@ PROGRAMS = {
     "redis-server": ":",
     "redis-cli": """
         [ "$1" = -h ] && host=$2 || host=$NAME
-        case " $* " in *" -x "*) value=$(cat) ;; esac
+        case " $* " in *" -x "*) value=$(cat) ;; *" -p 6380 ping "*) host=$host.empty ;; esac
         echo "$REDISCLI_AUTH: $* $value" >>../calls
         cat "../$host"
     """,
@@ -38,13 +38,17 @@ class Member:
             (folder / name).write_text(f"#!/bin/sh\n{text}\n")
             (folder / name).chmod(0o755)
 
-    def sentinel_names(self, number: int, primary: str, epoch: int, flags: str = "master") -> None:
+    def sentinel_names(self, number: int, primary: str, epoch: int, flags: str = "master", missed: int = 900) -> None:
         # The record names the former primary until the end of a failover.
-        answer = f"name main ip redis-9 flags {flags} config-epoch {epoch} num-other-sentinels 2 {primary} 6379"
+        record = f"name main ip redis-9 flags {flags} last-ok-ping-reply {missed} config-epoch {epoch}"
+        answer = f"{record} num-other-sentinels 2 {primary} 6379"
         (self.folder / f"sentinel-{number}").write_text(answer.replace(" ", "\n") + "\n")
 
     def has_role(self, member: str, role: str) -> None:
         (self.folder / member).write_text(role.replace(" ", "\n") + "\n")
+
+    def is_empty(self, member: str) -> None:
+        (self.folder / f"{member}.empty").write_text("PONG\n")
 
     def store(self, configuration: str, *, log: bool = True) -> None:
         (self.volume / "redis.conf").write_text(configuration)
@@ -91,7 +95,36 @@ def test_one_outdated_sentinel_does_not_demote_a_restarting_primary(member: Memb
     assert member.start("redis-2") == "redis-3"
 
 
+@pytest.mark.parametrize(("missed", "role"), [(900, "primary"), (3100, "waits"), (12000, "waits")])
+def test_a_returning_primary_waits_if_a_failover_is_near(member: Member, missed: int, role: str) -> None:
+    member.store("")
+    member.sentinel_names(1, "redis-2", epoch=1)
+    member.sentinel_names(2, "redis-2", epoch=1, missed=missed)
+    assert member.start("redis-2") == role
+    assert member.start("redis-3") == "redis-2"
+
+
+def test_a_returning_primary_starts_if_no_failover_comes(member: Member) -> None:
+    member.store("")
+    for number in (1, 2):
+        member.sentinel_names(number, "redis-2", epoch=1, missed=9000)
+    # Each look at the clock takes five seconds.
+    (member.folder / "date").write_text("#!/bin/sh\necho 1234 >>../clock; wc -c <../clock\n")
+    (member.folder / "date").chmod(0o755)
+    (member.folder / "sleep").write_text("#!/bin/sh\n")
+    assert member.start("redis-2") == "primary"
+
+
+@pytest.mark.parametrize("empty", [[], ["redis-2"], ["redis-3"]])
+def test_an_empty_first_member_waits_for_members_that_may_have_data(member: Member, empty: list[str]) -> None:
+    for other in empty:
+        member.is_empty(other)
+    assert member.start("redis-1") == "waits"
+
+
 def test_a_new_cluster_starts_with_its_first_member(member: Member) -> None:
+    member.is_empty("redis-2")
+    member.is_empty("redis-3")
     assert member.start("redis-2") == "waits"
     assert member.start("redis-1") == "primary"
     member.has_role("redis-1", "master 0")
