@@ -5,6 +5,7 @@ The first member of PGHOST is a replica that replays nothing, the second is down
 
 import itertools
 import os
+import re
 import signal
 import subprocess
 import tempfile
@@ -234,13 +235,14 @@ def test_a_backup_of_0_7_0_restores(members: Members) -> None:
     assert count(members) == 1000
 
 
-@pytest.mark.parametrize("name", ["My shop & Co.", "x" * 63])
+@pytest.mark.parametrize("name", ["My shop & Co.", "x" * 63, ".shop/eu", "é" * 31])
 def test_a_dropped_database_with_any_name_restores(members: Members, name: str) -> None:
     members.sql("postgres", f'ALTER DATABASE app RENAME TO "{name}"', f'ALTER DATABASE "{name}" SET work_mem = 777')
     members.run("backup")
     members.sql("postgres", f'DROP DATABASE "{name}"')
+    assert f"/{name.replace('/', '%2F')}.dump" in members.run("restore").stdout
     members.run("restore", name)
-    members.run("restore", name)
+    assert re.search(r"_replaced_\d{10}$", members.run("restore", name).stdout, re.MULTILINE)
     assert (count(members, name), members.sql(name, "SHOW work_mem")) == (1000, "777kB")
 
 
