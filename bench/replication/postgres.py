@@ -180,7 +180,9 @@ class Postgres(PostgresStack):
 
     def _recover_majority(self) -> None:
         """Lose the nodes of the primary and of its synchronous replica, and with them the managers' quorum."""
-        (recover_swarm,), commands, (promote,) = self.swarm.guide.blocks("Recover from a lost majority")
+        (recover_swarm,), (*commands, list_members), (promote,) = self.swarm.guide.blocks(
+            "Recover from a lost majority"
+        )
         nodes = self.swarm.nodes_of(self.service)
         # The survivor has to be on a manager.
         for member in (member for member, node in nodes.items() if node not in MANAGERS):
@@ -204,6 +206,8 @@ class Postgres(PostgresStack):
         wait_until(lambda: self._is_unhealthy(names["postgres_etcd.1"]), "the survivor's etcd is still healthy")
         for command in commands:
             self.swarm.follow(command, names)
+        # etcd has no majority while its second member joins.
+        wait_until(lambda: "Member" in self.swarm.follow(list_members), "Patroni lists no members")
 
         def is_promoted() -> bool:
             """Patroni refuses until the survivor has registered again and the former primary's lock has expired."""

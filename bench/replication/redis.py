@@ -124,7 +124,8 @@ class Redis(Example):
         (name_primary, empty), _ = self.swarm.guide.blocks("Repair a damaged Redis member")
         damaged = self.primary()
         self._damage(damaged)
-        wait_until(lambda: self._slot(self.swarm.follow(name_primary)) != damaged, "the damaged member stays primary")
+        others = set(self.swarm.nodes_of(self.service)) - {damaged}
+        wait_until(lambda: self._slot(self.swarm.follow(name_primary)) in others, "the damaged member stays primary")
         self.swarm.follow(empty, {"redis_redis.3": damaged})
 
     def _repair_log(self) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from bench.replication import base_image
 from bench.replication.guide import ROOT, Guide
 from bench.swarm import note
-from flota.lab import Lab, LabNode
+from flota.lab import Lab, LabError, LabNode
 
 MANAGERS = ("m1", "m2", "m3")
 CLIENT_NODE = "w1"
@@ -19,11 +19,17 @@ _BUILD_TIMEOUT = 1200
 
 
 def wait_until(condition: Callable[[], bool], otherwise: str) -> None:
-    """Poll a condition. Raises TimeoutError."""
+    """Poll a condition, whose commands may fail during an election. Raises TimeoutError."""
     deadline = time.monotonic() + TIMEOUT
-    while not condition():
+    while True:
+        failure = ""
+        try:
+            if condition():
+                return
+        except LabError as error:
+            failure = f": {error}"
         if time.monotonic() > deadline:
-            raise TimeoutError(f"{otherwise} after {TIMEOUT} s")
+            raise TimeoutError(f"{otherwise} after {TIMEOUT} s{failure}")
         time.sleep(1)
 
 
