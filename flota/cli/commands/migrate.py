@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -225,6 +224,8 @@ async def _seeded_volumes(session: Session, nodes: Sequence[Node]) -> set[str]:
 
     A node's report may be outdated, so any other volume may have data, which an import must not replace unasked.
     """
+    import asyncio
+
     import grpc
 
     from flota.client.volume_data import import_state
