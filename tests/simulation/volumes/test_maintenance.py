@@ -218,7 +218,7 @@ def test_a_command_fits_on_a_node_that_its_slot_fills():
 
     async def main():
         async with damaged(edit=reserve_all) as (database, _):
-            await database.finish(await database.begin("db"))
+            await database.finish(await database.begin())
 
     run(main())
 
