@@ -102,6 +102,15 @@ class SteppingStorm(Storm):
         super().__init__(world)
         self._clock = LeadersClock(world)
         world.spawn(step_workers_clocks(world, self.rng))
+        world.spawn(self.accept_unknown_age())
+
+    async def accept_unknown_age(self):
+        """A step erases a copy's age. If its home is lost before the next sync cycle, the failover asks the user."""
+        while True:
+            await asyncio.sleep(30)
+            if any("the age of the copy is unknown" in home.copy_trouble for home in self.world.store.volume_homes):
+                promotion = self.world.service.PromoteVolume(PromoteVolumeRequest(name="data"), None)
+                await self.world.on_the_leader(promotion)
 
     def act(self):
         if self.rng.random() < 0.4:
