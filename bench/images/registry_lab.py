@@ -15,7 +15,7 @@ def lab_with_registry(name: str, managers: int, daemon: str) -> Lab:
     config = {"version": 0.1, "storage": storage, "http": {"addr": f":{REGISTRY_PORT}", "relativeurls": True}}
     # JSON is valid YAML.
     script = f"""
-        [ "$(hostname)" = {REGISTRY_HOST} ] || {daemon} --insecure-registry {REGISTRY}
+        if [ "$(hostname)" != {REGISTRY_HOST} ]; then {daemon} --insecure-registry {REGISTRY}; fi
         echo {shlex.quote(json.dumps(config))} > /run/registry.yml
         exec docker-registry serve /run/registry.yml
     """
