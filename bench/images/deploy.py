@@ -9,9 +9,8 @@ fourth machine. The last rows repeat the push after the repository has grown by 
 Needs root, git and docker-registry.
 
 flota deploys with `stack deploy --build`, and from `git push` with a webhook. The latter includes `git add`, `commit`
-and `push`, and the git server shares the cores. The manual's figures for it are from `--only flota --rounds 5
---dependencies 1000`. A changed file costs the leader about 340 µs, and a file of an unchanged context 24 µs, mostly in
-git.
+and `push`, and the git server shares the cores. A changed file costs the leader about 340 µs, and a file of an
+unchanged context 24 µs, mostly in git.
 """
 
 import argparse
