@@ -4,8 +4,8 @@ Each queue is a pytest session that collects only its own tests. Unit tests and 
 report failures soonest. Only the one lab of the short suite runs beside them: the processes of several labs would leave
 them a few percent of a core.
 
-With `--after`, the simulations run last, in the CPU time that its command leaves idle. CI's emulated machines leave
-almost one core idle, but fail if they must compete for it. Simulations can wait, because their time is virtual.
+With `--after`, the simulations run from the start, in the CPU time that the other queues and that command leave idle.
+Labs and CI's emulated machines fail if they must compete for a core. Simulations can wait: their time is virtual.
 
 A cluster test shares the machine with other labs, which can cause a timeout. A failed one therefore runs once more,
 alone. If anything else failed, no test runs again.
@@ -21,6 +21,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -33,7 +34,7 @@ from tests.suites import CLUSTER_FOLDERS, JOURNEYS, SUITES
 _BACKGROUND = ("setpriv", "--pdeathsig", "TERM", "nice", "-n", "5")
 # Makes a background command yield to all others. Linux may first divide CPU time among sessions: sched(7), "autogroup".
 _IDLE = ("sh", "-c", 'echo 19 2>/dev/null >/proc/self/autogroup; exec chrt --idle 0 "$@"', "sh")
-# A test at that priority may get no CPU time until the other command ends, so its timeout exceeds a whole run of CI.
+# A test at that priority may get no CPU time until the others end, so its timeout exceeds a whole run of CI.
 # A limit on each process's CPU seconds ends a simulation that hangs; pytest-xdist then reports that test as failed.
 _IDLE_TIMEOUT = 7200
 _CPU_LIMIT = ("prlimit", "--cpu=1500")
@@ -94,32 +95,46 @@ def _queues(settings: argparse.Namespace, arguments: Sequence[str], output: Path
     return queues
 
 
-def _run_together(commands: dict[str, list[str]], output: Path) -> dict[str, int]:
-    """Run the first command in the foreground and the others in the background. Return their exit statuses.
-
-    The output of a background command is printed when the command exits, so that outputs do not mix.
-    """
-    first, *others = commands
-    processes = {first: subprocess.Popen(commands[first])}
-    for name in others:
-        with (output / f"{name}.log").open("w") as log:
-            command = [*_BACKGROUND, *commands[name]]
-            processes[name] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
-    statuses: dict[str, int] = {}
+def _run(command: Sequence[str]) -> int:
+    process = subprocess.Popen(command)
     try:
-        while len(statuses) < len(processes):
-            # Sleeps until a child has exited, and leaves it for `poll`.
-            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
-            for name, process in processes.items():
-                if name not in statuses and process.poll() is not None:
-                    statuses[name] = process.returncode
-                    if name != first:
-                        print(f"\n{name}:\n{(output / f'{name}.log').read_text(errors='replace')}", flush=True)
+        return process.wait()
     except KeyboardInterrupt:
-        # The terminal has interrupted the foreground command, which now removes its labs.
-        for name in set(others) - set(statuses):
-            os.killpg(processes[name].pid, signal.SIGINT)
-        return {name: process.wait() or pytest.ExitCode.INTERRUPTED for name, process in processes.items()}
+        # The terminal has also interrupted the command, which now removes its labs.
+        process.wait()
+        raise
+
+
+class _BackgroundQueue:
+    """A queue that runs beside the others. Its output is printed by `wait`, so that outputs do not mix."""
+
+    def __init__(self, name: str, command: Sequence[str], output: Path) -> None:
+        self._name, self._log = name, output / f"{name}.log"
+        with self._log.open("w") as log:
+            self._process = subprocess.Popen([*_BACKGROUND, *command], stdout=log, stderr=log, start_new_session=True)
+
+    def wait(self) -> int:
+        status = self._process.wait()
+        print(f"\n{self._name}:\n{self._log.read_text(errors='replace')}", flush=True)
+        return status
+
+    def close(self) -> None:
+        """Interrupt the queue if it still runs, and let it remove its labs."""
+        if self._process.poll() is None:
+            os.killpg(self._process.pid, signal.SIGINT)
+            self._process.wait()
+
+
+def _run_queues(queues: dict[str, list[str]], output: Path, *, together: bool) -> dict[str, int]:
+    """Return the exit status of each queue. The unit tests run first, or `together` with the cluster tests."""
+    if together and len(queues) > 1:
+        with closing(_BackgroundQueue("cluster", queues["cluster"], output)) as cluster:
+            return {"unit": _run(queues["unit"]), "cluster": cluster.wait()}
+    statuses = {}
+    for name, command in queues.items():
+        statuses[name] = _run(command)
+        if statuses[name] == pytest.ExitCode.INTERRUPTED:
+            break
     return statuses
 
 
@@ -140,18 +155,31 @@ def _print_list(title: str, lines: Sequence[str]) -> None:
 
 def main() -> int:
     settings, arguments = _parse()
-    started = time.monotonic()
     output = records.FOLDER / settings.suite
     queues = _queues(settings, arguments, output)
-    simulations = queues.pop("simulation", None)
     shutil.rmtree(output, ignore_errors=True)
     output.mkdir(parents=True)
-    statuses: dict[str, int] = {}
-    stages = [queues] if settings.suite == "short" else [{name: command} for name, command in queues.items()]
-    for commands in stages:
-        statuses |= _run_together(commands, output)
-        if any(statuses[name] == pytest.ExitCode.INTERRUPTED for name in commands):
-            break
+    with ExitStack() as stack:
+        simulations = None
+        if command := queues.pop("simulation", None):
+            simulations = _BackgroundQueue("simulation", [*_IDLE, *_CPU_LIMIT, *command], output)
+            stack.enter_context(closing(simulations))
+        try:
+            return _run_and_report(settings, arguments, queues, simulations, output)
+        except KeyboardInterrupt:
+            print("\nInterrupted", flush=True)
+            return 1
+
+
+def _run_and_report(
+    settings: argparse.Namespace,
+    arguments: Sequence[str],
+    queues: dict[str, list[str]],
+    simulations: _BackgroundQueue | None,
+    output: Path,
+) -> int:
+    started = time.monotonic()
+    statuses = _run_queues(queues, output, together=settings.suite == "short")
     results = records.read(*(output / f"{name}.jsonl" for name in queues))
     failed = _failed(results)
     errors = _errors(statuses, results)
@@ -162,20 +190,19 @@ def main() -> int:
         _print_list("Running again, alone:", repeated)
         # With -x, pytest stops at the first failure. The remaining tests have not run, so the run cannot pass.
         stopped_early = any(one in ("-x", "--exitfirst") or one.startswith("--maxfail") for one in arguments)
-        if not subprocess.call(_pytest(output / "again", *repeated)) and not stopped_early:
+        if not _run(_pytest(output / "again", *repeated)) and not stopped_early:
             errors = {}
         flaky = [result.test for result in records.read(output / "again.jsonl") if result.outcome == "passed"]
         failed = [test for test in failed if test not in flaky]
-    if settings.after and not errors:
-        commands = {"after": shlex.split(settings.after)}
-        if simulations:
-            commands["simulation"] = [*_IDLE, *_CPU_LIMIT, *simulations]
-        errors = _errors(_run_together(commands, output), results)
+    if settings.after and errors:
+        _print_list("Not run:", [settings.after])
+    elif settings.after:
+        errors = _errors({"after": _run(shlex.split(settings.after))}, results)
+    if simulations:
+        errors |= _errors({"simulation": simulations.wait()}, results)
         simulated = records.read(output / "simulation.jsonl")
         results += simulated
         failed += _failed(simulated)
-    elif settings.after:
-        _print_list("Not run:", [settings.after, *([_SIMULATIONS] if simulations else [])])
 
     _print_list("CPU time:", summary.cpu_table(results))
     skipped = [(result.test, result.skip_reason) for result in results if result.outcome == "skipped"]

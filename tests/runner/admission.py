@@ -67,6 +67,6 @@ class Slot:
         return self._was_spare
 
     def _ticks(self) -> tuple[int, int]:
-        """Return the busy and the total time of all cores."""
-        _, _, _, idle, iowait, *_ = ticks = [int(word) for word in self._stat.read_text().split()[1:9]]
-        return sum(ticks) - idle - iowait, sum(ticks)
+        """Return the busy and the total time of all cores. Work at a low priority yields, so its time is spare."""
+        _, nice, _, idle, iowait, *_ = ticks = [int(word) for word in self._stat.read_text().split()[1:9]]
+        return sum(ticks) - nice - idle - iowait, sum(ticks)

@@ -39,6 +39,16 @@ def test_waits(): assert open("pipe").read()
 
 def test_fails(): assert False
 """
+WAITS_FOR_A_SIMULATION = """
+import pytest
+
+@pytest.mark.timeout(120)
+def test_waits(): assert open("pipe").read()
+
+def test_fails(): assert False
+"""
+# At idle priority, the simulations would starve beside the other tests of this run.
+WITHOUT_IDLE_PRIORITY = "from tests.runner import __main__ as m\nm._IDLE = ()\nexit(m.main())"
 NEEDS = "import pytest\n@pytest.mark.needs('haproxy')\ndef test_proxy(): pass\n"
 
 
@@ -169,12 +179,23 @@ def test_simulations_run_once_beside_the_last_command_and_can_fail_the_run(proje
     (project / "tests/simulation").mkdir()
     (project / "tests/unit/test_a.py").write_text("def test_it(): pass")
     (project / "tests/simulation/test_b.py").write_text(WAITS_FOR_THE_COMMAND)
-    # At idle priority, the simulations would starve beside the other tests of this run.
-    (project / "eager.py").write_text("from tests.runner import __main__ as m\nm._IDLE = ()\nexit(m.main())")
+    (project / "eager.py").write_text(WITHOUT_IDLE_PRIORITY)
     os.mkfifo(project / "pipe")
     status, output = run(project, "eager", "--unit-jobs=0", "--no-cluster", "--after=timeout 200 sh -c 'echo >pipe'")
     assert status == 1
     assert "Failed:\n  tests/simulation/test_b.py::test_fails\n" in output
+    assert output.endswith("2 passed, 1 failed, 0 skipped\n")
+
+
+def test_simulations_run_beside_the_cluster_tests_and_are_reported_if_those_fail(project: Path) -> None:
+    (project / "tests/simulation").mkdir()
+    (project / "tests/simulation/test_a.py").write_text("def test_writes(): print(file=open('pipe', 'w'))")
+    (project / "tests/cluster/test_b.py").write_text(WAITS_FOR_A_SIMULATION)
+    (project / "eager.py").write_text(WITHOUT_IDLE_PRIORITY)
+    os.mkfifo(project / "pipe")
+    status, output = run(project, "eager", "--jobs=0", "--unit-jobs=0", "--after=true")
+    assert status == 1
+    assert "Not run:\n  true\n" in output
     assert output.endswith("2 passed, 1 failed, 0 skipped\n")
 
 
@@ -203,8 +224,8 @@ def test_a_run_updates_only_the_durations_of_its_own_files() -> None:
     assert durations.updated(table, results) == {("a.py", False): Duration(4, 6), ("b.py", False): Duration(5, 5)}
 
 
-@pytest.mark.parametrize(("column", "admitted"), [(0, False), (1, False), (3, True)], ids=["user", "nice", "idle"])
-def test_an_additional_test_starts_only_while_there_is_idle_cpu(
+@pytest.mark.parametrize(("column", "admitted"), [(0, False), (1, True), (3, True)], ids=["user", "nice", "idle"])
+def test_an_additional_test_starts_only_while_there_is_spare_cpu(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, column: int, admitted: bool
 ) -> None:
     stat, polls = tmp_path / "stat", []
