@@ -6,6 +6,7 @@ Without packages, the changes are all files that differ from the point where the
 """
 
 import argparse
+import os
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -52,22 +53,25 @@ def _typed_packages(path: Path) -> list[str]:
     return [name for folder, name in _ALSO_TYPED.items() if path.is_relative_to(folder)]
 
 
-def _git(*arguments: str) -> list[str]:
-    return subprocess.run(["git", *arguments], capture_output=True, text=True).stdout.splitlines()
+def _git(*arguments: str) -> str:
+    return subprocess.run(["git", *arguments], capture_output=True, text=True).stdout
 
 
 def _changed_files() -> list[Path]:
-    [base] = _git("merge-base", "HEAD", "main") or _git("merge-base", "HEAD", "origin/main") or ["HEAD"]
-    names = _git("diff", "--name-only", "--no-renames", base) + _git("ls-files", "--others", "--exclude-standard")
-    return sorted(map(Path, names))
+    base = _git("merge-base", "HEAD", "main") or _git("merge-base", "HEAD", "origin/main")
+    if not base:
+        print("There is no branch main or origin/main to compare with, so only uncommitted changes are checked.")
+    changed = _git("diff", "-z", "--name-only", "--no-renames", base.strip() or "HEAD")
+    new = _git("ls-files", "-z", "--others", "--exclude-standard")
+    return sorted(Path(name) for name in (changed + new).split("\0") if name)
 
 
 def _named_package(name: str) -> Path:
     """Accept `manager/raft`, `flota/cli`, `flota.cli.doctor`, and the path of a file."""
     as_path = name.replace(".", "/")
     for path in (Path("flota", as_path), Path(as_path), Path(name), Path("flota", name)):
-        if path.exists():
-            return path
+        if path.exists() and Path.cwd() in Path(os.path.abspath(path)).parents:
+            return Path(os.path.relpath(path))
     sys.exit(f"there is no package {name!r}: name a folder, such as manager/raft or cli")
 
 
@@ -77,6 +81,7 @@ def _run(*arguments: object) -> bool:
 
 def _print_omissions(chosen: CheckPlan) -> None:
     print("Not run: slow tests and cluster tests (make test-slow)")
+    print("Not selected by imports: tests that read all sources, such as test_architecture.py (make check)")
     if chosen.left_out:
         count = len(chosen.tests) + len(chosen.left_out)
         print(f"Not run: {len(chosen.left_out)} more test files that reach the changes (FILES={count}). The nearest:")
@@ -90,9 +95,11 @@ def main() -> int:
     parser.add_argument("packages", nargs="*")
     parser.add_argument("--files", type=int, default=MAX_FILES, help="the most test files to run")
     arguments = parser.parse_args()
+    if arguments.files < 0:
+        parser.error(f"--files is {arguments.files}; 0 or more are allowed")
     changes = [_named_package(name) for name in arguments.packages] or _changed_files()
     if not changes:
-        print("Nothing differs from main. To check a package anyway: make quick PKG=manager/raft")
+        print("Nothing has changed. To check a package anyway: make quick PKG=manager/raft")
         return 0
     chosen = plan(changes, arguments.files)
     if not (_run("ruff", "check", "--quiet") and _run("ruff", "format", "--check", "--quiet")):

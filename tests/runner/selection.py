@@ -17,6 +17,8 @@ _IMPORT = re.compile(r"^ *(?:import ([\w.]+)|from ([\w.]+) import (\([^)]*|.*))"
 # The distance of the tests in a package's mirrored folder, which may reach a module without importing it. For example,
 # commands are loaded by name.
 _MIRRORED = 1.5
+# A string that names the manual's folder or one of its pages.
+_READS_PAGES = re.compile(r'"docs\b|\.md"')
 
 
 def in_flota(path: Path) -> Path | None:
@@ -66,14 +68,21 @@ def _users(file: Path) -> Iterable[Path]:
     return _importers(Path.cwd()).get(_module_name(file), ())
 
 
+def _readers_of(page: Path) -> dict[Path, float]:
+    """Return the tests and support modules that read pages. Those that name this page are nearer."""
+    texts = {file: file.read_text() for folder in _LOCAL_TESTS for file in folder.rglob("*.py")}
+    return {file: 0 if page.name in text else 1 for file, text in texts.items() if _READS_PAGES.search(text)}
+
+
 def distances(change: Path) -> dict[Path, float]:
     """Return the test files that a changed file or folder may affect, each with the length of its chain of imports.
 
     A package's `__init__.py` and the tests' support modules only pass names on, and count half.
     """
     if change.suffix == ".md":
-        return {_UNIT / "test_docs.py": 1}
-    found = dict.fromkeys(change.rglob("*.py") if change.is_dir() else [change], 0.0)
+        found = _readers_of(change)
+    else:
+        found = dict.fromkeys(change.rglob("*.py") if change.is_dir() else [change], 0.0)
     pending = list(found)
     for file in pending:
         passes_on = file.name == "__init__.py" or file.is_relative_to("tests")
@@ -102,11 +111,14 @@ def _beside(change: Path) -> list[Path]:
 
 def _nearest_first(change: Path, tests: dict[Path, float]) -> list[Path]:
     beside = set(_beside(change))
+    # A mirrored folder may have more tests than the limit. Their names then tell which ones cover the change.
+    words = {*change.stem.split("_"), change.parent.name} - {"test"}
 
     def rank(test: Path) -> tuple[object, ...]:
         is_named_after = test.stem == f"test_{change.stem}"
         is_unit_test = test.is_relative_to(_UNIT)
-        return tests[test], not is_named_after, test not in beside, not is_unit_test, test
+        shared_words = len(words.intersection(test.stem.split("_")))
+        return tests[test], not is_named_after, test not in beside, -shared_words, not is_unit_test, test
 
     return sorted(tests, key=rank)
 

@@ -1,6 +1,7 @@
 """The tests that `make quick` chooses for a change."""
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,37 @@ def test_the_limit_is_shared_among_changes_and_the_rest_is_named():
 def test_a_command_that_is_loaded_by_name_gets_the_tests_of_the_command_line():
     chosen = quick.plan([Path("flota/cli/commands/volume_promote.py")])
     assert any(test.is_relative_to("tests/unit/cli") for test in chosen.tests)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "test"),
+    [
+        ("manager/orchestrator/update/endings.py", "manager/orchestrator/test_update_rules.py"),
+        ("flota/cli/commands/stack_deploy.py", "cli/test_stack.py"),
+        ("docs/reference/metrics.md", "node/test_metrics_page.py"),
+        ("docs/reference/metrics.md", "test_docs.py"),
+    ],
+)
+def test_the_tests_about_a_change_are_within_the_limit(change, test):
+    assert Path("tests/unit", test) in quick.plan([Path(change)]).tests
+
+
+@pytest.mark.parametrize(("branch", "changes"), [("main", ["año.py", "new.py"]), ("trunk", ["año.py"])])
+def test_changes_are_those_since_main_and_a_missing_main_is_reported(tmp_path, monkeypatch, capsys, branch, changes):
+    commit = "git -c user.name=test -c user.email=test@example.test commit -q --allow-empty -m change"
+    script = f"git init -qb {branch}; {commit}; git switch -qc topic; touch new.py; git add .; {commit}; touch año.py"
+    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
+    monkeypatch.chdir(tmp_path)
+    assert quick._changed_files() == list(map(Path, changes))
+    assert ("no branch main" in capsys.readouterr().out) == (branch != "main")
+
+
+@pytest.mark.parametrize("name", ["/", "/etc", "../..", "manager/rafts"])
+def test_a_package_must_be_inside_the_checkout(name):
+    with pytest.raises(SystemExit, match="there is no package"):
+        quick._named_package(name)
+    assert quick._named_package("manager.raft") == Path("flota/manager/raft")
 
 
 @pytest.mark.parametrize(
