@@ -1,4 +1,4 @@
-"""Provides the Docker that all benchmarks compare with: the newest that Debian has, which is Debian 13's."""
+"""Provides the Docker that the benchmarks compare with: the newest that Debian has, which is Debian 13's."""
 
 import json
 import os

@@ -4,7 +4,7 @@
 
 A service with five replicas is created from a 500 MB image that no node has. The service is then updated, stop-first
 and one slot at a time, to a version with a different top layer of 100 MB. The registry runs on a sixth lab machine,
-limited to 200 Mbit/s. Needs root and docker-registry. Takes about four minutes.
+limited to 200 Mbit/s. Needs root and docker-registry. Takes five to twelve minutes.
 
 The image has five layers, and about 1.1 GB in 50,000 files when unpacked. One copy takes 21 s from the registry, at
 whose interface the bytes are counted. With `--megabytes 200`, `perf` attributes about 30 % of the nodes' time to the

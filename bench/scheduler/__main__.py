@@ -11,7 +11,8 @@
     binpack_100k_1k_s       100,000 tasks with reservations packed onto 1,000 nodes
 
 The snapshot of the nodes is built before the measurement, and garbage collection stays on. Times are the CPU time of
-the single-threaded process, so background load does not affect them. Each result is the median of several runs.
+the single-threaded process. Those still grow on a busy host, whose cores share caches. Each result is the median of
+several runs.
 
 Each service costs one pass over the nodes, which filters them and computes their loads. In
 `bench.manager.control_plane`, choosing nodes takes 3 % of the manager's time.

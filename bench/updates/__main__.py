@@ -198,11 +198,14 @@ def speed_ratio(results: dict[str, dict[str, Result]]) -> float | None:
 
 def table(results: dict[str, dict[str, Result]]) -> str:
     lines = [f"{'version':<12}{'side':<7}{'failed requests':>17}{'replicas lost':>15}{'duration':>10}  result"]
+    # A version that works is meant to replace every replica.
+    crashing = {version.name for version in VERSIONS if version.crashes}
     for name in next(iter(results.values())):
         for side, of_side in results.items():
             one = of_side[name]
             failed = f"{one.failed} of {one.requests}" if one.requests else "not measured"
-            lines.append(f"{name:<12}{side:<7}{failed:>17}{one.lost:>15}{one.seconds:>8.1f} s  {one.state}")
+            lost = one.lost if name in crashing else "-"
+            lines.append(f"{name:<12}{side:<7}{failed:>17}{lost:>15}{one.seconds:>8.1f} s  {one.state}")
     if (ratio := speed_ratio(results)) is not None:
         lines.append(f"{QUICK.name}: flota is {ratio:.1f} times as quick")
     return "\n".join([*lines, *(f"✗ {goal}" for goal in missed_goals(results))])
