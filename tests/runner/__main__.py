@@ -30,6 +30,8 @@ from tests.runner import records, summary
 from tests.runner.records import Result
 from tests.suites import CLUSTER_FOLDERS, JOURNEYS, SUITES
 
+# A command is interrupted if the runner dies.
+_FOREGROUND = ("setpriv", "--pdeathsig", "INT")
 # A background command has a low priority, and ends with the runner.
 _BACKGROUND = ("setpriv", "--pdeathsig", "TERM", "nice", "-n", "5")
 # Makes a background command yield to all others. Linux may first divide CPU time among sessions: sched(7), "autogroup".
@@ -96,13 +98,12 @@ def _queues(settings: argparse.Namespace, arguments: Sequence[str], output: Path
 
 
 def _run(command: Sequence[str]) -> int:
-    process = subprocess.Popen(command)
+    process = subprocess.Popen([*_FOREGROUND, *command])
     try:
         return process.wait()
     except KeyboardInterrupt:
         # The terminal has also interrupted the command, which now removes its labs.
-        process.wait()
-        raise
+        return process.wait() or pytest.ExitCode.INTERRUPTED
 
 
 class _BackgroundQueue:
@@ -113,14 +114,24 @@ class _BackgroundQueue:
         with self._log.open("w") as log:
             self._process = subprocess.Popen([*_BACKGROUND, *command], stdout=log, stderr=log, start_new_session=True)
 
+    @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
+
     def wait(self) -> int:
-        status = self._process.wait()
+        if self.is_running:
+            print(f"\nWaiting for the {_TITLES[self._name]} ({self._log})", flush=True)
+        try:
+            status = self._process.wait()
+        except KeyboardInterrupt:
+            self.close()
+            status = pytest.ExitCode.INTERRUPTED
         print(f"\n{self._name}:\n{self._log.read_text(errors='replace')}", flush=True)
         return status
 
     def close(self) -> None:
         """Interrupt the queue if it still runs, and let it remove its labs."""
-        if self._process.poll() is None:
+        if self.is_running:
             os.killpg(self._process.pid, signal.SIGINT)
             self._process.wait()
 
@@ -129,7 +140,10 @@ def _run_queues(queues: dict[str, list[str]], output: Path, *, together: bool) -
     """Return the exit status of each queue. The unit tests run first, or `together` with the cluster tests."""
     if together and len(queues) > 1:
         with closing(_BackgroundQueue("cluster", queues["cluster"], output)) as cluster:
-            return {"unit": _run(queues["unit"]), "cluster": cluster.wait()}
+            status = _run(queues["unit"])
+            if status == pytest.ExitCode.INTERRUPTED:
+                cluster.close()
+            return {"unit": status, "cluster": cluster.wait()}
     statuses = {}
     for name, command in queues.items():
         statuses[name] = _run(command)
@@ -142,6 +156,19 @@ def _errors(statuses: dict[str, int], results: Sequence[Result]) -> dict[str, in
     """Return the statuses that fail the run. A queue may be empty, as long as another one is not."""
     empty = pytest.ExitCode.NO_TESTS_COLLECTED if results else None
     return {name: status for name, status in statuses.items() if status and (status != empty or name == "after")}
+
+
+def _finish(simulations: _BackgroundQueue, arguments: Sequence[str], *, has_failed: bool) -> dict[str, int]:
+    """Wait for the simulations, unless the run has already failed. Return their status if it fails the run."""
+    if has_failed and simulations.is_running:
+        simulations.close()
+        _print_list("Not run to the end:", [_SIMULATIONS])
+        return {}
+    status = simulations.wait()
+    is_filtered = any(argument.startswith(("-k", "-m")) for argument in arguments)
+    if not status or (is_filtered and status == pytest.ExitCode.NO_TESTS_COLLECTED):
+        return {}
+    return {"simulation": status}
 
 
 def _failed(results: Sequence[Result]) -> list[str]:
@@ -164,11 +191,7 @@ def main() -> int:
         if command := queues.pop("simulation", None):
             simulations = _BackgroundQueue("simulation", [*_IDLE, *_CPU_LIMIT, *command], output)
             stack.enter_context(closing(simulations))
-        try:
-            return _run_and_report(settings, arguments, queues, simulations, output)
-        except KeyboardInterrupt:
-            print("\nInterrupted", flush=True)
-            return 1
+        return _run_and_report(settings, arguments, queues, simulations, output)
 
 
 def _run_and_report(
@@ -199,7 +222,7 @@ def _run_and_report(
     elif settings.after:
         errors = _errors({"after": _run(shlex.split(settings.after))}, results)
     if simulations:
-        errors |= _errors({"simulation": simulations.wait()}, results)
+        errors |= _finish(simulations, arguments, has_failed=bool(errors))
         simulated = records.read(output / "simulation.jsonl")
         results += simulated
         failed += _failed(simulated)

@@ -5,6 +5,7 @@ cores idle or cause timeouts. So a few tests may always run, and one more starts
 """
 
 import fcntl
+import os
 import time
 from pathlib import Path
 from typing import IO
@@ -67,6 +68,8 @@ class Slot:
         return self._was_spare
 
     def _ticks(self) -> tuple[int, int]:
-        """Return the busy and the total time of all cores. Work at a low priority yields, so its time is spare."""
+        """Return the busy and the total time of all cores."""
         _, nice, _, idle, iowait, *_ = ticks = [int(word) for word in self._stat.read_text().split()[1:9]]
-        return sum(ticks) - nice - idle - iowait, sum(ticks)
+        # Processes with a low priority yield to the tests, unless the tests are among them.
+        yielding = nice if os.nice(0) <= 0 else 0
+        return sum(ticks) - yielding - idle - iowait, sum(ticks)

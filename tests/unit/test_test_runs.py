@@ -47,6 +47,24 @@ def test_waits(): assert open("pipe").read()
 
 def test_fails(): assert False
 """
+FAILS_THEN_HANGS = """
+import signal
+from pathlib import Path
+
+def test_fails(): assert False
+
+def test_hangs():
+    Path("pipe").write_text("hanging")
+    signal.pause()
+"""
+PRESSES_CTRL_C = """
+import os, signal
+
+def test_it():
+    open("pipe").read()
+    os.killpg(0, signal.SIGINT)
+    signal.pause()
+"""
 # At idle priority, the simulations would starve beside the other tests of this run.
 WITHOUT_IDLE_PRIORITY = "from tests.runner import __main__ as m\nm._IDLE = ()\nexit(m.main())"
 NEEDS = "import pytest\n@pytest.mark.needs('haproxy')\ndef test_proxy(): pass\n"
@@ -68,7 +86,7 @@ def run(project: Path, module: str, *arguments: str, ci: str = "") -> tuple[int,
     plugins = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin,pytest_timeout"}
     environment = os.environ | plugins | {"CI": ci, "PYTEST_ADDOPTS": ""}
     command = [sys.executable, "-m", module, *arguments]
-    done = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, process_group=0)
     return done.returncode, done.stdout
 
 
@@ -187,16 +205,35 @@ def test_simulations_run_once_beside_the_last_command_and_can_fail_the_run(proje
     assert output.endswith("2 passed, 1 failed, 0 skipped\n")
 
 
-def test_simulations_run_beside_the_cluster_tests_and_are_reported_if_those_fail(project: Path) -> None:
+def test_simulations_run_beside_the_cluster_tests_and_are_stopped_if_those_fail(project: Path) -> None:
     (project / "tests/simulation").mkdir()
-    (project / "tests/simulation/test_a.py").write_text("def test_writes(): print(file=open('pipe', 'w'))")
+    (project / "tests/simulation/test_a.py").write_text(FAILS_THEN_HANGS)
     (project / "tests/cluster/test_b.py").write_text(WAITS_FOR_A_SIMULATION)
     (project / "eager.py").write_text(WITHOUT_IDLE_PRIORITY)
     os.mkfifo(project / "pipe")
     status, output = run(project, "eager", "--jobs=0", "--unit-jobs=0", "--after=true")
     assert status == 1
-    assert "Not run:\n  true\n" in output
-    assert output.endswith("2 passed, 1 failed, 0 skipped\n")
+    assert "Not run:\n  true\n\nNot run to the end:\n  tests/simulation\n" in output
+    waited, _ = records.read(project / records.FOLDER / "all/cluster.jsonl")
+    assert waited.outcome == "passed"
+
+
+@pytest.mark.parametrize(("arguments", "status"), [((), 1), (("-k", "test_it"), 0)], ids=["all", "filtered"])
+def test_only_a_filtered_run_may_have_no_simulation(project: Path, arguments: tuple[str, ...], status: int) -> None:
+    (project / "tests/simulation").mkdir()
+    (project / "tests/unit/test_a.py").write_text("def test_it(): pass")
+    (project / "eager.py").write_text(WITHOUT_IDLE_PRIORITY)
+    assert run(project, "eager", "--unit-jobs=0", "--no-cluster", "--after=true", *arguments)[0] == status
+
+
+def test_an_interrupted_run_stops_its_background_queue_and_lists_the_failures(project: Path) -> None:
+    (project / "tests/cluster/journeys").mkdir()
+    (project / "tests/cluster/journeys/test_a.py").write_text(FAILS_THEN_HANGS)
+    (project / "tests/unit/test_b.py").write_text(PRESSES_CTRL_C)
+    os.mkfifo(project / "pipe")
+    status, output = run_queues(project, "--suite=short")
+    assert status == 1
+    assert "Failed:\n  tests/cluster/journeys/test_a.py::test_fails\n" in output
 
 
 def test_long_files_run_first_and_the_cpu_time_of_children_is_recorded(project: Path) -> None:
@@ -224,9 +261,13 @@ def test_a_run_updates_only_the_durations_of_its_own_files() -> None:
     assert durations.updated(table, results) == {("a.py", False): Duration(4, 6), ("b.py", False): Duration(5, 5)}
 
 
-@pytest.mark.parametrize(("column", "admitted"), [(0, False), (1, True), (3, True)], ids=["user", "nice", "idle"])
+@pytest.mark.parametrize(
+    ("column", "own_nice", "admitted"),
+    [(0, 0, False), (1, 0, True), (1, 10, False), (3, 0, True)],
+    ids=["user", "nice", "nice as the tests", "idle"],
+)
 def test_an_additional_test_starts_only_while_there_is_spare_cpu(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, column: int, admitted: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, column: int, own_nice: int, admitted: bool
 ) -> None:
     stat, polls = tmp_path / "stat", []
     stat.write_text("cpu" + " 0" * 8)
@@ -238,6 +279,7 @@ def test_an_additional_test_starts_only_while_there_is_spare_cpu(
             slots[0].release()
 
     monkeypatch.setattr(admission, "time", SimpleNamespace(sleep=pass_a_second, monotonic=lambda: len(polls)))
+    monkeypatch.setattr(os, "nice", lambda _: own_nice)
     slots = [admission.Slot(tmp_path, stat) for _ in range(admission.ALWAYS_ADMITTED + 1)]
     for slot in slots:
         slot.acquire()

@@ -174,11 +174,12 @@ def standstills(lab: Lab) -> int:
 
 
 def work_done(lab: Lab | None = None) -> float:
-    """Return the CPU seconds used so far by the whole machine, or by the lab."""
+    """Return the CPU seconds used so far by the lab, or by all processes that compete with it."""
     if lab is None:
         fields = Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:8]
-        user, nice, system, _, _, *interrupts = map(int, fields)
-        return (user + nice + system + sum(interrupts)) / os.sysconf("SC_CLK_TCK")
+        # Work at a low priority, such as CI's simulations, takes only what the lab leaves.
+        user, _, system, _, _, *interrupts = map(int, fields)
+        return (user + system + sum(interrupts)) / os.sysconf("SC_CLK_TCK")
     unified = Path("/sys/fs/cgroup/flota-lab", lab.name, "cpu.stat")
     if unified.exists():
         return int(dict(line.split() for line in unified.read_text().splitlines())["usage_usec"]) / 1e6
