@@ -79,7 +79,7 @@ def distances(change: Path) -> dict[Path, float]:
 
     A package's `__init__.py` and the tests' support modules only pass names on, and count half.
     """
-    if change.suffix == ".md":
+    if change.suffix == ".md" or change.is_relative_to("docs"):
         found = _readers_of(change)
     else:
         found = dict.fromkeys(change.rglob("*.py") if change.is_dir() else [change], 0.0)

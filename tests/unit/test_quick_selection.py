@@ -52,7 +52,7 @@ def test_a_command_that_is_loaded_by_name_gets_the_tests_of_the_command_line():
         ("manager/orchestrator/update/endings.py", "manager/orchestrator/test_update_rules.py"),
         ("flota/cli/commands/stack_deploy.py", "cli/test_stack.py"),
         ("docs/reference/metrics.md", "node/test_metrics_page.py"),
-        ("docs/reference/metrics.md", "test_docs.py"),
+        ("docs", "test_docs.py"),
     ],
 )
 def test_the_tests_about_a_change_are_within_the_limit(change, test):
