@@ -113,6 +113,9 @@ def roll_down_and_up(lab: Lab, nodes: Sequence[str], old: Path) -> None:
     options = ("--opt", "type=none", "--opt", "device=/srv", "--opt", "o=bind")
     w1.flota("volume", "create", *options, "made-today")
     wait_until(lambda: services(m1).get("web") == "4/4", "the page's servers")
+    for name in nodes:
+        # Makes the current flota write the node's index of images.
+        lab.nodes[name].flota("image", "tag", "busybox", f"today:{len(nodes)}")
     before = containers(lab)
     with Visitor(lab, "colour = green\n") as visitor:
         roll(lab, nodes, old)

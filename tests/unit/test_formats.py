@@ -165,6 +165,15 @@ def test_unknown_nested_fields_of_the_image_index_are_preserved(tmp_path: Path) 
     assert content["images"]["sha256:1"]["signed"] is True
 
 
+@pytest.mark.parametrize("failed_sync", ["", "a boot"])
+def test_stored_layers_have_only_the_fields_that_the_first_release_accepts(tmp_path: Path, failed_sync: str) -> None:
+    file, index = tmp_path / "index.json", INDEX.with_failed_sync(INDEX.layers, failed_sync)
+    index.write(file)
+    [layer] = json.loads(file.read_text())["layers"].values()
+    assert set(layer) == {"directory", "diff_id", "size", "boot", "tar_size"}
+    assert Index.read(file) == index
+
+
 # Volumes. An unreadable record may describe data on another disk.
 
 

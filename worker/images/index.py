@@ -15,6 +15,7 @@ from flota.base.format_versions import Unreadable, json_text, read_json
 from flota.worker.images.files import write_with_reserve
 
 _VERSION = 1
+_SECTIONS = ("version", "images", "layers", "failed_syncs", "steps")
 _NO_BYTES = f"sha256:{hashlib.sha256().hexdigest()}"
 # Limits the index's size, because every change rewrites it. The least recently used steps are evicted first.
 MAX_STEPS = 5000
@@ -159,6 +160,7 @@ class Index:
                 )
                 for image_id, one in document["images"].items()
             }
+            failed_syncs = document.get("failed_syncs", {})
             layers = {
                 chain_id: LayerRecord(
                     directory=one["directory"],
@@ -167,7 +169,7 @@ class Index:
                     boot=one.get("boot", ""),
                     tar_size=one.get("tar_size", 0),
                     rest=_unknown(one, LayerRecord),
-                    failed_sync=one.get("failed_sync", ""),
+                    failed_sync=failed_syncs.get(chain_id, ""),
                 )
                 for chain_id, one in document["layers"].items()
             }
@@ -179,7 +181,7 @@ class Index:
             }
         except (KeyError, TypeError, AttributeError) as error:
             raise Unreadable(f"{path} is damaged: {error!r}") from None
-        rest = {name: value for name, value in document.items() if name not in ("version", "images", "layers", "steps")}
+        rest = {name: value for name, value in document.items() if name not in _SECTIONS}
         return cls(images, layers, rest, steps)
 
     def write(self, path: Path) -> None:
@@ -194,8 +196,12 @@ class Index:
             for image_id, one in self.images.items()
         }
         layers = {chain_id: _with_rest(one) for chain_id, one in self.layers.items()}
+        # The first release refuses a layer with a further field, but ignores a further section.
+        failed_syncs = {chain_id: boot for chain_id, layer in layers.items() if (boot := layer.pop("failed_sync"))}
         # `json_text` leaves version 1 out, but the first release requires the field.
         document = {"version": _VERSION, "images": images, "layers": layers}
+        if failed_syncs:
+            document["failed_syncs"] = failed_syncs
         if self.steps:
             document["steps"] = {key: _with_rest(one) for key, one in self.steps.items()}
         write_with_reserve(path, json_text(document, _VERSION, self.rest))

@@ -21,6 +21,7 @@ from flota.worker.images import index_store, layers
 from flota.worker.images.compression import Readable
 from flota.worker.images.errors import BadImage, ImageInUse, ImageNotFound
 from flota.worker.images.garbage_collection import no_needs
+from flota.worker.images.index import Index
 from flota.worker.images.store import ImageStore
 from flota.worker.images.unpack import Unpacked, unpack
 from tests.unit.worker.images.making import INDEX, MadeImage, directory, docker_save, layout, parts, sha256, tar
@@ -257,7 +258,7 @@ async def test_an_image_damaged_by_a_machine_crash_is_dropped(store: ImageStore,
 @pytest.mark.parametrize("lost", ["", "file", "recipe"])
 async def test_a_layer_whose_sync_has_failed_is_verified_after_a_reboot(store, tmp_path, monkeypatch, lost) -> None:
     def failed_syncs():
-        return {bool(layer["failed_sync"]) for layer in layers()}
+        return {bool(layer.failed_sync) for layer in Index.read(directory / "index.json").layers.values()}
 
     def layers():
         return json.loads((directory / "index.json").read_text())["layers"].values()
