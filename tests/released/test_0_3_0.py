@@ -62,7 +62,8 @@ def test_the_target_has_a_verified_backup_of_the_volume_and_a_backup_of_the_swar
     m1 = upgraded.nodes["m1"]
     verified = dict(row.split("=") for row in rows(m1, "volume", "backup", "ls", "--format={{.Volume}}={{.Verified}}"))
     assert " ago" in verified["shop_data"]
-    assert len(rows(m1, "backup", "ls", "--from", "nas", "-q")) == 1
+    # The target's daily backup of the swarm is overdue, so a second one may exist already.
+    assert "d40fe059" in rows(m1, "backup", "ls", "--from", "nas", "-q")
     m1.flota("volume", "backup", "restore", "--from", "nas", "--node", "m1", "shop_data", "restored")
     assert (m1.disk / "flota/volumes/restored/_data/row").read_text() == stored_row(upgraded)
 
