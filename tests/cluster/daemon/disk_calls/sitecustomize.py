@@ -9,8 +9,11 @@ import shutil  # noqa: F401 - it looks up the original functions of `os` when it
 import sys
 import traceback
 from contextlib import suppress
+from pathlib import Path
 
 _DISKS = ("/var/", "/etc/")
+# Code and programs are not watched, even if this machine keeps them below /var.
+_CODE = tuple(f"{folder}/" for folder in (Path(__file__).parents[4], sys.prefix, *os.get_exec_path()) if folder)
 _PROCESSES = {"worker.__main__:main", "manager.__main__:main"}
 _OUTPUT = os.environ.get("DISK_CALLS", "")
 # The functions of `os` that raise no audit event.
@@ -23,7 +26,7 @@ def _record(call, arguments):
     with suppress(OSError, TypeError):
         target = arguments[0]
         path = os.readlink(f"/proc/self/fd/{target}") if isinstance(target, int) else os.fsdecode(target)
-        if not path.startswith(_DISKS):
+        if not path.startswith(_DISKS) or path.startswith(_CODE):
             return
         frames = (
             (frame.f_globals.get("__name__", ""), frame.f_code) for frame, _ in traceback.walk_stack(sys._getframe())
