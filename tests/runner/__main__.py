@@ -13,6 +13,7 @@ alone. If anything else failed, no test runs again.
 
 import argparse
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -40,6 +41,7 @@ _IDLE = ("sh", "-c", 'echo 19 2>/dev/null >/proc/self/autogroup; exec chrt --idl
 # A limit on each process's CPU seconds ends a simulation that hangs; pytest-xdist then reports that test as failed.
 _IDLE_TIMEOUT = 7200
 _CPU_LIMIT = ("prlimit", "--cpu=1500")
+_STOPS_EARLY = re.compile(r"-[lqsv]*x|--exitfirst|--maxfail")
 _SIMULATIONS = "tests/simulation"
 _TITLES = {"cluster": "cluster tests", "unit": "unit tests and simulations", "simulation": "simulations"}
 
@@ -212,11 +214,13 @@ def _run_and_report(
     if repeated:
         _print_list("Running again, alone:", repeated)
         # With -x, pytest stops at the first failure. The remaining tests have not run, so the run cannot pass.
-        stopped_early = any(one in ("-x", "--exitfirst") or one.startswith("--maxfail") for one in arguments)
-        if not _run(_pytest(output / "again", *repeated)) and not stopped_early:
-            errors = {}
+        stopped_early = any(map(_STOPS_EARLY.match, arguments))
+        status = _run(_pytest(output / "again", *repeated))
         flaky = [result.test for result in records.read(output / "again.jsonl") if result.outcome == "passed"]
         failed = [test for test in failed if test not in flaky]
+        # A test that skips itself the second time has not passed.
+        if not (status or failed or stopped_early):
+            errors = {}
     if settings.after and errors:
         _print_list("Not run:", [settings.after])
     elif settings.after:

@@ -183,8 +183,10 @@ def test_a_cluster_test_is_run_again_named_and_counted(project: Path) -> None:
         ("def test_it(): pass", ("--after=false",)),
         ("def test_it(): pass", ("-k", "another")),
         (FAILS_ONCE + "def test_never_reached(): assert False", ("-x",)),
+        (FAILS_ONCE + "def test_never_reached(): assert False", ("-qx",)),
+        (FAILS_ONCE + "    import pytest; pytest.skip('busy')", ()),
     ],
-    ids=["fails twice", "import error", "command after", "no test selected", "stopped early"],
+    ids=["fails twice", "import error", "command after", "no test selected", "stopped early", "-qx", "then skips"],
 )
 def test_a_failure_or_an_incomplete_run_exits_with_status_1(
     project: Path, source: str, arguments: tuple[str, ...]
