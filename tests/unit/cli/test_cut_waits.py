@@ -113,6 +113,9 @@ def waiting(request, swarm, flota, tmp_path, monkeypatch):
     write(tmp_path, SHOP)
     swarm.work()
     assert flota(*DEPLOY.split()).status == 0
+    # The deploy may end before the rollout is stored. Without one, the command judges the tasks itself, and a return to
+    # the running version would succeed.
+    swarm.until(lambda: swarm.cluster.store.rollouts.get(swarm.cluster.service("shop_web").id) is not None)
     arguments, *earlier = WAITS[request.param]
     if earlier == [CANARY]:
         assert flota(*earlier.pop().split()).status == 0
