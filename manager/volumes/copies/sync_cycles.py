@@ -99,7 +99,8 @@ class Rounds:
                         failures = 0
             except (FlotaError, StoreError) as error:
                 self.fault = with_kept_states(str(error), self.group.node_id, self._store)
-            _log.warning("a sync cycle failed", volume=self.group.homes[0].name, reason=self.fault)
+            if self.fault:
+                _log.warning("a sync cycle failed", volume=self.group.homes[0].name, reason=self.fault)
             await asyncio.sleep(doubled(_RETRY, max(_RETRY, every(self.group.mount)), failures))
             failures += 1
 

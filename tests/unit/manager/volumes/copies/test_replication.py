@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 from random import Random
 
 import pytest
+from structlog.testing import capture_logs
 
 from flota.manager.volumes.copies.later_states import LaterStates
 from flota.manager.volumes.copies.loop import Copies
@@ -513,11 +514,13 @@ async def cycles_of(leader, holders="b"):
 )
 @on_virtual_time
 async def test_a_cycle_is_not_recorded_after_its_home_has_changed(expected, given):
-    async with cycles_of(leader := Leader()) as rounds:
-        await asyncio.sleep(0.5)
-        await put(leader.store, *given)
-        await asyncio.sleep(6)
+    with capture_logs() as entries:
+        async with cycles_of(leader := Leader()) as rounds:
+            await asyncio.sleep(0.5)
+            await put(leader.store, *given)
+            await asyncio.sleep(6)
     assert (rounds.fault, any(stored.copies for stored in leader.store.volume_homes)) == (expected, False)
+    assert {entry["reason"] for entry in entries if entry["event"] == "a sync cycle failed"} == {expected} - {""}
     assert {request.volumes[0].epoch for request in leader.requests} == {1}
     assert expected or leader.cycles == ["b0"]
 
