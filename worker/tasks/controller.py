@@ -17,6 +17,7 @@ import asyncio
 import copy
 import signal
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -90,6 +91,8 @@ _MAX_PAUSE = 20.0
 _STORAGE_POLL_INTERVAL = 5.0
 # Seconds between checks of whether the task's predecessor has stopped.
 _POLL_INTERVAL = 0.05
+# Seconds that a stop waits for the journal. A task must stop also while the worker's file system is frozen.
+_JOURNAL_TIMEOUT = 2.0
 # Expected errors, whose messages are shown to users. They are retried, except for _PERMANENT errors that are not also
 # _TRANSIENT.
 _FAULTS = (ContainerError, OverlayError, FlotaError)
@@ -516,12 +519,18 @@ class Controller:
 
     async def _stop(self) -> Exit | None:
         """Stop the program, if it was started."""
-        return await self._teardown.stop(self.task, self.prepared) if self._launched else None
+        if not self._launched:
+            return None
+        # Without the recorded reason for the stop, the next worker would report the program's exit as a crash.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_JOURNAL_TIMEOUT):
+                await self._until_recorded()
+        return await self._teardown.stop(self.task, self.prepared)
 
     # Reporting.
 
     async def _until_recorded(self) -> None:
-        """Wait before a container is created, started or removed, so that the next worker can tell its state."""
+        """Wait for the journal before the container changes, so that the next worker can tell its state."""
         if self._recorded is not None:
             await self._recorded()
 

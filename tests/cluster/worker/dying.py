@@ -2,6 +2,8 @@
 
 DIE_AT is `module:name:before` or `:after`, optionally followed by `:N` to die at the Nth call. With `:lines:N`, the
 worker dies before the Nth line that the function executes, or when it returns.
+
+Its journal is written late, as on a busy machine. A step that does not wait for its entry then fails in every run.
 """
 
 import functools
@@ -10,9 +12,13 @@ import inspect
 import os
 import signal
 import sys
+import time
 from typing import Any
 
 from flota.worker.__main__ import main
+from flota.worker.tasks.journal import Journal
+
+JOURNAL_DELAY = 0.15
 
 
 def die() -> None:
@@ -65,6 +71,17 @@ def prepare(place: str) -> None:
     setattr(owner, last, line_by_line if when == "lines" else whole)
 
 
+def delay_journal() -> None:
+    write = Journal._write
+
+    def write_late(*args: Any) -> None:
+        time.sleep(JOURNAL_DELAY)
+        write(*args)
+
+    Journal._write = write_late
+
+
 if __name__ == "__main__":
+    delay_journal()
     prepare(os.environ["DIE_AT"])
     sys.exit(main())

@@ -1,6 +1,7 @@
 """What a controller reports about its task, and what it waits for before it acts."""
 
 import asyncio
+import signal
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock, call
 
@@ -201,9 +202,23 @@ async def test_the_journal_precedes_each_change_of_the_container_and_the_archive
     await life.gone()
     drain, files = ("", " keep_files") if is_standalone else ("drain ", "")
     assert (
-        " ".join(node.notes) == f"journal find attach create journal launch {drain}SIGTERM SIGKILL "
+        " ".join(node.notes) == f"journal find attach create journal launch journal {drain}SIGTERM SIGKILL "
         f"detach journal remove keep_log{files} archive remove"
     )
+
+
+@pytest.mark.parametrize(("delay", "wait"), [(0, 0), (0.5, 0.5), (3600, 2)], ids=["quick", "slow", "frozen"])
+@virtual
+async def test_a_stop_waits_for_the_journal_but_not_for_a_frozen_disk(delay, wait):
+    node = Node()
+    node.take(ID)
+    former = {"status": TaskStatus(state=RUNNING), "found": found(Phase.RUNNING)}
+    life = Life(node, task(), recorded=lambda: asyncio.sleep(delay), **former)
+    await settle()
+    asked_at = asyncio.get_running_loop().time()
+    life.want(SHUTDOWN)
+    when, _, error = await life.until("SHUTDOWN")
+    assert (when - asked_at, error) == (pytest.approx(wait + node.obeys[signal.SIGTERM], abs=0.01), "")
 
 
 @virtual
