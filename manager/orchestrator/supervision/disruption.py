@@ -67,8 +67,8 @@ class Budget:
         slots = by_slot(service, world.tables.tasks.by("service", service.id), per_node=is_global(service))
         return cls(service, slots.values(), world, decision)
 
-    def may_stop(self, slot: Slot, reserved: Collection[Key] = ()) -> Wait | None:
-        """Return None if the slot's task may stop now. The slots in `reserved` count as disrupted, too."""
+    def wait_before_stop(self, slot: Slot, reserved: Collection[Key] = ()) -> Wait | None:
+        """Return what the slot's task waits for, or None if it may stop. The slots in `reserved` count as disrupted."""
         task = self._ready_task(slot)
         if task is not None and is_shutting_down(self._world.node(task.node_id)):
             return None
@@ -87,7 +87,7 @@ class Budget:
 
     def acquire(self, slot: Slot, reserved: Collection[Key] = ()) -> bool:
         """Count the slot as disrupted if its task may stop. Otherwise record in the decision that it waits."""
-        wait = self.may_stop(slot, reserved)
+        wait = self.wait_before_stop(slot, reserved)
         if wait is None:
             self._disrupted.setdefault(slot.key)
             return True
@@ -104,7 +104,7 @@ class Budget:
             self._decision.wake(self._world.now + _RECHECK_INTERVAL)
         elif self._is_complete:
             return True
-        return self.may_stop(slot) is None or self.acquire(slot)
+        return self.wait_before_stop(slot) is None or self.acquire(slot)
 
     def wait_for_all(self, tasks: Collection[Task]) -> str:
         """Return what the service's replicas among `tasks` wait for, if all `tasks` are to stop at once."""
@@ -115,7 +115,7 @@ class Budget:
         # Interchangeable replicas that share a node stop together. So does a quorum that has no member elsewhere.
         together = keys if has_members(self._service.spec) and len(keys) < size else set()
         for slot in slots:
-            if (wait := self.may_stop(slot, together)) is not None:
+            if (wait := self.wait_before_stop(slot, together)) is not None:
                 advice = self.advice(keys)
                 if len(keys) > 1:
                     advice = f"drain the node to move them one by one; {advice}"
