@@ -113,15 +113,18 @@ class Controller:
         *,
         status: TaskStatus | None = None,
         prepared: PreparedTask | None = None,
+        ending: TaskStatus | None = None,
         found: ContainerState | None = None,
         predecessor: "Callable[[Controller], Controller | None]" = lambda controller: None,
         sync_status: Callable[[], Awaitable[None]] | None = None,
         recorded: Callable[[], Awaitable[None]] | None = None,
+        record_ending: "Callable[[Controller], None]" = lambda controller: None,
     ) -> None:
-        """`status`, `prepared` and `found` are the task's state and container from an earlier worker.
+        """`status`, `prepared`, `ending` and `found` are the task's state and container from an earlier worker.
 
         `predecessor` returns a task whose program must exit before this one starts. `sync_status` makes the observed
         status survive a power loss, and `recorded` waits until it would survive a crash of the worker.
+        `record_ending` stores the attribute `ending` for the next worker.
         """
         self.task = task
         self.status = status or TaskStatus(state=max(task.status.state, ASSIGNED))
@@ -137,6 +140,7 @@ class Controller:
         self._predecessor = predecessor
         self._sync_status = sync_status
         self._recorded = recorded
+        self._record_ending = record_ending
         # Duration of the task's volume lease in seconds; 0 if it needs none.
         self._lease = lease_of(task.spec.container.mounts) if task.service_id else 0.0
         self._launched = found is not None and (
@@ -163,7 +167,11 @@ class Controller:
         )
         self._changed = asyncio.Event()
         self._configs = ConfigRenewal(lambda: self.task, parts)
-        self._ends = self._has_end()
+        is_lost = found is None or (found.exit is not None and found.exit.by_reboot)
+        # While the program is being stopped: the state and error with which the task ends, whatever the exit code is.
+        self.ending = None if is_lost else ending
+        shutdown = self.ending if self.ending is not None and self.ending.state == SHUTDOWN else None
+        self._ends = self._has_end() or shutdown is not None
         # The outcome of the program's last run, while it waits for a restart in place.
         self._crash: Outcome | None = None
         # Why the node killed the program; empty if it did not.
@@ -172,7 +180,7 @@ class Controller:
         self.clients = Clients(self._abandon) if task.one_off.attached else None
         if self.clients is not None and self._launched:
             self.clients.arrived.set()
-        self._end_reason = ""
+        self._end_reason = shutdown.error if shutdown is not None else ""
         self._removed = asyncio.Event()
         # Set when the container is removed. Its log may still exist.
         self.cleared = asyncio.Event()
@@ -310,7 +318,11 @@ class Controller:
                 if self._stage is None:
                     return Outcome(FAILED, "failed", _LOST, lost=True)
                 self._stepping = asyncio.current_task()
-                return await self._restart_without_managers(await self._follow_transitions(self._stage))
+                if self.ending is None:
+                    outcome = await self._follow_transitions(self._stage)
+                else:
+                    outcome = await self._fail(self.ending.error)
+                return await self._restart_without_managers(outcome)
         except asyncio.CancelledError:
             assert self._stepping is not None
             # A second cancellation means that the worker is stopping too.
@@ -324,8 +336,10 @@ class Controller:
             return self._crash
         if not self._teardown.skip_grace_period:
             await self._readiness.poll_before_stop()
-        exit = await self._stop()
-        if self._teardown.had_ended and exit is not None and exit.code == 0 and self.task.HasField("job_iteration"):
+        was_stopping = self.ending is not None
+        exit = await self._stop(SHUTDOWN, self._end_reason)
+        ended_by_itself = self._teardown.had_ended and not was_stopping
+        if ended_by_itself and exit is not None and exit.code == 0 and self.task.HasField("job_iteration"):
             # Reporting SHUTDOWN would make the job run again.
             return outcome_of(exit)
         reason = "" if self._parts.again else self._end_reason or self._teardown.kill_reason
@@ -350,7 +364,9 @@ class Controller:
             if await self._parts.managers_take_over(self.id, self.status, due - now()):
                 break
             _log.warning("no manager answers: restarting a task", task=self.id, reason=outcome.error)
+            self.ending = None
             self._observe(RUNNING, self._restarts.restarted(outcome, wall_time()), unready=True)
+            await self._until_recorded()
             self._teardown.is_detached, self.eviction = False, ""
             try:
                 await self._parts.containers.remove(self.id, keep_log=True)
@@ -398,7 +414,7 @@ class Controller:
             except Unhealthy as error:
                 self._readiness.listening.note_exit()
                 self._observe(self.status.state, _state_name(self.status.state), str(error), unhealthy=True)
-                return failed(str(error), await self._stop())
+                return await self._fail(str(error))
             except _FAULTS as error:
                 if isinstance(error, BadProgram):
                     self.failure_reason = error.reason
@@ -503,7 +519,7 @@ class Controller:
         except HookFailed as error:
             # If the program has exited, report its exit instead of the hook's failure.
             if self._parts.containers.is_alive(self.id):
-                return Outcome(FAILED, "failed", str(error), await self._stop())
+                return await self._fail(str(error))
         return None
 
     async def _watch(self) -> Exit:
@@ -517,11 +533,18 @@ class Controller:
         """Whether the managers want the task to stop, or have recorded it as ended."""
         return self.task.desired_state in ENDINGS or is_over(self.task.status.state)
 
-    async def _stop(self) -> Exit | None:
-        """Stop the program, if it was started."""
+    async def _fail(self, error: str) -> Outcome:
+        """Stop the program because of `error`."""
+        return Outcome(FAILED, "failed", error, await self._stop(FAILED, error))
+
+    async def _stop(self, state: State, error: str) -> Exit | None:
+        """Stop the program, if it was started, so that the task ends in `state`."""
         if not self._launched:
             return None
-        # Without the recorded reason for the stop, the next worker would report the program's exit as a crash.
+        if self._parts.containers.is_alive(self.id):
+            # Without this record, the next worker would take the program's exit for a crash or for a success.
+            self.ending = TaskStatus(state=state, error=error)
+            self._record_ending(self)
         with suppress(TimeoutError):
             async with asyncio.timeout(_JOURNAL_TIMEOUT):
                 await self._until_recorded()

@@ -43,6 +43,8 @@ class Remembered:
     task: Task
     status: TaskStatus | None = None
     prepared: PreparedTask | None = None
+    # See TaskRecord.ending.
+    ending: TaskStatus | None = None
     # Entries of an unknown kind, kept for the release that wrote them.
     others: list[TaskRecord] = field(default_factory=list)
 
@@ -84,9 +86,11 @@ class Journal:
         """Record the managers' current version of the task."""
         self._append(TaskRecord(task_id=task.id, task=task))
 
-    def observed(self, task_id: str, status: TaskStatus, prepared: PreparedTask | None = None) -> None:
-        """Record the task's status, and `prepared` if it is new."""
-        records = [TaskRecord(task_id=task_id, status=status)]
+    def observed(
+        self, task_id: str, status: TaskStatus, prepared: PreparedTask | None = None, ending: TaskStatus | None = None
+    ) -> None:
+        """Record the task's status, `prepared` if it is new, and `ending` while the program is being stopped."""
+        records = [TaskRecord(task_id=task_id, status=status, ending=ending)]
         if prepared is not None:
             records.insert(0, TaskRecord(task_id=task_id, prepared=prepared))
         self._append(*records)
@@ -122,6 +126,7 @@ class Journal:
                 known.task = record.task
             case "status" if known is not None:
                 known.status = record.status
+                known.ending = record.ending if record.HasField("ending") else None
             case "prepared" if known is not None:
                 known.prepared = record.prepared
             case "forgotten":
@@ -185,7 +190,7 @@ def _records(known: Remembered) -> Iterator[TaskRecord]:
     task_id = known.task.id
     yield TaskRecord(task_id=task_id, task=known.task)
     if known.status is not None:
-        yield TaskRecord(task_id=task_id, status=known.status)
+        yield TaskRecord(task_id=task_id, status=known.status, ending=known.ending)
     if known.prepared is not None:
         yield TaskRecord(task_id=task_id, prepared=known.prepared)
     yield from known.others

@@ -270,10 +270,11 @@ class Tasks:
 
     def _make(self, task: Task, known: Remembered | None) -> Controller:
         found = self._unassigned.pop(task.id, None)
-        status, prepared = (known.status, known.prepared) if known is not None else (None, None)
+        status, prepared, ending = (known.status, known.prepared, known.ending) if known else (None, None, None)
         controller = Controller(
-            task, self._parts, self._observed, status=status, prepared=prepared, found=found,
+            task, self._parts, self._observed, status=status, prepared=prepared, ending=ending, found=found,
             predecessor=self._predecessor, sync_status=self._journal.sync, recorded=self._journal.written,
+            record_ending=self._record_ending,
         )  # fmt: skip
         if prepared is not None and not is_over(controller.status.state):
             self._parts.images.hold(task.id, prepared.image_id, *prepared.mounted_image_ids)
@@ -313,13 +314,16 @@ class Tasks:
             self._make(Task(id=task_id), None)
             self._remove(task_id)
 
+    def _record_ending(self, controller: Controller) -> None:
+        self._journal.observed(controller.id, controller.status, ending=controller.ending)
+
     def _observed(self, controller: Controller) -> None:
         status = controller.status
         # States before READY are not recorded: after a restart the container is created again.
         if status.state >= READY:
             prepared = controller.prepared
             is_new = status.state == READY or (status.state < RUNNING and prepared and prepared.post_start_done)
-            self._journal.observed(controller.id, status, prepared if is_new else None)
+            self._journal.observed(controller.id, status, prepared if is_new else None, controller.ending)
         if status.state == RUNNING and not controller.is_counted:
             controller.is_counted = True
             metrics.STARTED.inc()

@@ -524,6 +524,7 @@ class TaskRecord(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     PREPARED_FIELD_NUMBER: _builtins.int
     FORGOTTEN_FIELD_NUMBER: _builtins.int
+    ENDING_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     forgotten: _builtins.bool
     """The task has been cleaned up completely."""
@@ -537,6 +538,10 @@ class TaskRecord(_message.Message):
 
     @_builtins.property
     def prepared(self) -> Global___PreparedTask: ...
+    @_builtins.property
+    def ending(self) -> _types_pb2.TaskStatus:
+        """With `status`: the worker is stopping the program. The task then ends in this state, with this error."""
+
     def __init__(
         self,
         *,
@@ -545,10 +550,11 @@ class TaskRecord(_message.Message):
         status: _types_pb2.TaskStatus | None = ...,
         prepared: Global___PreparedTask | None = ...,
         forgotten: _builtins.bool = ...,
+        ending: _types_pb2.TaskStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "forgotten", b"forgotten", "prepared", b"prepared", "status", b"status", "task", b"task"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ending", b"ending", "entry", b"entry", "forgotten", b"forgotten", "prepared", b"prepared", "status", b"status", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "forgotten", b"forgotten", "prepared", b"prepared", "status", b"status", "task", b"task", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ending", b"ending", "entry", b"entry", "forgotten", b"forgotten", "prepared", b"prepared", "status", b"status", "task", b"task", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_entry: _TypeAlias = _typing.Literal["task", "status", "prepared", "forgotten"]  # noqa: Y015
     _WhichOneofArgType_entry: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
