@@ -125,19 +125,22 @@ class StandaloneContainer(SupervisedContainer):
         """Send a signal. Raises FailedPrecondition."""
         if not self.is_running:
             raise FailedPrecondition(f"container {self.id} is not running")
-        if number in (signal.SIGKILL, signal.SIGTERM):
-            # As in Docker, these signals count as a deliberate stop, which suppresses restarts.
+        # As in Docker, these signals count as a deliberate stop, which suppresses restarts.
+        is_stop = number in (signal.SIGKILL, signal.SIGTERM)
+        if is_stop:
             self.record.stopped = True
+            self._save()
             self._stop_requested.set()
         before = self._exits
         await self._parts.containers.signal(self.id, number)
         self._record_event("kill", self.record)
-        if number == signal.SIGKILL:
-            # Like Docker, return only when the container has exited.
-            with suppress(TimeoutError):
-                async with asyncio.timeout(KILL_LIMIT):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(KILL_LIMIT):
+                if number == signal.SIGKILL:
+                    # Like Docker, return only when the container has exited.
                     await self._changes.wait_for(lambda: self._exits > before or self.removed)
                     await self._until_cleaned_up()
+                if is_stop:
                     await self.until_saved()
 
     async def update(self, wanted: UpdateContainerRequest) -> None:

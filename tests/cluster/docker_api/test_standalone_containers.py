@@ -284,6 +284,13 @@ def test_standalone_containers_survive_a_worker_crash_and_a_power_loss(client: A
     never = client.containers.run("busybox", script, detach=True)
     stopped = client.containers.run("busybox", script, detach=True)
     stopped.stop(timeout=0)
+    # As the first process, `sleep` ignores these signals. Only SIGTERM counts as a stop.
+    terminated, notified = (
+        client.containers.run("busybox", script, detach=True, restart_policy={"Name": "unless-stopped"})
+        for _ in range(2)
+    )
+    terminated.kill("SIGTERM")
+    notified.kill("SIGHUP")
     node = lab.nodes["m1"]
     pid = always.attrs["State"]["Pid"] or client.containers.get(always.id).attrs["State"]["Pid"]
     kill_worker = "for p in /proc/[0-9]*; do grep -qs 'flota.worke[r]' $p/cmdline && kill -9 ${p#/proc/}; done; true"
@@ -314,7 +321,8 @@ def test_standalone_containers_survive_a_worker_crash_and_a_power_loss(client: A
             return False
 
     wait_until(is_back, "it runs again, on the files it had")
-    assert shown(never)["Status"] == "exited"
+    wait_until(lambda: notified.logs() == b"1\n2\n", "the notified container runs again")
+    assert shown(never)["Status"] == shown(terminated)["Status"] == "exited"
     wait_until(lambda: always.logs() == b"1\n2\n", "it says so")
     never.start()
     wait_until(lambda: never.logs() == b"1\n2\n", "started again by hand")
