@@ -12,7 +12,7 @@ LISTS = ["service ls", "stack services shop", "stack ls", "stack ps shop", "stac
 CALM = "services: {web: {image: web, deploy: {update_config: {monitor: 10ms}}}}"
 EVENTFUL = """
 services:
-  web: {image: crash, deploy: {update_config: {monitor: 1s}}}
+  web: {image: crash, deploy: {update_config: {monitor: 60s}}}
   report: {image: report, deploy: {mode: replicated-job}, x-flota: {schedule: "0 3 * * *"}}
 """
 

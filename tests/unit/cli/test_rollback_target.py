@@ -70,7 +70,7 @@ def test_a_detached_revision_that_became_ready_counts(shop, working, flota, moni
 
 def test_a_detached_revision_that_its_service_has_rolled_back_is_skipped(shop, working, flota):
     shop("web:1")
-    shop("crash:2", "-d", monitor="1s", action="rollback")
+    shop("crash:2", "-d", monitor="60s", action="rollback")
     until(working, lambda service: service.update_status.state == service.update_status.STATE_ROLLBACK_COMPLETED)
     shop("web:3")
     assert target(flota)[0] == 1

@@ -12,16 +12,19 @@ from tests.unit.cli.daemon import Daemon
 CONTINUES = "The release continues in the background: flota stack ls shows its state"
 STACK = """
 x-quick: &quick {{update_config: {{monitor: 200ms}}, rollback_config: {{monitor: 0s}}}}
+x-patient: &patient {{update_config: {{monitor: 60s}}, rollback_config: {{monitor: 0s}}}}
 services:
   api: {{image: "{api}", deploy: *quick}}
-  web: {{image: "{web}", deploy: *quick, depends_on: [api]}}
+  web: {{image: "{web}", deploy: *{pace}, depends_on: [api]}}
 """
 
 
 @pytest.fixture
 def deploy(flota: Flota, tmp_path: Path):
     def run(api: str, web: str, *flags: str):
-        (tmp_path / "compose.yml").write_text(STACK.format(api=api, web=web))
+        # A crash fails the deploy only within the monitor period, and a busy machine can delay it.
+        pace = "patient" if web == "crash" else "quick"
+        (tmp_path / "compose.yml").write_text(STACK.format(api=api, web=web, pace=pace))
         return flota("stack", "deploy", "-q", *flags, "-c", str(tmp_path / "compose.yml"), "shop")
 
     return run
