@@ -8,7 +8,7 @@ import re
 import signal
 import subprocess
 import sys
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 
 import pytest
 
@@ -16,6 +16,7 @@ from flota.cli import progress
 from flota.cli.main import main
 from flota.cli.output import repeats
 from flota.client import lookup, services
+from flota.client.waiting import Waiter
 from flota.specs.constraints import KEYS
 from flota.v1.control_pb2 import RemoveServiceRequest
 from flota.v1.objects_pb2 import Service
@@ -151,6 +152,24 @@ def test_quiet_and_formatted_output_have_no_progress(working: Daemon, flota: Flo
     assert flota("service", "rollback", "--format", "{{.ID}}", "a").lines == [spec_of(working, "a").id]
 
 
+@contextmanager
+def waits_begin_once_pending(daemon: Daemon):
+    """Delay each wait, and so its timeout, until the scheduler has reported why web's newest version finds no node."""
+    run = Waiter.run
+
+    def is_pending() -> bool:
+        version = spec_of(daemon, "web").spec_version
+        return any(task.spec_version == version and task.status.error for task in daemon.cluster.store.tasks)
+
+    async def run_once_pending(waiter):
+        await asyncio.to_thread(daemon.until, is_pending)
+        await run(waiter)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Waiter, "run", run_once_pending)
+        yield
+
+
 @pytest.mark.parametrize(
     "command",
     [
@@ -164,7 +183,8 @@ def test_quiet_and_formatted_output_have_no_progress(working: Daemon, flota: Flo
 )
 def test_a_wait_without_progress_times_out(working: Daemon, flota: Flota, command: list[str]) -> None:
     nowhere = ["--constraint", "node.id==nope", "--update-monitor", "0s", "--rollback-monitor", "0s"]
-    done = create(flota, "--name", "web", "--timeout", "200ms", *nowhere, "busybox")
+    with waits_begin_once_pending(working):
+        done = create(flota, "--name", "web", "--timeout", "200ms", *nowhere, "busybox")
     assert done.status == 1
     assert done.err.splitlines()[-2].startswith(
         "flota: nothing has moved for 200ms, so the wait is over: service web: "
@@ -185,12 +205,13 @@ def test_a_wait_without_progress_times_out(working: Daemon, flota: Flota, comman
 def test_a_log_of_both_streams_has_the_placement_cause_once(working: Daemon, flota: Flota, need: str) -> None:
     flags = ("--name", "web", "--update-monitor", "10ms", need, "busybox")
     for verb, *arguments in (("create", *flags), ("restart", "web")):
-        with redirect_stdout(io.StringIO()) as log, redirect_stderr(log):
+        with waits_begin_once_pending(working), redirect_stdout(io.StringIO()) as log, redirect_stderr(log):
             assert main(["service", verb, "--timeout", "200ms", *arguments]) == 1
         assert log.getvalue().count("no suitable node (") == 1
         assert log.getvalue().count("flota service explain web") == 1
         assert re.search("^flota: .*no suitable node", log.getvalue(), re.MULTILINE)
-    assert flota("service", "restart", "--timeout", "200ms", "web").err.count("no suitable node (") == 1
+    with waits_begin_once_pending(working):
+        assert flota("service", "restart", "--timeout", "200ms", "web").err.count("no suitable node (") == 1
 
 
 def test_an_error_keeps_the_details_of_different_placement_causes(capsys: pytest.CaptureFixture[str]) -> None:
