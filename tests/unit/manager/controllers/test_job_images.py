@@ -41,7 +41,7 @@ class Nodes:
 
 @pytest.fixture
 async def nodes(monkeypatch):
-    monkeypatch.setattr(job_images, "ANSWER_SECONDS", 0.2)
+    monkeypatch.setattr(job_images, "ANSWER_SECONDS", 3600)
     cluster = ControlPlane()
     await cluster.begin()
     await cluster.add_node("w1")
@@ -80,22 +80,25 @@ def job(image, login="", **container):
         (job("checked", healthcheck={"test": ["CMD", "true"]}), None),
     ],
 )
-async def test_a_deploy_fetches_with_its_login_and_warns_without_waiting_for_the_image(nodes, spec, warning):
+async def test_a_deploy_fetches_with_its_login_and_warns_without_waiting_for_the_image(
+    nodes, monkeypatch, spec, warning
+):
+    if warning == "is still being fetched":
+        # Only this wait ends at the deadline.
+        monkeypatch.setattr(job_images, "ANSWER_SECONDS", 0.2)
     warnings = await nodes.images.fetch_for_deploy([spec], False)()
     assert await nodes.pulls.get() == ("w1", spec.task.container.image, spec.task.container.registry_auth)
     assert [warning in text for text in warnings] == ([True] if warning else [])
 
 
 @pytest.mark.parametrize(("login", "detach"), [("", False), ("token", True)])
-async def test_a_deploy_that_is_detached_or_has_no_login_does_not_wait_for_layers(nodes, monkeypatch, login, detach):
-    monkeypatch.setattr(job_images, "ANSWER_SECONDS", 3600)
+async def test_a_deploy_that_is_detached_or_has_no_login_does_not_wait_for_layers(nodes, login, detach):
     warnings = await asyncio.wait_for(nodes.images.fetch_for_deploy([job("checked-slow", login)], detach)(), 10)
     assert "health check" in warnings[0]
     assert len(warnings) == 1 + bool(login)
 
 
-async def test_a_deploy_with_a_login_waits_for_layers_that_arrive_soon(nodes, monkeypatch):
-    monkeypatch.setattr(job_images, "ANSWER_SECONDS", 3600)
+async def test_a_deploy_with_a_login_waits_for_layers_that_arrive_soon(nodes):
     warnings = asyncio.ensure_future(nodes.images.fetch_for_deploy([job("slow", "token")], False)())
     await nodes.pulls.get()
     assert not (await asyncio.wait([warnings], timeout=0.05))[0]
