@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from flota.client.session import connect
-from flota.client.stacks import actions
+from flota.client.stacks import actions, queueing
 from flota.client.stacks.inventory import history
 from flota.client.stacks.reporting import Options, Reporter
 from flota.manager.access.owners import caller_of
@@ -123,7 +123,10 @@ def test_only_who_may_change_the_stack_gets_a_place(swarm):
 
 
 @pytest.mark.slow
-async def test_waiting_clients_deploy_in_order_and_a_cancelled_one_leaves(daemon):
+async def test_waiting_clients_deploy_in_order_and_a_cancelled_one_leaves(daemon, monkeypatch):
+    # "first" polls only once, and the cancelled client must have left when its task ends.
+    monkeypatch.setattr(queues, "LEASE_SECONDS", 3600)
+    monkeypatch.setattr(queueing, "_LEAVE_TIMEOUT", 3600)
     await asyncio.to_thread(daemon.begin)
     await asyncio.to_thread(poll, daemon, "first", 60)
 
