@@ -92,6 +92,8 @@ def servers() -> Iterator[Members]:
         copy = ["--pgdata", f"{members.folder}/replica.data", "--write-recovery-conf", "--checkpoint=fast", "--no-sync"]
         members.run("pg_basebackup", "--host", primary, *copy)
         stack.enter_context(members.server("replica"))
+        # The replica accepts connections before it streams, and `restore` warns of a primary without a replica.
+        members.wait_for("EXISTS (SELECT FROM pg_stat_replication)")
         members.run(*members.psql("postgres", "replica"), "-c", "SELECT pg_wal_replay_pause()")
         yield members
 
