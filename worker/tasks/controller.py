@@ -37,7 +37,7 @@ from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.task_states import short_name
-from flota.v1.types_pb2 import ContainerHealth, RestartPolicy, TaskState, TaskStatus
+from flota.v1.types_pb2 import ContainerHealth, ContainerStatus, RestartPolicy, TaskState, TaskStatus
 from flota.worker.images.errors import RateLimited
 from flota.worker.runtime.container import (
     BadContainer,
@@ -167,9 +167,8 @@ class Controller:
         )
         self._changed = asyncio.Event()
         self._configs = ConfigRenewal(lambda: self.task, parts)
-        is_lost = found is None or (found.exit is not None and found.exit.by_reboot)
         # While the program is being stopped: the state and error with which the task ends, whatever the exit code is.
-        self.ending = None if is_lost else ending
+        self.ending = ending if ending is not None and _is_still_valid(ending, found) else None
         shutdown = self.ending if self.ending is not None and self.ending.state == SHUTDOWN else None
         self._ends = self._has_end() or shutdown is not None
         # The outcome of the program's last run, while it waits for a restart in place.
@@ -364,12 +363,11 @@ class Controller:
             if await self._parts.managers_take_over(self.id, self.status, due - now()):
                 break
             _log.warning("no manager answers: restarting a task", task=self.id, reason=outcome.error)
-            self.ending = None
             self._observe(RUNNING, self._restarts.restarted(outcome, wall_time()), unready=True)
-            await self._until_recorded()
             self._teardown.is_detached, self.eviction = False, ""
             try:
                 await self._parts.containers.remove(self.id, keep_log=True)
+                self.ending = None
                 self._configs.mark_current()
                 parts = replace(self._parts, again=True)
                 self.prepared, steps = await prepare_with_steps(self.task, parts, steps_of(self.task))
@@ -543,7 +541,7 @@ class Controller:
             return None
         if self._parts.containers.is_alive(self.id):
             # Without this record, the next worker would take the program's exit for a crash or for a success.
-            self.ending = TaskStatus(state=state, error=error)
+            self.ending = TaskStatus(state=state, error=error, container=ContainerStatus(pid=self._pid))
             self._record_ending(self)
         with suppress(TimeoutError):
             async with asyncio.timeout(_JOURNAL_TIMEOUT):
@@ -628,6 +626,13 @@ class Controller:
             status.container.started_at.CopyFrom(known.container.started_at)
         elif self._pid:
             status.container.started_at.CopyFrom(status.timestamp)
+
+
+def _is_still_valid(ending: TaskStatus, found: ContainerState | None) -> bool:
+    """Whether an earlier worker's stop explains the container: it was neither lost nor restarted in place since."""
+    if found is None:
+        return False
+    return not found.exit.by_reboot if found.exit is not None else found.pid == ending.container.pid
 
 
 def _runs_at_most_once(task: Task) -> bool:

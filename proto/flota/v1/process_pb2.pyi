@@ -540,7 +540,7 @@ class TaskRecord(_message.Message):
     def prepared(self) -> Global___PreparedTask: ...
     @_builtins.property
     def ending(self) -> _types_pb2.TaskStatus:
-        """With `status`: the worker is stopping the program. The task then ends in this state, with this error."""
+        """With `status`: the worker is stopping the program with this pid. The task then ends in this state, with this error."""
 
     def __init__(
         self,

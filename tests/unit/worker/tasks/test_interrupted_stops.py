@@ -103,6 +103,14 @@ async def test_a_power_loss_during_a_stop_is_reported_as_a_loss(tmp_path):
 
 
 @virtual
+async def test_a_record_that_a_full_disk_has_left_behind_does_not_stop_a_later_program(tmp_path):
+    node = await crash_after_signal(tmp_path, fail_health_check)
+    worker = Worker(tmp_path, node, {ID: ContainerState(Phase.RUNNING, pid=4712)})
+    await settle()
+    assert (worker.tasks.running, node.notes.count("SIGTERM")) == (1, 1)
+
+
+@virtual
 async def test_the_next_worker_does_not_stop_a_task_that_was_restarted_in_place(tmp_path):
     async def no_manager(task_id, status, seconds):
         await asyncio.sleep(seconds)
