@@ -368,6 +368,7 @@ class Controller:
             try:
                 await self._parts.containers.remove(self.id, keep_log=True)
                 self.ending = None
+                self._record_ending(self)
                 self._configs.mark_current()
                 parts = replace(self._parts, again=True)
                 self.prepared, steps = await prepare_with_steps(self.task, parts, steps_of(self.task))
@@ -629,7 +630,10 @@ class Controller:
 
 
 def _is_still_valid(ending: TaskStatus, found: ContainerState | None) -> bool:
-    """Whether an earlier worker's stop explains the container: it was neither lost nor restarted in place since."""
+    """Whether an earlier worker's stop applies to the container.
+
+    On a full disk, the record can outlive a restart in place. A running program must therefore have the recorded pid.
+    """
     if found is None:
         return False
     return not found.exit.by_reboot if found.exit is not None else found.pid == ending.container.pid

@@ -2,12 +2,13 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import RestartPolicy
-from flota.worker.runtime.container import ContainerState, Exit, Phase
+from flota.worker.runtime.container import ContainerState, Exit, Phase, Running
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.state_machine import COMPLETE, SHUTDOWN
 from tests.unit.worker.node import Node, found, virtual
@@ -110,8 +111,9 @@ async def test_a_record_that_a_full_disk_has_left_behind_does_not_stop_a_later_p
     assert (worker.tasks.running, node.notes.count("SIGTERM")) == (1, 1)
 
 
+@pytest.mark.parametrize(("has_exited", "state"), [(False, "RUNNING"), (True, "COMPLETE")])
 @virtual
-async def test_the_next_worker_does_not_stop_a_task_that_was_restarted_in_place(tmp_path):
+async def test_a_stop_does_not_apply_to_a_program_that_was_restarted_in_place(tmp_path, has_exited, state):
     async def no_manager(task_id, status, seconds):
         await asyncio.sleep(seconds)
         return False
@@ -119,14 +121,18 @@ async def test_the_next_worker_does_not_stop_a_task_that_was_restarted_in_place(
     node = Node()
     node.parts = lambda: replace(Node.parts(node), managers_take_over=no_manager)
     worker = Worker(tmp_path, node)
-    restart = {"condition": RestartPolicy.CONDITION_ANY, "delay": {"seconds": 2}}
+    restart = {"condition": RestartPolicy.CONDITION_ON_FAILURE, "delay": {"seconds": 2}}
     worker.tasks.apply(update(task_with({"healthcheck": CHECKED}, restart)), complete=True)
     await settle()
     codes = iter([1])
     node.health = lambda: Completed(next(codes, 0), "")
-    await settle()
-    assert node.notes.count("launch") == 2
+    # The worker dies before the new program's first health check.
+    launched = asyncio.Event()
+    node.launch = AsyncMock(side_effect=lambda _: launched.set() or Running(4711, ID))
+    await asyncio.wait_for(launched.wait(), 60)
     await worker.crash()
-    worker = Worker(tmp_path, node, {ID: found(Phase.RUNNING)})
+    if has_exited:
+        node.end(ID, 0)
+    worker = Worker(tmp_path, node, {ID: found(Phase.ENDED, 0) if has_exited else found(Phase.RUNNING)})
     await settle()
-    assert (worker.tasks.running, node.notes.count("SIGTERM")) == (1, 1)
+    assert (short_name(worker.tasks.status(ID).state), node.notes.count("SIGTERM")) == (state, 1)
