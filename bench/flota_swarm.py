@@ -78,8 +78,11 @@ class FlotaSwarm:
             archive = Path(folder) / f"{IMAGE}.tar"
             busybox.write_archive(archive, IMAGE)
             managers = min(machines, MANAGERS)
-            self._lab = Lab.up(_NAME, managers, machines - managers, load=[archive], swarm=False)
+            self._lab = self._boot(managers, machines - managers, archive)
         self._connect(machines)
+
+    def _boot(self, managers: int, workers: int, archive: Path) -> Lab:
+        return Lab.up(_NAME, managers, workers, load=[archive], swarm=False)
 
     def _connect(self, machines: int) -> None:
         options = [("grpc.default_authority", "localhost"), ("grpc.use_local_subchannel_pool", 1)]

@@ -191,7 +191,7 @@ def measure(cluster: Cluster) -> Rows:
         yield "init", timed(cluster.init)
         joins = [timed(partial(cluster.join, index, index < MANAGERS)) for index in range(1, cluster.machines)]
         yield "join", statistics.median(joins)
-    for step in (_idle_leader, _one_replica, _many_replicas, _rolling_update, _worker_failure, _leader_failure):
+    for step in (_idle_leader, _one_replica, _many_replicas, _rolling_update, worker_failure, leader_failure):
         yield from step(cluster)
 
 
@@ -251,7 +251,7 @@ def _rolling_update(cluster: Cluster) -> Rows:
     yield "update_20", timed(update, partial(cluster.update_completed, "roll"), runs(cluster, "roll", 20))
 
 
-def _worker_failure(cluster: Cluster) -> Rows:
+def worker_failure(cluster: Cluster) -> Rows:
     """Kill a worker that runs a service's only replica, and some replicas of the service of `_rolling_update`."""
     single, victim = _start_single_replica_on_worker(cluster)
     lost = cluster.hostname(victim)
@@ -277,7 +277,8 @@ def _start_single_replica_on_worker(cluster: Cluster) -> tuple[str, int]:
     raise RuntimeError("no service with a single replica was scheduled on a worker")
 
 
-def _leader_failure(cluster: Cluster) -> Rows:
+def leader_failure(cluster: Cluster) -> Rows:
+    """Kill the leader, and create a service through another manager."""
     leader = cluster.leader()
     # Not the first machine, whose calls have a long timeout.
     via = 2 if leader == 1 else 1

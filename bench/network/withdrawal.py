@@ -149,6 +149,20 @@ def rounds(swarm: LabSwarm, polling: list[Watcher], count: int) -> Iterator[dict
         wait_until(lambda: swarm.running("web").total() == REPLICAS, "the next one runs", 60)
 
 
+def measure(lab: Lab, count: int) -> list[dict[str, float]]:
+    """Create the services on a lab of three nodes, and return the results of `rounds`."""
+    with LabSwarm(lab) as swarm:
+        m1 = lab.nodes["m1"]
+        m1.flota("network", "create", "back")
+        what = ("service", "create", "--detach", "--network", "back")
+        m1.flota(*what, "--name", "asker", "--mode", "global", "busybox", "sleep", "99999")
+        m1.flota(*what, "--name", "web", "--replicas", str(REPLICAS), "--publish", "8080:80",
+                 "--restart-delay", "1s", "busybox", "sleep", "99999")  # fmt: skip
+        wait_until(lambda: swarm.running("web").total() == swarm.running("asker").total() == 3, "all run", 60)
+        with watchers(swarm) as polling:
+            return list(rounds(swarm, polling, count))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
@@ -156,20 +170,8 @@ def main() -> int:
     options = parser.parse_args()
     if options.watch:
         watch(options.watch)
-    lab = Lab.up(f"b{os.getpid()}", managers=1, workers=2)
-    try:
-        with LabSwarm(lab) as swarm:
-            m1 = lab.nodes["m1"]
-            m1.flota("network", "create", "back")
-            what = ("service", "create", "--detach", "--network", "back")
-            m1.flota(*what, "--name", "asker", "--mode", "global", "busybox", "sleep", "99999")
-            m1.flota(*what, "--name", "web", "--replicas", str(REPLICAS), "--publish", "8080:80",
-                     "--restart-delay", "1s", "busybox", "sleep", "99999")  # fmt: skip
-            wait_until(lambda: swarm.running("web").total() == swarm.running("asker").total() == 3, "all run", 60)
-            with watchers(swarm) as polling:
-                found = list(rounds(swarm, polling, options.rounds))
-    finally:
-        lab.down()
+    with Lab.up(f"b{os.getpid()}", managers=1, workers=2) as lab:
+        found = measure(lab, options.rounds)
     print(
         f"load {os.getloadavg()[0]:.1f}, {len(found)} tasks killed; until none of three nodes leads there any longer:"
     )

@@ -80,7 +80,7 @@ def timed(node: LabNode, *command: str) -> tuple[float, str]:
     return round(time.monotonic() - began, 2), output
 
 
-def _move(lab: Lab, name: str, node: str) -> tuple[float, float]:
+def move(lab: Lab, name: str, node: str) -> tuple[float, float]:
     """Move a volume. Returns the total duration and the task's downtime, in seconds."""
     took, output = timed(lab.node("m1"), "flota", "volume", "move", "--quiet", name, node)
     away = re.search(r"away for ([\d.]+) s", output)
@@ -89,7 +89,7 @@ def _move(lab: Lab, name: str, node: str) -> tuple[float, float]:
     return took, float(away[1])
 
 
-def _create(lab: Lab, name: str, *arguments: str) -> None:
+def create(lab: Lab, name: str, *arguments: str) -> None:
     """Create a service that starts on m1 but has no placement constraint."""
     m1 = lab.node("m1")
     m1.flota("node", "update", "--availability", "pause", "w1")
@@ -107,7 +107,7 @@ def _start_rsync(node: LabNode) -> None:
 
 def _beside_rsync(lab: Lab, name: str, fill: Callable[[Path], None]) -> Row:
     m1, w1 = lab.node("m1"), lab.node("w1")
-    _create(lab, name, "--init", "--mount", f"source={name},target=/data", "busybox", "sleep", "99999")
+    create(lab, name, "--init", "--mount", f"source={name},target=/data", "busybox", "sleep", "99999")
     fill(m1.disk / f"flota/volumes/{name}/_data")
     (w1.disk / "flota/rsync").mkdir()
     m1.exec(["sync", "-f", str(m1.disk)], timeout=_LIMIT)
@@ -120,8 +120,8 @@ def _beside_rsync(lab: Lab, name: str, fill: Callable[[Path], None]) -> Row:
     first, again = rsync(), rsync()
     # Delete the directory later, because ext4 is slow to reuse recently freed inodes.
     (w1.disk / "flota/rsync").rename(w1.disk / "flota/rsynced")
-    took, away = _move(lab, name, "w1")
-    back, _ = _move(lab, name, "m1")
+    took, away = move(lab, name, "w1")
+    back, _ = move(lab, name, "m1")
     m1.flota("service", "rm", name)
     w1.flota("volume", "rm", f"{name}.copy", timeout=_LIMIT)
     shutil.rmtree(w1.disk / "flota/rsynced")
@@ -144,7 +144,7 @@ def _beside_idle_files(lab: Lab, name: str, count: int) -> Row:
     small_files(count)(m1.disk / f"flota/volumes/{name}/_data")
     mount = f"source={name},target=/data,copies=2,every=5s"
     before, began = _freezes(m1), time.monotonic()
-    _create(lab, name, "--init", "--mount", mount, "busybox", "sh", "-c", "while sleep 0.1; do date >>/data/log; done")
+    create(lab, name, "--init", "--mount", mount, "busybox", "sh", "-c", "while sleep 0.1; do date >>/data/log; done")
     freezes: list[float] = []
     first_copy = 0.0
     while len(freezes) < _CYCLES or not first_copy:
@@ -180,17 +180,17 @@ def _database(lab: Lab, image: str, size: int) -> Iterator[Row]:
     m1.flota("network", "create", "--driver", "overlay", "back")
     health = ("--health-cmd", "pg_isready -h 127.0.0.1", "--health-start-interval", "100ms")
     mount = ("--mount", "source=db,target=/var/lib/postgresql/data", "--env", "POSTGRES_PASSWORD=bench")
-    _create(lab, "db", "--network", "back", *mount, *health, "--health-start-period", "2m", image)
+    create(lab, "db", "--network", "back", *mount, *health, "--health-start-period", "2m", image)
     scale = str(max(1, size // _BYTES_PER_SCALE))
     m1.flota("exec", "db", "pgbench", "-U", "postgres", "-iq", "-I", "dtGvp", "-s", scale, "postgres", timeout=_LIMIT)
     sql("checkpoint")
     load = "while :; do pgbench -n -h db -U postgres -c 2 -R 100 -T 99999 postgres; sleep 0.05; done"
     client = ("--network", "back", "--no-healthcheck", "--env", "PGPASSWORD=bench", "--entrypoint", "sh")
-    _create(lab, "load", *client, image, "-c", load)
+    create(lab, "load", *client, image, "-c", load)
     for node in ("w1", "m1"):
         after_commits(300)
         since = sql("select max(mtime) from pgbench_history")
-        took, away = _move(lab, "db", node)
+        took, away = move(lab, "db", node)
         after_commits(100)
         gaps = f"select mtime - lag(mtime) over (order by mtime) gap from pgbench_history where mtime >= '{since}'"
         gap = round(float(sql(f"select extract(epoch from max(gap)) from ({gaps}) gaps")), 2)
