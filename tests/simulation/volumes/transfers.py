@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, closing, contextmanager
 from flota.rpc.errors import Unavailable
 from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, TransferPeer
 from flota.worker.volumes.copies.snapshots import NoState
-from flota.worker.volumes.transfer import frames, helper, incoming, journal, resumption, sessions
+from flota.worker.volumes.transfer import frames, helper, incoming, journal, references, sessions
 from flota.worker.volumes.transfer.differ import Differ, scan
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.mirror import Mirror
@@ -45,7 +45,7 @@ class Sender:
         self._machine, self._source, self._receiver = machine, source, receiver
         self._differ = None
         offer = receiver.passes.received.offer() if receiver else ()
-        self._received = {block for frame in offer for block in resumption.hashes_in(frame)}
+        self._received = {block for frame in offer for block in references.hashes_in(frame)}
 
     def _is_connected(self):
         ends = (self._machine, self._receiver.machine)
@@ -60,7 +60,7 @@ class Sender:
                 self._source, scan(receiver.passes.directory / "_data", receiver.passes.applier.index.seed)
             )
             changes = list(
-                resumption.with_references(self._differ.changes(False), self._received, self._differ.index.seed)
+                references.with_references(self._differ.changes(False), self._received, self._differ.index.seed)
             )
         self._received = set()
         changes.append(Change(frames.END, "", serial, self._differ.index.digest.to_bytes(16)))

@@ -21,7 +21,7 @@ from flota.worker.volumes import copy_up
 from flota.worker.volumes.backups.calls import BackupServicer
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volume, Volumes
-from flota.worker.volumes.transfer import frames, helper, journal, receiver, resumption, tree
+from flota.worker.volumes.transfer import frames, helper, journal, receiver, references, tree
 from flota.worker.volumes.transfer.differ import Differ
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.index import BLOCK, CHUNK, Index
@@ -81,12 +81,12 @@ class Pair:
             index.put(path, entry._replace(stamp=0))
 
         def changes(serial):
-            sent = resumption.with_references(differ.changes(settle=not serial), received, index.seed)
+            sent = references.with_references(differ.changes(settle=not serial), received, index.seed)
             yield from passes.received.restore(sent if cut_after is None else interrupted(sent, cut_after))
             yield Change(frames.END, "", serial, index.digest.to_bytes(16))
 
         differ = Differ(source, index)
-        received = {block for frame in passes.received.offer() for block in resumption.hashes_in(frame)}
+        received = {block for frame in passes.received.offer() for block in references.hashes_in(frame)}
         with closing(passes.applier):
             for serial in serials:
                 passes.store(Change(frames.BEGIN, "", EPOCH), changes(serial))

@@ -7,7 +7,7 @@ read. They need no sync, and may be damaged or deleted at any time.
 """
 
 import os
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -20,16 +20,15 @@ from flota.base.wall_time import wall_time_ns
 from flota.worker.volumes import space
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.frames import Change
-from flota.worker.volumes.transfer.index import BLOCK, BLOCKS_IN_CHUNK
+from flota.worker.volumes.transfer.index import BLOCKS_IN_CHUNK
+from flota.worker.volumes.transfer.references import REFERENCE_KINDS, blocks_of, hashes_in
 from flota.worker.volumes.transfer.tree import TransferError
 
 # The journal while it is being written, and the blocks of earlier passes. Both consist of frames.
 UNFINISHED, RECEIVED = "journal.part", "journal.received"
-_HASH_SIZE = 16
 # Blocks are deleted if no pass has added any for this long.
 _LIFETIME_NS = 24 * 3600 * 10**9
-_REFERENCE_KINDS = {frames.DATA: frames.KNOWN_DATA, frames.SPARSE_DATA: frames.KNOWN_SPARSE_DATA}
-_DATA_KINDS = {reference: data for data, reference in _REFERENCE_KINDS.items()}
+_DATA_KINDS = {reference: data for data, reference in REFERENCE_KINDS.items()}
 
 
 class _Piece(NamedTuple):
@@ -65,7 +64,7 @@ class ReceivedBlocks:
         with (self._directory / RECEIVED).open("rb") as file:
             for _, change, end in _pieces(file):
                 offset = end - len(change.data)
-                for block in _blocks(change.data):
+                for block in blocks_of(change.data):
                     self._places[xxh3_128_digest(block, self._seed)] = offset, len(block)
                     offset += len(block)
 
@@ -94,31 +93,6 @@ class ReceivedBlocks:
                 if xxh3_128_digest(blocks[-1], self._seed) != wanted:
                     raise TransferError("a block of an interrupted sync has changed on the disk")
         return b"".join(blocks)
-
-
-def hashes_in(frame: Change) -> list[bytes]:
-    """Return the hashes of an offer or a reference."""
-    return [frame.data[at : at + _HASH_SIZE] for at in range(0, len(frame.data), _HASH_SIZE)]
-
-
-def with_references(changes: Iterable[Change], received: Collection[bytes], seed: int) -> Iterator[Change]:
-    """Yield the changes with references in place of the blocks that the receiver has offered."""
-    for change in changes:
-        if not received or change.kind not in _REFERENCE_KINDS:
-            yield change
-            continue
-        hashes = [xxh3_128_digest(block, seed) for block in _blocks(change.data)]
-        first = 0
-        for end in range(1, len(hashes) + 1):
-            is_known = hashes[first] in received
-            if end < len(hashes) and (hashes[end] in received) == is_known:
-                continue
-            offset = change.number + first * BLOCK
-            if is_known:
-                yield Change(_REFERENCE_KINDS[change.kind], "", offset, b"".join(hashes[first:end]))
-            else:
-                yield Change(change.kind, "", offset, change.data[first * BLOCK : end * BLOCK])
-            first = end
 
 
 def collect(directory: Path) -> None:
@@ -186,10 +160,5 @@ def _pieces(file: BinaryIO) -> Iterator[_Piece]:
         while (change := frames.read(file)).kind:
             if change.kind in (frames.CREATE, frames.PATCH):
                 path = change.path
-            elif change.kind in _REFERENCE_KINDS:
+            elif change.kind in REFERENCE_KINDS:
                 yield _Piece(path, change, file.tell())
-
-
-def _blocks(data: bytes) -> list[memoryview]:
-    view = memoryview(data)
-    return [view[at : at + BLOCK] for at in range(0, len(data), BLOCK)]

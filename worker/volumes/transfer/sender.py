@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from flota.v1.volume_moves import RECEIVER_SAYS
-from flota.worker.volumes.transfer import frames, helper, resumption
+from flota.worker.volumes.transfer import frames, helper, references
 from flota.worker.volumes.transfer.connection import HANDSHAKE_LIMIT, Connection
 from flota.worker.volumes.transfer.differ import Differ
 from flota.worker.volumes.transfer.frames import Change
@@ -53,7 +53,7 @@ def _receivers_index(connection: Connection) -> tuple[Index, set[bytes]]:
         if frame.kind == frames.BLOCKS:
             blocks.append(frame.data)
         elif frame.kind == frames.RECEIVED:
-            received.update(resumption.hashes_in(frame))
+            received.update(references.hashes_in(frame))
         else:
             index.put(frame.path, Entry(frame.data, frame.number, b"".join(blocks)))
             blocks.clear()
@@ -98,7 +98,7 @@ def _pass(connection: Connection, differ: Differ, received: set[bytes], order: O
     # A receiver that aborts sends the reason before it closes the connection, so read that below.
     with suppress(ConnectionError, ssl.SSLError):
         connection.write(Change(frames.BEGIN, "", order["epoch"]))
-        for change in resumption.with_references(differ.changes(order["settle"]), received, differ.index.seed):
+        for change in references.with_references(differ.changes(order["settle"]), received, differ.index.seed):
             connection.write(change)
         connection.write(Change(frames.END, "", order["serial"], differ.index.digest.to_bytes(16)))
         connection.flush()

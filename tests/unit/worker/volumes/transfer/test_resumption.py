@@ -11,7 +11,7 @@ from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, MeasureVolumesReques
 from flota.worker.volumes import space
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volume, Volumes
-from flota.worker.volumes.transfer import frames, journal, resumption
+from flota.worker.volumes.transfer import frames, journal, references, resumption
 from flota.worker.volumes.transfer.calls import TransferCalls
 from flota.worker.volumes.transfer.differ import Differ, scan
 from flota.worker.volumes.transfer.frames import Change
@@ -43,7 +43,7 @@ class Pair:
         """Make an attempt, which is cut after so many frames with blocks. Return the number of blocks on the line."""
 
         def changes():
-            sent = resumption.with_references(differ.changes(False), received, differ.index.seed)
+            sent = references.with_references(differ.changes(False), received, differ.index.seed)
             for change in interrupted(sent, cut_after) if cut_after else sent:
                 if change.kind in (frames.DATA, frames.SPARSE_DATA):
                     sizes.append(len(change.data))
@@ -52,7 +52,7 @@ class Pair:
 
         passes, sizes = Passes(self.copy, 1, whole=True, held=held, recorded=True), []
         differ = Differ(self.source, scan(self.copy / "_data", passes.applier.index.seed))
-        received = {block for frame in passes.received.offer() for block in resumption.hashes_in(frame)}
+        received = {block for frame in passes.received.offer() for block in references.hashes_in(frame)}
         meanwhile()
         with closing(passes.applier), suppress(EOFError):
             passes.store(Change(frames.BEGIN, "", 1), passes.received.restore(changes()))

@@ -2,6 +2,8 @@
 
 import errno
 import json
+import subprocess
+import sys
 from contextlib import aclosing, nullcontext
 from types import SimpleNamespace
 
@@ -54,3 +56,10 @@ async def test_a_receiver_reports_its_port_and_then_each_state(helper_that):
 def test_each_failure_has_a_text():
     errors = EOFError(), OSError(errno.ENOSPC, "full"), ValueError("bad"), TimeoutError()
     assert list(map(helper.words, errors)) == ["the other node closed the connection", "full", "bad", "TimeoutError"]
+
+
+@pytest.mark.parametrize(("module", "is_imported"), [("sender", False), ("receiver", True)])
+def test_a_sender_starts_without_what_only_the_receiver_imports(module, is_imported):
+    """Each transfer waits for its helpers to start."""
+    code = f"import sys, flota.worker.volumes.transfer.{module}; print('flota.worker.volumes.space' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == f"{is_imported}\n"
