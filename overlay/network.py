@@ -156,9 +156,7 @@ class Network:
         self.ingress = Ingress(run, wanted, reconciler, kernel, segments, threads)
         self.probes = Probes(run, wanted, self.ingress, threads)
         self._lost_tasks = LostTasks(wanted, self.probes.reachable, self._reconcile_all)
-        self.data_path = DataPathProber(
-            run, wanted, self.ingress, publisher, threads, Random(), self.probes.answers.round_trip
-        )
+        self.data_path = DataPathProber(run, wanted, self.ingress, publisher, threads, Random(), self.probes.answers)
         self.listeners = ListenerCheck(run, wanted, threads)
         dns = TaskServers(run, self._model, threads, self._host)
         dns.route_to_starting = reconciler.route_to_starting

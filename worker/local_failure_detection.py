@@ -164,7 +164,7 @@ class Autonomy:
         time = asyncio.get_running_loop().time
         ends_at = time() + TIMEOUT
         slow_nodes: set[str] = set()
-        if sent and self._absent_nodes() is not None:
+        if sent:
             # Kernels answer the probes and queue the answers. A busy worker looks late, and so finds nodes nearer.
             await asyncio.sleep(LAN_TIME)
             slow_nodes = nodes_without_answer(sent)

@@ -12,10 +12,13 @@ Two kinds of probes together cover the path of a request, for both IP versions:
 Only kernels answer: programs see no probe, and the reverse proxy sees no request. A sample of constant size is probed
 every INTERVAL (sampling.py). A path or balancer that loses a probe becomes a suspect, and gets bursts of probes until
 it recovers (loss.py). This module never reroutes traffic; probing/liveness does.
+
+The line to a far node may be metered. A far path therefore has the full size only in some samples, and gets no extra
+small echoes: the liveness probes take the same path every second, and one that is lost makes the path suspect.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from itertools import count, islice
 from pathlib import Path
@@ -37,7 +40,9 @@ from flota.overlay.probing.data_path.loss import TRAIN_SIZE, Burst, LossHistory,
 from flota.overlay.probing.data_path.pacing import Pacer
 from flota.overlay.probing.data_path.sampling import MIN_PATHS, Paths, Sampler
 from flota.overlay.probing.data_path.sending import SMALL_PROBE, Round
+from flota.overlay.probing.data_path.syn import Syn
 from flota.overlay.probing.echo import Echo
+from flota.overlay.probing.liveness.answers import Answers
 from flota.overlay.reconciliation.ingress_namespace import Ingress
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.network_options import is_in_lan
@@ -56,7 +61,7 @@ _BURST_SIZE = 5
 # Up to _MAX_SUSPECTS paths, and as many balancers, can be suspect at once. The first _MAX_TRAINS suspect paths also get
 # trains of small echoes.
 _MAX_SUSPECTS, _MAX_TRAINS = 8, 2
-# A sample has at least this many echoes, so that it is likely to notice a loss of a few percent.
+# A sample of near paths has about this many echoes, so that it is likely to notice a loss of a few percent.
 _MIN_ECHOES = 28
 # The maximum number of TCP probes per network in one sample.
 _MAX_CONNECTIONS = 16
@@ -85,6 +90,11 @@ class _Target(NamedTuple):
     peer: NetworkPeer
     version: int
 
+    @property
+    def path(self) -> tuple[str, str, int]:
+        """What the targets on the same path have in common."""
+        return self.peer.network_id, self.peer.node_id, self.version
+
 
 @dataclass
 class _SuspectPath:
@@ -105,10 +115,10 @@ class DataPathProber:
         publisher: Publisher,
         threads: NamespaceThreads,
         random: Random,
-        round_trip: Callable[[str], float] = lambda node_id: 0.0,
+        liveness: Answers,
     ) -> None:
-        """`round_trip` returns the seconds to a node and back."""
-        self._round_trip = round_trip
+        """`liveness` has the results of the liveness probes, which include the distance to each node."""
+        self._liveness = liveness
         self._run_directory = run_directory
         self._wanted = wanted
         self._model = wanted.model
@@ -134,8 +144,10 @@ class DataPathProber:
                 is_due = began >= next_sample
                 if is_due:
                     next_sample = began + INTERVAL
+                unanswered = self._liveness.take_far_losses()
                 # Probe only while connected to a manager. Otherwise the node does not learn which tasks have stopped.
                 if has_session():
+                    self._suspect_paths_to(unanswered)
                     await self._probe(with_sample=is_due)
                     self._report()
                 has_suspects = self._paths or self._balancers
@@ -151,12 +163,16 @@ class DataPathProber:
         self._drop_outdated_suspects(sources)
         targets = [suspect.target for suspect in self._paths.values()]
         balancers = list(self._balancers)
+        reduced: Set[Hashable] = set()
         if with_sample:
             self._has_ipv6_clients = await self._threads.inside(None, lambda: has_global_ipv6_address(UPLINK_PREFIX))
             ingress = sources.keys() & self._wanted.ingress().keys()
             networks = [*ingress, *self._sampler.networks(sources.keys() - ingress)]
-            targets += self._sample_paths(sources, networks)
-            balancers += self._sample_balancers(networks)
+            new_targets = list(self._sample_paths(sources, networks))
+            new_balancers = self._sample_balancers(networks)
+            reduced = self._without_full_size(new_targets, new_balancers)
+            targets += new_targets
+            balancers += new_balancers
         large = len(targets) + len(balancers) + (_BURST_SIZE - 1) * len(self._paths)
         small = TRAIN_SIZE * min(len(self._paths), _MAX_TRAINS)
         pacer = Pacer(_LARGE_PROBE * large + SMALL_PROBE * small)
@@ -167,6 +183,7 @@ class DataPathProber:
                 [target for target in targets if target.peer.network_id == network_id],
                 [balancer for balancer in balancers if balancer.network_id == network_id],
                 padding=max(0, _MIN_ECHOES // max(1, len(targets)) - 1),
+                reduced=reduced,
                 pacer=pacer,
             )
             for network_id in {one.peer.network_id for one in targets} | {one.network_id for one in balancers}
@@ -240,6 +257,20 @@ class DataPathProber:
 
         return self._sampler.some(new(of_services), _MAX_BALANCERS) + new(of_proxy)
 
+    def _without_full_size(self, targets: list[_Target], balancers: list[_Balancer]) -> set[Hashable]:
+        """Return the paths and balancers of a sample that get only small probes."""
+        far = [target for target in targets if self._liveness.is_far(target.peer.node_id)]
+        networks = {target.peer.network_id for target in far}
+        # The probes of the reverse proxy do not leave this node.
+        far_balancers = [one for one in balancers if one.service_id and one.network_id in networks]
+        return self._sampler.without_full_size([*(target.path for target in far), *far_balancers])
+
+    def _suspect_paths_to(self, peers: Iterable[NetworkPeer]) -> None:
+        """Suspect the paths to tasks that have lost a liveness probe."""
+        for peer in filter(self._answers, peers):
+            if len(self._paths) < _MAX_SUSPECTS:
+                self._paths.setdefault(peer.node_id, _SuspectPath(_Target(peer, 4)))
+
     def _has_failing_path(self) -> bool:
         return any(suspect.history.affects_balancers for suspect in self._paths.values())
 
@@ -302,11 +333,13 @@ class DataPathProber:
         targets: list[_Target],
         balancers: list[_Balancer],
         padding: int,
+        reduced: Set[Hashable],
         pacer: Pacer,
     ) -> None:
         """Probe tasks and balancers of one network, and record the results. Raises OverlayError, OSError.
 
-        `padding` is the number of small echoes for each task that is not suspect.
+        `padding` is the number of small echoes for each near task that is not suspect. `reduced` has the paths and
+        balancers whose full-size probe is replaced by a small one.
         """
         ingress = None if source else await self._ingress.namespace()
         network = self._model.networks.get(network_id)
@@ -314,26 +347,28 @@ class DataPathProber:
             return
         # A balancer's probes may go to any task of the network.
         peers = self._ready.get(network_id, {}).values() if balancers else [target.peer for target in targets]
-        probes = Round(pacer, max(map(self._round_trip, {peer.node_id for peer in peers}), default=0.0))
+        probes = Round(pacer, max(map(self._liveness.round_trip, {peer.node_id for peer in peers}), default=0.0))
         sizes = self._probe_sizes(network)
         trains = dict.fromkeys(self._paths, 1) | dict.fromkeys(islice(self._paths, _MAX_TRAINS), TRAIN_SIZE)
-        for number, (peer, version) in enumerate(targets):
+        for number, target in enumerate(targets):
+            peer, version = target
             echo, is_suspect = self._new_flow(_address(peer, version)), peer.node_id in self._paths
-            probes.echoes.add(
-                (number, "large"), [echo._replace(size=sizes[version])] * (_BURST_SIZE if is_suspect else 1)
-            )
-            probes.echoes.add((number, "small"), [echo] * trains.get(peer.node_id, padding))
+            # A path that loses a small echo would lose a large one too, so its replacement counts as large.
+            size = 0 if target.path in reduced else sizes[version]
+            probes.echoes.add((number, "large"), [echo._replace(size=size)] * (_BURST_SIZE if is_suspect else 1))
+            extra = 0 if self._liveness.is_far(peer.node_id) else padding
+            probes.echoes.add((number, "small"), [echo] * trains.get(peer.node_id, extra))
             by_tcp = version == 4 and len(probes.connections.all) < _MAX_CONNECTIONS and self._admits_tcp(peer, source)
             probes.connections.add(number, [echo.address] * by_tcp)
         for balancer in balancers:
+            first_size = 0 if balancer in reduced else sizes[balancer.version]
+            each_size = [0 if number else first_size for number in range(self._backends(balancer))]
             if balancer.port:
-                probes.syns[balancer.version].add(balancer, [balancer.port] * self._backends(balancer))
+                probes.syns[balancer.version].add(balancer, [Syn(balancer.port, size) for size in each_size])
             else:
-                flows = [self._new_flow(balancer.address) for _ in range(self._backends(balancer))]
-                full_size = [flow._replace(size=sizes[balancer.version]) for flow in flows[:1]]
-                probes.echoes.add(balancer, full_size + flows[1:])
+                probes.echoes.add(balancer, [self._new_flow(balancer.address, size) for size in each_size])
         namespace = ingress.namespace if ingress else task_namespace(self._run_directory, source)
-        await probes.send(self._threads, namespace, ingress.node_addresses if ingress else {}, sizes)
+        await probes.send(self._threads, namespace, ingress.node_addresses if ingress else {})
         if source and not self._is_ready(network_id, source):
             return
         for number, target in enumerate(targets):
@@ -358,9 +393,9 @@ class DataPathProber:
         is_starting = self._ready.get(peer.network_id, {}).get(peer.task_id, peer).starting
         return service is not None and not is_starting and not (source and service.allow_from)
 
-    def _new_flow(self, address: str) -> Echo:
+    def _new_flow(self, address: str, size: int = 0) -> Echo:
         """Return an echo that is a new connection to conntrack, so that it passes the NAT and return route rules."""
-        return Echo(address, identifier=next(self._identifiers) % 0xFFFF)
+        return Echo(address, size, identifier=next(self._identifiers) % 0xFFFF)
 
     # Results.
 

@@ -1,6 +1,6 @@
 """Chooses what to probe next. The size of a sample does not depend on the size of the swarm. Pure."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence, Set
 from itertools import islice
 from random import Random
 from typing import TypeVar
@@ -14,6 +14,9 @@ T = TypeVar("T")
 MAX_NODES, MAX_NETWORKS, MAX_EXTRA_NETWORKS = 128, 6, 6
 # A sample with few nodes is padded to this many paths by probing the same nodes on other networks.
 MIN_PATHS = 24
+# A far path gets a full-size probe in one of this many consecutive samples. With the 20 seconds that confirm a loss, a
+# wrong MTU is still found within a minute.
+FULL_SIZE_PERIOD = 3
 
 # By network and node: one task to probe.
 Paths = Mapping[str, Mapping[str, NetworkPeer]]
@@ -28,6 +31,8 @@ class Sampler:
         # The paths of the current pass, and the nodes that the pass has not probed yet.
         self._paths: Paths = {}
         self._waiting: list[str] = []
+        # For each far path or balancer of the last sample: the number of consecutive earlier samples that had it too.
+        self._repeats: dict[Hashable, int] = {}
 
     def networks(self, network_ids: Iterable[str]) -> list[str]:
         """Return the next networks in the rotation."""
@@ -39,6 +44,14 @@ class Sampler:
     def some(self, items: Collection[T], limit: int) -> list[T]:
         """Up to `limit` of the items, in random order."""
         return self._random.sample(list(items), min(limit, len(items)))
+
+    def without_full_size(self, far: Iterable[Hashable]) -> set[Hashable]:
+        """Return those of a sample's far paths and balancers that need no full-size probe. Call it once per sample.
+
+        One that was not in the last sample always needs one, because it is new or its turn comes rarely.
+        """
+        self._repeats = {one: self._repeats.get(one, -1) + 1 for one in far}
+        return {one for one, repeats in self._repeats.items() if repeats % FULL_SIZE_PERIOD}
 
     def by_node(self, tasks: Collection[NetworkPeer], services: Set[str]) -> dict[str, NetworkPeer]:
         """Pick one task of the given services on each node. The choice varies from call to call."""

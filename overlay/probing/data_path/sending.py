@@ -15,7 +15,7 @@ from flota.base.deadlines import allowing_for
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.probing.data_path.loss import Burst
 from flota.overlay.probing.data_path.pacing import Pacer
-from flota.overlay.probing.data_path.syn import SynBatch
+from flota.overlay.probing.data_path.syn import Syn, SynBatch
 from flota.overlay.probing.echo import Echo, EchoBatch
 
 T = TypeVar("T")
@@ -59,15 +59,13 @@ class Round:
         self.echoes = Probes[Echo]()
         # IPv4 addresses of tasks.
         self.connections = Probes[str]()
-        # Ports of this node, by IP version.
-        self.syns = {4: Probes[int](), 6: Probes[int]()}
+        # SYNs to ports of this node, by IP version.
+        self.syns = {4: Probes[Syn](), 6: Probes[Syn]()}
 
-    async def send(
-        self, threads: NamespaceThreads, namespace: Path, near: Mapping[int, str], sizes: Mapping[int, int]
-    ) -> None:
+    async def send(self, threads: NamespaceThreads, namespace: Path, near: Mapping[int, str]) -> None:
         """Send the probes and record which were answered. Raises OverlayError, OSError.
 
-        For each IP version, `near` has the node address that SYNs use, and `sizes` has the SYN packet size.
+        For each IP version, `near` has the node address that SYNs use.
         """
         with ExitStack() as stack:
             echoes = stack.enter_context(closing(EchoBatch(_MARKER, self.echoes.all)))
@@ -87,15 +85,12 @@ class Round:
                 await self._pacer.wait(SMALL_PROBE * len(self.connections.all))
                 await threads.quickly_inside(namespace, partial(connect, self.connections.all))
             batches = {
-                version: stack.enter_context(closing(SynBatch(address, self.syns[version].all, sizes[version])))
+                version: stack.enter_context(closing(SynBatch(address, self.syns[version].all)))
                 for version, address in near.items()
                 if self.syns[version].all
             }
             if batches:
-                ports = {version: self.syns[version].all for version in batches}
-                await self._pacer.wait(
-                    sum(sizes[ip] * len(set(one)) + SMALL_PROBE * len(one) for ip, one in ports.items())
-                )
+                await self._pacer.wait(sum(syn.size + SMALL_PROBE for ip in batches for syn in self.syns[ip].all))
                 batches = await threads.inside(None, partial(_send_syns, batches))
             await asyncio.sleep(self.timeout)
             self.echoes.answered = echoes.answered()

@@ -7,6 +7,7 @@ never completes a connection and discards the padding, so its program sees nothi
 import socket
 import struct
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from flota.overlay.addresses import version_of
 from flota.overlay.probing.echo import IP_HEADER_SIZE, queued_packets
@@ -18,20 +19,25 @@ _FLAGS_OFFSET, _RST = 13, 0x04
 _INITIAL_TTL = 64
 
 
+class Syn(NamedTuple):
+    """A SYN to a port. `size` is the IP packet size in bytes; 0 means as small as possible."""
+
+    port: int
+    size: int = 0
+
+
 class SynBatch:
     """A batch of SYNs. Call `send` on a thread in the node's namespace, wait, then call `answered` and `close`.
 
-    `address` is a node address that is both source and destination. `ports` has one entry per SYN. `size` is the IP
-    packet size in bytes of the first SYN to each port. The others are as small as possible.
+    `address` is a node address that is both source and destination.
     """
 
-    def __init__(self, address: str, ports: Sequence[int], size: int) -> None:
+    def __init__(self, address: str, syns: Sequence[Syn]) -> None:
         self._address = address
         self._version = version_of(address)
-        self._size = size - IP_HEADER_SIZE[self._version]
-        self._ports = ports
+        self._syns = syns
         self._sockets: list[socket.socket] = []
-        # (published port, source port) → position in `ports`
+        # (published port, source port) → position in `syns`
         self._sent: dict[tuple[int, ...], int] = {}
 
     def send(self) -> None:
@@ -42,11 +48,11 @@ class SynBatch:
         # Otherwise the socket would get a copy of all TCP traffic of the node.
         raw.connect((self._address, 0))
         # The sockets only reserve the source ports.
-        sources = [self._bound(socket.SOCK_STREAM).getsockname()[1] for _ in self._ports]
-        self._sent = {ends: number for number, ends in enumerate(zip(self._ports, sources, strict=True))}
-        sizes = dict.fromkeys(self._ports, self._size)
-        for port, source in self._sent:
-            raw.send(syn_segment(self._address, source, self._address, port, sizes.pop(port, 0)))
+        sources = [self._bound(socket.SOCK_STREAM).getsockname()[1] for _ in self._syns]
+        for number, (syn, source) in enumerate(zip(self._syns, sources, strict=True)):
+            self._sent[syn.port, source] = number
+            size = max(0, syn.size - IP_HEADER_SIZE[self._version])
+            raw.send(syn_segment(self._address, source, self._address, syn.port, size))
 
     def answered(self) -> set[int]:
         """The positions of the SYNs that a task has accepted or refused."""

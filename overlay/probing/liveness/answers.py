@@ -46,6 +46,8 @@ class Answers:
     def __init__(self) -> None:
         self._batches: list[_Batch] = []
         self._round_trips = defaultdict[str, RoundTrip](RoundTrip)
+        # For each task of a far node: its last missed probe, as the batch and the address.
+        self._far_misses: dict[Place, tuple[_Batch, str]] = {}
 
     def round_trip(self, node_id: str) -> float:
         """Return the seconds that a node's answers take at least; 0 if they arrive within TIMEOUT."""
@@ -54,6 +56,11 @@ class Answers:
     def is_far(self, node_id: str) -> bool:
         """Whether each of the node's last answers is known to have taken LAN_TIME or longer."""
         return node_id in self._round_trips and self._round_trips[node_id].exact_seconds >= LAN_TIME
+
+    def take_far_losses(self) -> list[NetworkPeer]:
+        """Return the tasks of far nodes that have missed a probe since the last call, unless its answer came late."""
+        misses, self._far_misses = self._far_misses, {}
+        return [batch.waiting[address] for batch, address in misses.values() if address in batch.waiting]
 
     def collect(
         self, new: Mapping[Sent, Mapping[str, NetworkPeer]], now: float, slow_nodes: Set[str]
@@ -87,6 +94,10 @@ class Answers:
             if now - batch.timed_out_at >= min(allowing_for(0, self.round_trip(peer.node_id)), MAX_ROUND_TRIP)
         ]
         batch.missed.update(due)
+        for address in due:
+            peer = batch.waiting[address]
+            if self.is_far(peer.node_id):
+                self._far_misses[_place(peer)] = batch, address
         return [batch.waiting[address] for address in due]
 
 

@@ -34,7 +34,8 @@ class Worker:
     def __init__(self, absent=frozenset()):
         # By node or task: the seconds until an answer.
         self.delays, self.absent, self.sent = {"near": 0.0, "far": 0.0}, absent, Counter()
-        probes = Mock(send=self._send, mute=AsyncMock(), answers=Answers())
+        self.answers = Answers()
+        probes = Mock(send=self._send, mute=AsyncMock(), answers=self.answers)
         self._autonomy = Autonomy("own", Mock(probes=probes), Mock(), Mock(), Mock(), lambda: True, lambda: self.absent)
         self._nodes = {f"{node}{number}": node for node in self.delays for number in range(5)}
         peers = [
@@ -105,6 +106,24 @@ async def test_the_probes_follow_the_distance_of_each_node():
         worker.sent.clear()
         await worker.avoided_within(10)
         assert worker.sent[near] == 5 * worker.sent[far] > 0
+
+
+@pytest.mark.parametrize(
+    ("node", "delay", "lost"),
+    [("far", math.inf, {"far1"}), ("far", 2.0, set()), ("near", math.inf, set())],
+    ids=["lost", "late", "on a LAN"],
+)
+@virtual
+async def test_a_worker_near_the_leader_notes_the_probes_that_far_nodes_lose(node, delay, lost):
+    worker = Worker(absent=None)
+    worker.delays["far"] = 0.03
+    await worker.avoided_within(5)
+    worker.delays[f"{node}1"] = delay
+    await worker.avoided_within(1)
+    del worker.delays[f"{node}1"]
+    await worker.avoided_within(5)
+    assert {peer.task_id for peer in worker.answers.take_far_losses()} == lost
+    assert worker.answers.take_far_losses() == []
 
 
 @pytest.mark.parametrize(("absent", "is_set"), [(None, False), ([], True), (["n"] * 16, True), (["n"] * 17, False)])

@@ -86,7 +86,7 @@ def test_a_node_with_one_task_among_thousands_is_probed():
 def prober_of(*tasks):
     service = NetworkService(service_id="s", answers_probes=True)
     model = SimpleNamespace(by_id=lambda _: ({}, {"s": service}), services=lambda _: [service])
-    prober = DataPathProber(None, SimpleNamespace(model=model, node_id="here"), None, None, None, Random(1))
+    prober = DataPathProber(None, SimpleNamespace(model=model, node_id="here"), None, None, None, Random(1), None)
     prober._ready = {"a": {peer.task_id: peer for peer in tasks}}
     return prober
 
@@ -146,6 +146,12 @@ def test_a_short_outage_does_not_count_as_persistent_loss():
 
 def test_a_range_of_ports_needs_no_listener():
     assert without_ranges({21, 80, 81, *range(21000, 21011)}) == {21, 80, 81}
+
+
+def test_a_far_path_goes_without_a_full_size_probe_only_while_it_is_in_every_sample():
+    sampler = Sampler(Random(1))
+    samples = ["ab", "a", "ab", "ab", "ab"]
+    assert [sampler.without_full_size(one) for one in samples] == [set(), {"a"}, {"a"}, {"b"}, {"a", "b"}]
 
 
 def test_networks_are_sampled_in_rotation():

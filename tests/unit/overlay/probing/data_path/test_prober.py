@@ -6,6 +6,7 @@ from collections import Counter
 from itertools import count
 from pathlib import Path
 from random import Random
+from statistics import median
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -17,6 +18,7 @@ from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.probing.data_path import sending
 from flota.overlay.probing.data_path.pacing import Pacer
 from flota.overlay.probing.data_path.prober import DataPathProber
+from flota.overlay.probing.data_path.syn import Syn
 from flota.overlay.probing.echo import Echo
 from flota.overlay.probing.liveness.readiness import Readiness
 from tests.unit.overlay.inputs import Here, a_change, a_peer
@@ -43,7 +45,10 @@ def peer(host, node, place=APP, **fields):
 
 
 class Probed(Here):
-    """Node n1 runs web5. `loses` gets each probe: an Echo, a TCP address, or a SYN's (version, port)."""
+    """Node n1 runs web5. `loses` gets each probe: an Echo, a TCP address, or a SYN's (version, port).
+
+    The nodes in `far` also get a liveness probe every second. `large_syns` counts the full-size SYNs by port.
+    """
 
     def __init__(self, monkeypatch, *assigned, has_ipv6_clients=True):
         super().__init__()
@@ -57,7 +62,8 @@ class Probed(Here):
         )
         monkeypatch.setattr(sending.Round, "send", lambda probes, *_: self._send(probes))
         self.delay, self.measured = 0.0, 0.0
-        prober = DataPathProber(Path(), self.wanted, self, self, self, Random(1), lambda node_id: self.measured)
+        self.far, self.large_syns, self._taken_at = set(), Counter(), asyncio.get_running_loop().time()
+        prober = DataPathProber(Path(), self.wanted, self, self, self, Random(1), self)
         self.running = asyncio.create_task(prober.run(self.readiness.ready, lambda: self.has_session))
 
     def assign(self, *items):
@@ -72,13 +78,34 @@ class Probed(Here):
 
     async def _send(self, probes):
         kinds = [(kind, kind.all) for kind in (probes.echoes, probes.connections)]
-        kinds += [(syns, [(version, number) for number in syns.all]) for version, syns in probes.syns.items()]
+        kinds += [(syns, [(version, syn.port) for syn in syns.all]) for version, syns in probes.syns.items()]
+        self.large_syns.update(syn.port for syn in probes.syns[4].all if syn.size)
         for kind, sent in kinds:
             self.sent += sent
             kind.answered = {index for index, probe in enumerate(sent) if not self.loses(probe)}
             if self.delay >= probes.timeout:
                 kind.answered.clear()
         await asyncio.sleep(probes.timeout)
+
+    async def seconds_until_reported(self):
+        """Return the seconds until a condition is listed, at most 300, and stop probing."""
+        seconds = 1
+        while not await self.after(1) and seconds < 300:
+            seconds += 1
+        await cancel(self.running)
+        return seconds
+
+    def round_trip(self, node_id):
+        return self.measured
+
+    def is_far(self, node_id):
+        return node_id in self.far
+
+    def take_far_losses(self):
+        before, self._taken_at = self._taken_at, asyncio.get_running_loop().time()
+        peers = [one for tasks in self.readiness.ready.values() for one in tasks.values() if one.node_id in self.far]
+        probed = peers * round(self._taken_at - before)
+        return [one for one in probed if self.loses(Echo(one.addresses[0].partition("/")[0]))]
 
     async def inside(self, namespace, function):
         return self._has_ipv6_clients
@@ -230,8 +257,8 @@ async def test_kernels_answer_every_kind_of_probe_and_programs_see_none(testbed)
         )
         probes.connections.add("", ["10.0.9.6", "10.0.9.5"])
         for syns in probes.syns.values():
-            syns.add("", [8080, 8081, 8082])
-        await probes.send(threads, ingress.namespace, ingress.node_addresses, {4: size, 6: size})
+            syns.add("", [Syn(number, size) for number in (8080, 8081, 8082)])
+        await probes.send(threads, ingress.namespace, ingress.node_addresses)
         return [kind.answered for kind in (probes.echoes, probes.connections, *probes.syns.values())]
 
     await until(lambda: answered(1000), [{0, 1, 34}, {1}, {0, 1}, {0, 1}])
@@ -316,6 +343,67 @@ async def test_a_far_node_loses_no_probes_until_it_stops_answering(monkeypatch):
     assert await node.after(60) == {}
     node.loses = lambda probe: True
     assert list(await node.after(45)) == ["n2"]
+
+
+@virtual
+async def test_only_far_paths_and_their_balancers_get_fewer_bytes(monkeypatch):
+    node = Probed(monkeypatch, peer(6, 2), peer(7, 3), INGRESS, PUBLISHED, peer(6, 2, INGRESS))
+    node.wanted.inner_ports.add(443)
+    node.far = {"n2"}
+    assert await node.after(59) == {}
+    sent = node.counts()
+    # Full-size echoes, small echoes and TCP probes in six samples.
+    assert [sent["10.0.1.6", 1450], sent["10.0.1.6", 0], sent["10.0.1.6"]] == [2, 4, 6]
+    assert [sent["10.0.1.7", 1450], sent["10.0.1.7", 0], sent["10.0.1.7"]] == [6, 18, 6]
+    assert [sent["10.0.1.100", 1450], sent["10.0.1.100", 0]] == [2, 16]
+    assert (node.large_syns, sent[4, 8080]) == ({8080: 2, 443: 6}, 6)
+
+
+@pytest.mark.parametrize(
+    ("loses", "seconds"),
+    [
+        (echoes_to("10.0.1.6"), 29),
+        (echoes_to("fd00:1::6"), 29),
+        (lambda probe: probe == "10.0.1.6", 29),
+        (echoes_to("10.0.1.100"), 29),
+        (lambda probe: probe[1] == 8080, 29),
+        (echoes_to("10.0.1.6", size=1400), 49),
+        (echoes_to("10.0.1.100", size=1400), 49),
+    ],
+    ids=["blocked port", "IPv6", "offload", "virtual address", "published port", "MTU", "MTU of a balancer"],
+)
+@virtual
+async def test_only_a_wrong_mtu_is_found_later_on_a_far_path_and_still_within_a_minute(monkeypatch, loses, seconds):
+    """The fault begins at the worst time, just after a sample with full-size probes."""
+    node = Probed(monkeypatch, peer(6, 2), INGRESS, PUBLISHED, peer(6, 2, INGRESS))
+    node.far = {"n2"}
+    await node.after(0.1)
+    node.loses = loses
+    assert await node.seconds_until_reported() <= seconds
+
+
+@pytest.mark.parametrize("far", [set(), {"n2", "n3"}], ids=["near", "far"])
+@virtual
+async def test_a_loss_of_three_percent_is_found_in_about_a_minute(monkeypatch, far):
+    """Only this node probes, and only one direction loses packets. The other ends can only shorten the time."""
+    random, times = Random(1), []
+    for _ in range(21):
+        node = Probed(monkeypatch, peer(6, 2), peer(7, 3))
+        node.far = far
+        await node.after(0.1)
+        node.loses = lambda probe: random.random() < 0.03
+        times.append(await node.seconds_until_reported())
+    assert median(times) <= 60
+
+
+@pytest.mark.parametrize(("service_id", "bursts"), [("web", 3), ("vpn", 0)])
+@virtual
+async def test_a_lost_liveness_probe_makes_a_path_suspect_if_its_task_must_answer(monkeypatch, service_id, bursts):
+    task_of_n2 = peer(6, 2, service_id=service_id)
+    node = Probed(monkeypatch, task_of_n2, service("vpn", APP))
+    node.take_far_losses = Mock(side_effect=[[task_of_n2], [], []])
+    assert await node.after(9) == {}
+    assert node.counts()["10.0.1.6", 1450] == 5 * bursts
 
 
 @virtual
