@@ -32,7 +32,7 @@ _ROUND_TRIP_SAMPLES = 3
 CONNECT_ROUND_TRIPS = 4
 # The time that a machine that answers gets to complete a connection.
 CONNECT_TIMEOUT = CONNECT_ROUND_TRIPS * MAX_ROUND_TRIP
-# The same for a near machine, if the caller can turn to another one.
+# The same for a near machine.
 NEAR_CONNECT_TIMEOUT = 3.0
 
 

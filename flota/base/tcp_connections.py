@@ -1,5 +1,6 @@
 """Finds and measures this process's TCP connections, whose sockets gRPC does not expose. Linux only."""
 
+import asyncio
 import ipaddress
 import os
 import socket
@@ -8,8 +9,9 @@ import struct
 from contextlib import suppress
 from typing import NamedTuple
 
-# tcpi_rtt, tcpi_advmss, tcpi_bytes_received, tcpi_min_rtt and tcpi_delivery_rate of struct tcp_info (linux/tcp.h).
-_TCP_INFO = struct.Struct("=68xI12xI40xQ12xI8xQ")
+# tcpi_last_data_sent, tcpi_rtt, tcpi_advmss, tcpi_bytes_received, tcpi_min_rtt and tcpi_delivery_rate of struct
+# tcp_info (linux/tcp.h).
+_TCP_INFO = struct.Struct("=44xI20xI12xI40xQ12xI8xQ")
 _Endpoint = tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int]
 
 
@@ -23,13 +25,27 @@ class Measurements(NamedTuple):
     received_bytes: int
     # The bytes a second at which the latest sent data has arrived.
     delivery_rate: int
+    # The time since data was last sent, or sent again.
+    since_last_sent: float
 
 
 def measure(connection: socket.socket) -> Measurements:
     """Return the kernel's measurements. Raises OSError."""
+    if not hasattr(socket, "TCP_INFO"):
+        raise OSError("this system does not measure TCP connections")
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-    round_trip, segment_size, received, shortest, rate = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
-    return Measurements(round_trip / 1e6, shortest / 1e6, segment_size, received, rate)
+    idle, round_trip, segment_size, received, shortest, rate = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
+    return Measurements(round_trip / 1e6, shortest / 1e6, segment_size, received, rate, idle / 1e3)
+
+
+async def endpoints_of(address: str) -> list[tuple[str, int]]:
+    """Return each IP address and port of host:port, or none if it cannot be resolved."""
+    host, _, port = address.rpartition(":")
+    try:
+        places = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
+    except (OSError, ValueError):
+        return []
+    return [(str(place[0]), int(port)) for *_, place in places]
 
 
 def connections_to(host: str, port: int) -> list[socket.socket]:

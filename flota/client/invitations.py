@@ -75,7 +75,7 @@ async def _accept_at(managers: Sequence[str], invited: Credentials, secret: str)
 
     csr, own_key = create_request()
     async with managers_channel(*invited, managers) as channel:
-        if not await becomes_ready(channel, _TIMEOUT):
+        if not await becomes_ready(channel, managers, _TIMEOUT):
             # A manager has just responded, so the failure means that it rejects the certificate.
             raise Forbidden(
                 "the managers refuse the invitation: it was used, withdrawn or has expired, or this machine's clock is "

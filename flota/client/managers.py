@@ -10,6 +10,7 @@ import grpc.aio
 from flota.client.credentials import Credentials
 from flota.client.staleness import PROBE
 from flota.rpc.channels import managers_channel
+from flota.rpc.hung_peers import failing_if_hung
 from flota.rpc.staleness import stale_reason
 from flota.rpc.trailers import ANSWERED_KEY, has_trailer
 from flota.v1.control_pb2 import GetClusterRequest
@@ -37,7 +38,7 @@ async def with_leader(credentials: Credentials, addresses: Sequence[str]) -> lis
     """Return the addresses (host:port) of the managers that have a leader."""
 
     async def ask(address: str) -> bool | None:
-        async with managers_channel(*credentials, [address]) as channel:
+        async with managers_channel(*credentials, [address]) as channel, failing_if_hung(channel, [address]):
             return await has_leader(channel)
 
     answers = await asyncio.gather(*map(ask, addresses))

@@ -96,6 +96,8 @@ class Session:
         self._search: asyncio.Task[None] | None = None
         self._searched_at = 0.0
         self._renewal: asyncio.Task[bool] | None = None
+        # One task for each TLS channel, which fails its attempts to connect to a manager that hangs.
+        self._watchers: list[asyncio.Task[None]] = []
         # Replaced channels stay open until `close`, because calls may still be using them.
         self._former_channels: list[grpc.aio.Channel] = []
 
@@ -112,9 +114,14 @@ class Session:
             ages = Consistency(self._consistency) if self._consistency else warning
             interceptors = [IdempotentCreates(), ages, SlowDiskNotice(lambda: self.channel, self.warn)]
             if self.remote:
+                import asyncio
+
+                from flota.rpc.hung_peers import fail_hung_attempts
+
                 root, certificate, key = self.credentials
                 addresses = self._managers or machines_of(self.host)
                 self._channel = managers_channel(root, certificate, key, addresses, interceptors)
+                self._watchers.append(asyncio.create_task(fail_hung_attempts(self._channel, addresses)))
             else:
                 socket = self.host if self.tunnel is None else f"unix://{self.tunnel.socket}"
                 self._channel = local_channel(socket, interceptors)
@@ -408,7 +415,7 @@ class Session:
 
     async def close(self) -> None:
         """Close the channel, if there is one."""
-        for task in filter(None, (self._renewal, self._search)):
+        for task in filter(None, (self._renewal, self._search, *self._watchers)):
             import asyncio
 
             task.cancel()

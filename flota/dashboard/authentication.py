@@ -25,7 +25,7 @@ from flota.dashboard.cluster import Watched
 from flota.dashboard.rights import Rights
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.identity import MANAGER_OU, USER_OU, WORKER_OU, Identity, Shown, shown_in
-from flota.rpc.channels import node_channel
+from flota.rpc.channels import own_manager_channel
 from flota.rpc.forward import on_behalf_of
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import GetClusterRequest
@@ -54,7 +54,7 @@ class PersonSession(Session):
         """`address` is the network address of this machine's manager. An empty `user` means root."""
         super().__init__(host)
         self._own = Session(host)
-        connection = node_channel(identity, address)
+        connection = own_manager_channel(identity, address)
         kind = Kind.CALLER_USER if user else Kind.CALLER_LOCAL
         self._channel = on_behalf_of(
             lambda: Caller(kind, address=_client_address.get(), user=user, serial=serial), connection

@@ -21,7 +21,7 @@ from flota.docker_api.backend import Backend
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.identity import MANAGER_OU, SERVER_OU, USER_OU, WORKER_OU, Identity, Shown
 from flota.rpc.auth.rights import RECORDED
-from flota.rpc.channels import local_channel, node_channel
+from flota.rpc.channels import local_channel, own_manager_channel
 from flota.rpc.errors import PermissionDenied, Unavailable
 from flota.rpc.forward import on_behalf_of
 from flota.specs.ownership import STACK
@@ -84,7 +84,7 @@ class ManagerHere:
             if not address:
                 raise Unavailable("this manager does not know yet where it can be reached: try again in a moment")
             if self._channel is None:
-                self._channel = node_channel(self._identity, address)
+                self._channel = own_manager_channel(self._identity, address)
                 self._channel_version = self._identity.version
         return self._channel
 

@@ -102,7 +102,7 @@ async def _check_reachable(identity: Identity, managers: list[str]) -> None:
 
     async def answers(address: str) -> bool:
         async with node_channel(identity, address) as channel:
-            return await becomes_ready(channel, _CONNECT)
+            return await becomes_ready(channel, [address], _CONNECT)
 
     async with aclosing(responses([partial(answers, address) for address in managers], CONNECT_TIMEOUT)) as results:
         async for has_answered in results:

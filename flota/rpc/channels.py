@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import grpc
 import grpc.aio
 
-from flota.base.deadlines import CONNECT_TIMEOUT, allowing_for
+from flota.base.deadlines import CONNECT_TIMEOUT, NEAR_CONNECT_TIMEOUT, allowing_for
 from flota.rpc.grpc_workarounds import ended_streams
 
 if TYPE_CHECKING:
@@ -35,6 +35,7 @@ _OPTIONS: list[tuple[str, int | str]] = [
 # three round trips. A machine that is down fails the attempt much sooner, because TCP_USER_TIMEOUT also limits a SYN.
 _ATTEMPT = "grpc.min_reconnect_backoff_ms"
 _FAR, _HERE = (_ATTEMPT, round(CONNECT_TIMEOUT * 1000)), (_ATTEMPT, 30_000)
+_NEAR = (_ATTEMPT, round(NEAR_CONNECT_TIMEOUT * 1000))
 # These settings detect a powered-off machine within about five seconds, but tolerate a busy one. Local connections need
 # no keepalive, because the kernel closes them when the process exits.
 PING_INTERVAL = "grpc.keepalive_time_ms"
@@ -70,6 +71,11 @@ def node_channel(identity: "Identity", address: str, idle_seconds: int = 0) -> g
     """
     more = [("grpc.client_idle_timeout_ms", idle_seconds * 1000)] if idle_seconds else []
     return _secure(address, _credentials(identity), more=more)
+
+
+def own_manager_channel(identity: "Identity", address: str) -> grpc.aio.Channel:
+    """Return a `node_channel` to this machine's manager, which is never behind a slow line."""
+    return _secure(address, _credentials(identity), more=[_NEAR])
 
 
 def session_channel(identity: "Identity", address: str, round_trip: float) -> grpc.aio.Channel:

@@ -1,11 +1,11 @@
 """Waits for connections in a way that tells a slow line from a machine that is down.
 
-An attempt ends by itself: soon if no machine answers, and after CONNECT_TIMEOUT if one does (channels.py).
+An attempt ends by itself: soon if no machine answers, and after CONNECT_TIMEOUT if one does (channels.py). A near
+machine that hangs is given up after NEAR_CONNECT_TIMEOUT: `hangs` leaves its attempt open, and hung_peers.py fails it.
 """
 
 import asyncio
-import socket
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import suppress
 
 import grpc
@@ -14,7 +14,8 @@ import grpc.aio
 from flota.base.background import cancel, in_thread
 from flota.base.bulk_traffic import SLOW_LINE
 from flota.base.deadlines import NEAR_CONNECT_TIMEOUT
-from flota.base.tcp_connections import connections_to, measure
+from flota.base.tcp_connections import connections_to, endpoints_of, measure
+from flota.rpc.hung_peers import failing_if_hung
 
 _DECIDED = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
 # Seconds for which an attempt runs alone, as in RFC 8305.
@@ -28,12 +29,13 @@ async def connects(channel: grpc.aio.Channel) -> bool:
     return state == grpc.ChannelConnectivity.READY
 
 
-async def becomes_ready(channel: grpc.aio.Channel, seconds: float) -> bool:
+async def becomes_ready(channel: grpc.aio.Channel, addresses: Sequence[str], seconds: float) -> bool:
     """Return whether the channel connects. Failed attempts are repeated for `seconds`, and a slow one may finish."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await channel.channel_ready()
-    return await connects(channel)
+    async with failing_if_hung(channel, addresses):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await channel.channel_ready()
+        return await connects(channel)
 
 
 async def hangs(channel: grpc.aio.Channel, address: str) -> bool:
@@ -53,12 +55,9 @@ async def hangs(channel: grpc.aio.Channel, address: str) -> bool:
 
 async def _is_near(address: str) -> bool:
     """Return whether this process has TCP connections to host:port, and none of them is on a slow line."""
-    host, _, port = address.rpartition(":")
     round_trips = []
-    with suppress(OSError, ValueError):
-        places = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
-        for *_, place in places:
-            round_trips += await in_thread(_round_trips, str(place[0]), int(port))
+    for ip, port in await endpoints_of(address):
+        round_trips += await in_thread(_round_trips, ip, port)
     return bool(round_trips) and max(round_trips) < SLOW_LINE
 
 
@@ -87,7 +86,7 @@ async def as_connected(
                 address = waiting.pop(0)
                 channel = channel_to(address)
                 channels.append(channel)
-                attempts[asyncio.create_task(connects(channel))] = address, channel
+                attempts[asyncio.create_task(_attempt(channel, address))] = address, channel
             pause = _HEAD_START if waiting else None
             ended, _ = await asyncio.wait(attempts, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
             for attempt in ended:
@@ -95,3 +94,8 @@ async def as_connected(
     finally:
         await cancel(*attempts)
         await asyncio.gather(*(channel.close() for channel in channels))
+
+
+async def _attempt(channel: grpc.aio.Channel, address: str) -> bool:
+    async with failing_if_hung(channel, [address]):
+        return await connects(channel)

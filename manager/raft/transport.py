@@ -33,6 +33,7 @@ from flota.manager.raft.transport_service import Receiver, TransportServicer
 from flota.rpc.calls import reply
 from flota.rpc.connecting import hangs
 from flota.rpc.errors import FailedPrecondition, Unavailable, error_from
+from flota.rpc.hung_peers import failing_if_hung
 from flota.v1.error_reasons import Reason
 from flota.v1.features import LEVEL
 from flota.v1.raft_pb2 import (
@@ -374,7 +375,7 @@ class RaftTransport:
         """
         limit = deadlines.allowing_for(_CALL_BACK, connect_time) + self.round_trips.longest_allowance()
         try:
-            async with self._channel_for(address) as channel:
+            async with self._channel_for(address) as channel, failing_if_hung(channel, [address]):
                 answer = await RaftTransportStub(channel).Check(RaftCheckRequest(), timeout=limit)
         except grpc.aio.AioRpcError as error:
             why = "no answer" if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED else error.details()
@@ -392,7 +393,7 @@ class RaftTransport:
     async def identify(self, address: str) -> RaftCheckResponse:
         """Like `ask`, but raises a FlotaError: PermissionDenied if that manager does not count this node as one."""
         limit = _CALL_BACK + self.round_trips.longest_allowance()
-        async with self._channel_for(address) as channel:
+        async with self._channel_for(address) as channel, failing_if_hung(channel, [address]):
             return await reply(RaftTransportStub(channel).Check(RaftCheckRequest(), timeout=limit))
 
     async def join(self, through: str, address: str, raft_id: int = 0) -> RaftJoinResponse:

@@ -49,9 +49,10 @@ class Link:
     ) -> None:
         """`target` is the host:port to connect to, if that is not the manager's `address`."""
         self.address = address
-        self._channel = session_channel(identity, target or address, round_trip)
+        self._target = target or address
+        self._channel = session_channel(identity, self._target, round_trip)
         # The bulk channel connects on first use.
-        self._bulk_channel = node_channel(identity, target or address, _BULK_IDLE_SECONDS)
+        self._bulk_channel = node_channel(identity, self._target, _BULK_IDLE_SECONDS)
         # The certificate that this connection presents.
         self.certificate_pem = identity.certificate_pem
         self.session = session(self._channel)
@@ -64,7 +65,7 @@ class Link:
 
     async def connect(self) -> None:
         """Wait until the channel is connected. Raises DeadlineExceeded."""
-        if not await becomes_ready(self._channel, _CONNECT_LIMIT):
+        if not await becomes_ready(self._channel, [self._target], _CONNECT_LIMIT):
             raise DeadlineExceeded(f"no new connection to this manager within {_CONNECT_LIMIT:g} s")
 
     async def try_to_connect(self) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import grpc.aio
 import structlog
@@ -25,6 +25,7 @@ from flota.rpc.calls import reply
 from flota.rpc.channels import lease_channel
 from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
 from flota.rpc.fan_out import responses
+from flota.rpc.hung_peers import failing_if_hung
 from flota.v1.volume_copies_pb2 import ExtendLeasesRequest, ExtendLeasesResponse, RenewLeasesRequest
 from flota.v1.volume_copies_pb2_grpc import LeaseExtensionsStub, WriterLeasesStub
 from flota.worker.runtime.container import ContainerError
@@ -175,6 +176,11 @@ class Leases:
         lease.granted.set()
 
 
+class _Connection(NamedTuple):
+    address: str
+    channel: grpc.aio.Channel
+
+
 class LeaseLink:
     """Sends lease requests over a dedicated connection, so that they never wait for a session."""
 
@@ -186,7 +192,7 @@ class LeaseLink:
         self._round_trip = round_trip
         self._turn = 0
         # The connection that answered the last request. It is None during a request.
-        self._channel: grpc.aio.Channel | None = None
+        self._connection: _Connection | None = None
 
     async def run(self, leases: Leases) -> None:
         """Renew the leases until cancelled."""
@@ -196,26 +202,26 @@ class LeaseLink:
                 extending = leases.extend_overdue(self._managers, self._ask_to_extend, self._round_trip)
                 group.create_task(extending, name="leases: extensions")
         finally:
-            channel, self._channel = self._channel, None
-            if channel is not None:
-                await channel.close()
+            connection, self._connection = self._connection, None
+            if connection is not None:
+                await connection.channel.close()
 
     async def _ask(self, task_ids: list[str], head_start: float) -> Iterable[str]:
         """Return the first answer. After `head_start` or a failure, the next manager is asked beside the slow ones."""
         time = asyncio.get_running_loop().time
         ends_at = time() + MAX_DELAY
-        attempts: dict[asyncio.Task[Iterable[str]], grpc.aio.Channel] = {}
+        attempts: dict[asyncio.Task[Iterable[str]], _Connection] = {}
         try:
             while time() < ends_at:
-                channel, self._channel = self._channel or self._connect(), None
-                attempts[asyncio.create_task(_request_renewal(channel, task_ids))] = channel
+                connection, self._connection = self._connection or self._connect(), None
+                attempts[asyncio.create_task(_request_renewal(connection, task_ids))] = connection
                 ended, _ = await asyncio.wait(attempts, timeout=head_start, return_when=asyncio.FIRST_COMPLETED)
                 for attempt in ended:
                     if attempt.exception() is None:
-                        self._channel = attempts.pop(attempt)
+                        self._connection = attempts.pop(attempt)
                         return attempt.result()
                 for attempt in ended:
-                    await attempts.pop(attempt).close()
+                    await attempts.pop(attempt).channel.close()
                     if not attempts:
                         # This raises the error of the last attempt.
                         attempt.result()
@@ -224,14 +230,15 @@ class LeaseLink:
             raise DeadlineExceeded(f"no manager has answered within {MAX_DELAY:g} s")
         finally:
             await cancel(*attempts)
-            await asyncio.gather(*(channel.close() for channel in attempts.values()))
+            await asyncio.gather(*(connection.channel.close() for connection in attempts.values()))
 
-    def _connect(self) -> grpc.aio.Channel:
-        """Return a new channel to the next manager. Raises Unavailable."""
+    def _connect(self) -> _Connection:
+        """Return a new connection to the next manager. Raises Unavailable."""
         if not (managers := self._managers()):
             raise Unavailable("no manager is known")
         self._turn += 1
-        return lease_channel(self._identity, managers[self._turn % len(managers)], self._round_trip())
+        address = managers[self._turn % len(managers)]
+        return _Connection(address, lease_channel(self._identity, address, self._round_trip()))
 
     async def _ask_to_extend(self, address: str, task_ids: list[str]) -> ExtendLeasesResponse:
         async with lease_channel(self._identity, address, self._round_trip()) as channel:
@@ -239,6 +246,8 @@ class LeaseLink:
             return await reply(LeaseExtensionsStub(channel).ExtendLeases(request, timeout=CONNECT_TIMEOUT))
 
 
-async def _request_renewal(channel: grpc.aio.Channel, task_ids: list[str]) -> Iterable[str]:
+async def _request_renewal(connection: _Connection, task_ids: list[str]) -> Iterable[str]:
     request = RenewLeasesRequest(task_ids=task_ids)
-    return (await reply(WriterLeasesStub(channel).RenewLeases(request, timeout=CONNECT_TIMEOUT))).task_ids
+    async with failing_if_hung(connection.channel, [connection.address]):
+        answer = await reply(WriterLeasesStub(connection.channel).RenewLeases(request, timeout=CONNECT_TIMEOUT))
+    return answer.task_ids

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from random import Random
 
+import grpc
 import pytest
 
 from flota.base.background import cancel
@@ -211,6 +212,12 @@ class Channel:
         pass
 
     __aexit__ = close
+
+    def get_state(self):
+        return grpc.ChannelConnectivity.READY
+
+    async def wait_for_state_change(self, state):
+        await asyncio.Future()
 
     async def call(self, handle, seconds):
         try:

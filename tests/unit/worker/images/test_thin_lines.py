@@ -255,7 +255,9 @@ async def test_a_holder_gets_its_whole_time_after_this_nodes_own_outage() -> Non
 
 
 def window_after(rates: list[float], round_trip: float) -> int:
-    measured = Measurements(round_trip, round_trip, segment_size=1448, received_bytes=0, delivery_rate=0)
+    measured = Measurements(
+        round_trip, round_trip, segment_size=1448, received_bytes=0, delivery_rate=0, since_last_sent=0
+    )
     rule = WindowRule(measured, 0)
     for number, rate in enumerate(rates, start=1):
         measured = measured._replace(received_bytes=measured.received_bytes + round(rate * 4))

@@ -4,6 +4,7 @@ import asyncio
 import math
 from dataclasses import replace
 
+import grpc
 import pytest
 
 from flota.base.background import cancel
@@ -115,6 +116,12 @@ class Channel:
         self.managers.channels.remove(self)
 
     __aexit__ = close
+
+    def get_state(self):
+        return grpc.ChannelConnectivity.READY
+
+    async def wait_for_state_change(self, state):
+        await asyncio.Future()
 
     async def RenewLeases(self, request, **options):
         managers = self.managers
