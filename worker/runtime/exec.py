@@ -31,7 +31,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from flota.base import programs
+from flota.base import other_processes, programs
 from flota.base.background import cancel, to_the_end
 from flota.base.backoff import Backoff
 from flota.base.pipe import Pipe
@@ -281,7 +281,7 @@ class Command:
     def _runs(self) -> bool:
         """Whether the command is running. Its PID cannot be reused while the runtime is still its parent."""
         with suppress(OSError, ValueError):
-            return not self.has_ended and processes.parent(self.pid) == self._process.pid
+            return not self.has_ended and other_processes.parent(self.pid) == self._process.pid
         return False
 
     def _signal_tree(self, work: Callable[[], None]) -> bool:

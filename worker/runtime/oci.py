@@ -19,7 +19,7 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from flota.base import file_versions
+from flota.base import file_versions, other_processes
 from flota.worker.runtime import console_socket, exec, process_tree, processes
 from flota.worker.runtime.container import BadContainer, BadProgram, ContainerError, NotStarted
 from flota.worker.runtime.exec import Command, Files, Size
@@ -266,7 +266,7 @@ def _kill(parent: int, pid_file: Path) -> None:
     try:
         pid = int(pid_file.read_text())
         # The pid cannot have been reused while the parent still waits for the process.
-        if processes.parent(pid) == parent:
+        if other_processes.parent(pid) == parent:
             threading.Thread(target=process_tree.kill, args=(pid,), name="end of a check", daemon=True).start()
             return
     except (OSError, ValueError):

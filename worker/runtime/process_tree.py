@@ -13,7 +13,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from flota.worker.runtime import processes
+from flota.base.other_processes import children_of
 
 _DETACH, _SYSCALL, _SEIZE, _INTERRUPT = 17, 24, 0x4206, 0x4207
 # Stops at system calls are reported as SIGTRAP | 0x80.
@@ -61,7 +61,7 @@ def _signal(pid: int, number: int, group: int, deadline: float, insist: bool) ->
     signalled: set[int] = set()
     alive: list[int] = []
     timeout_seconds = _COLLECTS_WITHIN
-    while timeout_seconds > 0 and (children := [one for one in _children(pid) if not _is_spared(one, number, group)]):
+    while timeout_seconds > 0 and (children := [one for one in children_of(pid) if not _is_spared(one, number, group)]):
         alive = list(filter(_is_alive, children))
         if new := set(alive) - signalled:
             signalled |= new
@@ -101,7 +101,7 @@ def _kill(pid: int, deadline: float) -> None:
     is_traced = _ptrace(_SEIZE, pid, _TRACESYSGOOD) and _ptrace(_INTERRUPT, pid)
     # The signal to deliver when the stopped process resumes; None while it is not stopped.
     pending = _wait(pid, min(deadline, time.monotonic() + _STOPS_WITHIN)) if is_traced else None
-    while children := _children(pid):
+    while children := children_of(pid):
         for child in filter(_is_alive, children):
             _kill(child, deadline)
         if time.monotonic() > deadline:
@@ -151,18 +151,3 @@ def _is_alive(pid: int) -> bool:
 def _stat(pid: int) -> list[bytes]:
     """Return the fields of /proc/PID/stat after the program name."""
     return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-
-
-def _children(pid: int) -> list[int]:
-    """Return the PIDs of a process's children, including zombies."""
-    found: list[int] = []
-    if os.path.exists("/proc/thread-self/children"):
-        with suppress(OSError):
-            for thread in os.listdir(f"/proc/{pid}/task"):
-                found += map(int, Path(f"/proc/{pid}/task/{thread}/children").read_text().split())
-        return found
-    for name in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(OSError, ValueError, IndexError):
-            if processes.parent(int(name)) == pid:
-                found.append(int(name))
-    return found

@@ -29,12 +29,6 @@ class Completed:
     output: str
 
 
-def parent(pid: int) -> int:
-    """The parent of a process. Raises OSError when the process has ended, ValueError."""
-    with open(f"/proc/{pid}/stat") as file:
-        return int(file.read().rpartition(")")[2].split()[1])
-
-
 @contextmanager
 def no_input() -> Iterator[int]:
     """Yield an empty pipe as a container's stdin.

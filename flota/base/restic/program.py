@@ -1,4 +1,7 @@
-"""Runs one restic command with a timeout. restic never outlives its caller, and gets time to remove its lock."""
+"""Runs one restic command with a timeout. restic never outlives its caller, and gets time to remove its lock.
+
+On a slow line, the connections of restic and its ssh yield to heartbeats and lease renewals.
+"""
 
 import asyncio
 import errno
@@ -6,10 +9,12 @@ import json
 import os
 import shutil
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
+from flota.base.bulk_traffic import ProgramTraffic
 from flota.base.complete_io import DISK_ERRORS
 from flota.base.memory_budgets import PROGRAMS
 from flota.base.programs import DEVNULL, PIPE, Child
@@ -22,6 +27,8 @@ _WRAPPER = ("setpriv", "--pdeathsig", "INT")
 _LOW_PRIORITY_FROM = 600.0
 _MAX_ERRORS = 16 << 10
 _PROGRESS = ("total_files", "files_done", "bytes_done")
+# An upload of this many bytes over a slow line is progress. Keepalives and renewals of the lock send far less.
+_UPLOAD_PROGRESS = 1 << 20
 _INCOMPLETE = 3
 _MAX_UNREADABLE = 5
 
@@ -71,8 +78,13 @@ async def run(
     reading = asyncio.create_task(_read_errors(child, errors, unreadable), name="restic's errors")
     try:
         async with asyncio.timeout(timeout) as limit:
-            last = await _last_line(child, limit, timeout)
-            status = await child.wait()
+            extend = partial(_extend, limit, timeout)
+            pacing = asyncio.create_task(_pace_uploads(child, extend), name="restic's uploads")
+            try:
+                last = await _last_line(child, extend)
+                status = await child.wait()
+            finally:
+                await cancel(pacing)
             await asyncio.wait([reading])
     except TimeoutError:
         raise ResticError(f"no progress for {timeout:g} s: {reason(errors) or 'the target does not answer'}") from None
@@ -111,13 +123,33 @@ def _unreadable_path(line: bytes) -> str:
     return str(path) if is_of_disk else ""
 
 
-async def _last_line(child: Child, limit: asyncio.Timeout, extension: float) -> bytes:
+def _extend(limit: asyncio.Timeout, seconds: float) -> None:
+    if not limit.expired():
+        limit.reschedule(asyncio.get_running_loop().time() + seconds)
+
+
+async def _pace_uploads(child: Child, on_progress: Callable[[], None]) -> None:
+    """Make restic's connections yield, and report the progress of slow uploads.
+
+    restic counts the bytes that it has read. That count stands still while it uploads several packs of 16 MiB.
+    """
+    traffic = ProgramTraffic(child.pid)
+    uploaded = 0
+    while True:
+        await asyncio.sleep(traffic.POLL_INTERVAL)
+        uploaded += await asyncio.to_thread(traffic.poll)
+        if uploaded >= _UPLOAD_PROGRESS:
+            uploaded = 0
+            on_progress()
+
+
+async def _last_line(child: Child, on_progress: Callable[[], None]) -> bytes:
     last, progress = b"", None
     while line := await child.stdout.readline():
         if line.startswith(b'{"message_type":"status"'):
             status = json.loads(line)
             if progress != (progress := [status.get(key) for key in _PROGRESS]):
-                limit.reschedule(asyncio.get_running_loop().time() + extension)
+                on_progress()
         elif line.strip():
             last = line
     return last

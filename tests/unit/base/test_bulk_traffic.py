@@ -1,12 +1,18 @@
+import itertools
 import math
+import os
+import signal
 import socket
+import subprocess
 import threading
 from collections import deque
+from contextlib import ExitStack, suppress
+from types import SimpleNamespace
 
 import pytest
 
-from flota.base import bulk_traffic
-from flota.base.bulk_traffic import Pacer, Sample
+from flota.base import bulk_traffic, other_processes
+from flota.base.bulk_traffic import Pacer, ProgramTraffic, Sample
 
 STEP = 0.01
 
@@ -53,6 +59,10 @@ def connection():
         yield client
 
 
+def limit_of(connection):
+    return connection.getsockopt(socket.SOL_SOCKET, bulk_traffic._SO_MAX_PACING_RATE)
+
+
 def test_the_kernel_reports_the_acknowledged_bytes_and_the_round_trip(connection):
     measured = bulk_traffic.sample(connection)
     # The SYN counts as a byte.
@@ -68,12 +78,9 @@ def test_a_connection_on_a_lan_is_left_as_it_is(connection, monkeypatch):
 
 
 def test_without_bbr_a_queue_limits_the_rate_until_the_block_ends(connection, monkeypatch):
-    def limit():
-        return connection.getsockopt(socket.SOL_SOCKET, bulk_traffic._SO_MAX_PACING_RATE)
-
     def sample(_):
         samples.append(Sample(0.15, 0.01, 1000 * len(samples)))
-        if limit() > 0:
+        if limit_of(connection) > 0:
             limited.set()
         return samples[-1]
 
@@ -82,4 +89,52 @@ def test_without_bbr_a_queue_limits_the_rate_until_the_block_ends(connection, mo
     monkeypatch.setattr(bulk_traffic, "_use_bbr", lambda _: False)
     with bulk_traffic.yielding(connection.fileno()):
         assert limited.wait(60)
-    assert limit() == -1
+    assert limit_of(connection) == -1
+
+
+@pytest.fixture
+def upload(monkeypatch):
+    """A program's traffic, whose clock advances a second with each poll, and two full connections of its child."""
+    monkeypatch.setattr(bulk_traffic, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    with ExitStack() as stack:
+        server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        connections = [stack.enter_context(socket.create_connection(server.getsockname())) for _ in range(2)]
+        for connection in connections:
+            with suppress(BlockingIOError):
+                while True:
+                    connection.send(bytes(1 << 20), socket.MSG_DONTWAIT)
+        first, second = descriptors = [connection.fileno() for connection in connections]
+        command = ["bash", "-c", f"sleep 600 & exec {first}>&- {second}>&-; echo; wait"]
+        program = subprocess.Popen(command, pass_fds=descriptors, stdout=subprocess.PIPE, start_new_session=True)
+        stack.enter_context(program)
+        stack.callback(os.killpg, program.pid, signal.SIGKILL)
+        program.stdout.readline()
+        yield ProgramTraffic(program.pid), connections
+
+
+@pytest.mark.needs("root", "bash")
+@pytest.mark.parametrize(
+    ("round_trip", "slow_bytes", "limit"),
+    [
+        pytest.param(1.0, 80_000, 20_000, id="a queue halves the rate, which the connections share"),
+        pytest.param(0.001, 0, -1, id="a LAN has no limit"),
+    ],
+)
+def test_the_connections_of_a_programs_child_yield(upload, monkeypatch, round_trip, slow_bytes, limit):
+    traffic, connections = upload
+    monkeypatch.setattr(bulk_traffic, "sample", lambda _: Sample(round_trip, 0.001, 40_000))
+    descriptors = os.listdir("/proc/self/fd")
+    assert traffic.poll() == slow_bytes
+    assert list(map(limit_of, connections)) == [limit, limit]
+    assert traffic.poll() == 0
+    # A duplicate that stayed open would keep the program's connection open.
+    assert os.listdir("/proc/self/fd") == descriptors
+
+
+@pytest.mark.needs("bash")
+def test_a_program_is_left_as_it_is_if_the_kernel_refuses_its_sockets(upload, monkeypatch):
+    traffic, connections = upload
+    monkeypatch.setattr(bulk_traffic, "sample", lambda _: Sample(1.0, 0.001, 40_000))
+    monkeypatch.setattr(other_processes, "_libc", SimpleNamespace(syscall=lambda *_: -1))
+    assert traffic.poll() == 0
+    assert list(map(limit_of, connections)) == [-1, -1]

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import socket
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -59,6 +60,20 @@ async def test_a_program_without_progress_is_killed(tmp_path: Path) -> None:
         await program.run(["sh", "-c", script], {"PATH": "/usr/bin:/bin"}, timeout=1)
     pid = await asyncio.to_thread((tmp_path / "pid").read_text)
     assert not await asyncio.to_thread(Path(f"/proc/{pid.strip()}").exists)
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_poll", "outcome"),
+    [
+        pytest.param(1 << 19, nullcontext(), id="an upload is progress"),
+        pytest.param(100, pytest.raises(ResticError, match="no progress"), id="keepalives are not"),
+    ],
+)
+async def test_a_slow_upload_extends_the_timeout(monkeypatch, bytes_per_poll, outcome) -> None:
+    monkeypatch.setattr(program.ProgramTraffic, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(program.ProgramTraffic, "poll", lambda _: bytes_per_poll)
+    with outcome:
+        await program.run(["sleep", "1.5"], {"PATH": "/usr/bin:/bin"}, timeout=1)
 
 
 @pytest.mark.needs("ssh")
