@@ -15,7 +15,7 @@ from flota.base.background import TaskGroup, cancel
 from flota.base.backoff import Backoff
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel, session_channel
-from flota.rpc.connecting import becomes_ready, connects
+from flota.rpc.connecting import becomes_ready, connects, yield_while_connected
 from flota.rpc.errors import DeadlineExceeded, FailedPrecondition, FlotaError
 from flota.worker.agent.session import Session, first_of
 
@@ -78,6 +78,7 @@ class Link:
 
     async def serve(self) -> None:
         """Serve until the session has ended and calls in progress have finished. Raises only on internal errors."""
+        pacing = asyncio.create_task(yield_while_connected(self._bulk_channel, self._target), name="bulk channel")
         try:
             async with TaskGroup() as group:
                 self._session_task = group.create_task(self._keep_session(), name="session")
@@ -88,7 +89,10 @@ class Link:
         except BaseExceptionGroup as failures:
             raise first_of(failures) from None
         finally:
-            await self.close()
+            try:
+                await cancel(pacing)
+            finally:
+                await self.close()
 
     async def until_lost(self) -> None:
         """Wait until the session has ended. `lost` holds the reason."""

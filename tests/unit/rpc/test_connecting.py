@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import grpc
 import grpc.aio
@@ -49,3 +50,27 @@ async def test_a_far_peer_may_complete_its_connection(hung: socket.socket, monke
             accepted.sendall(bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]))
             assert not await waiting
             assert channel.get_state() == grpc.ChannelConnectivity.READY
+
+
+async def test_a_channel_yields_only_while_it_is_connected(monkeypatch) -> None:
+    loop, began, ended = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
+
+    @contextmanager
+    def yielding(descriptor: int) -> Iterator[None]:
+        loop.call_soon_threadsafe(began.set)
+        yield
+        ended.set()
+
+    monkeypatch.setattr(connecting, "yielding", yielding)
+    server = grpc.aio.server()
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    async with asyncio.timeout(60), grpc.aio.insecure_channel(address) as channel:
+        pacing = asyncio.create_task(connecting.yield_while_connected(channel, address))
+        await channel.channel_ready()
+        await began.wait()
+        assert not ended.is_set()
+        await server.stop(None)
+        await ended.wait()
+        await channel.close()
+        await pacing
