@@ -20,6 +20,7 @@ from flota.v1 import log_drivers
 from flota.worker.logs.shipping.log_config import Order
 from flota.worker.logs.shipping.reading import Line
 from flota.worker.logs.shipping.transports import Refused, TooLarge
+from flota.worker.logs.shipping.yielding_pools import POOL_CLASSES
 
 _COMPRESSION = 1
 _SHOWN = 300
@@ -115,6 +116,7 @@ def _pool(options: Mapping[str, str], timeout: float) -> urllib3.PoolManager:
         option = "loki-tls-insecure-skip-verify"
         if log_drivers.switch(option, options.get(option, "")):
             settings |= {"cert_reqs": "CERT_NONE", "assert_hostname": False}
-    if proxy := options.get("loki-proxy-url"):
-        return urllib3.ProxyManager(proxy, **settings)
-    return urllib3.PoolManager(**settings)
+    proxy = options.get("loki-proxy-url")
+    manager = urllib3.ProxyManager(proxy, **settings) if proxy else urllib3.PoolManager(**settings)
+    manager.pool_classes_by_scheme = POOL_CLASSES
+    return manager

@@ -2,6 +2,8 @@
 
 Over TCP, delivery means that the peer's kernel has acknowledged all data. If the connection breaks, the messages are
 resent over a new one. For datagrams, a loss is detected only if the destination refuses them.
+
+On a slow line, a TCP connection yields to heartbeats.
 """
 
 import asyncio
@@ -13,9 +15,11 @@ import ssl
 import struct
 import termios
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Protocol
 
 from flota.base.backoff import Backoff
+from flota.base.bulk_traffic import yielding
 from flota.v1.log_drivers import Address
 
 _CONNECT_LIMIT = 10.0
@@ -65,10 +69,12 @@ class Stream:
     async def put(self, messages: Sequence[bytes]) -> None:
         """Raises OSError, TimeoutError."""
         _, writer = await self.connection()
-        writer.write(b"".join(messages))
-        async with asyncio.timeout(_ARRIVAL_LIMIT):
-            await writer.drain()
-            await _acknowledged(writer.get_extra_info("socket"))
+        connection = writer.get_extra_info("socket")
+        with nullcontext() if self._address.path else yielding(connection.fileno()):
+            writer.write(b"".join(messages))
+            async with asyncio.timeout(_ARRIVAL_LIMIT):
+                await writer.drain()
+                await _acknowledged(connection)
 
     async def connection(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Return the connection, reconnecting if the peer has closed it. Raises OSError, TimeoutError."""

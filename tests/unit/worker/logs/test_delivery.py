@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from prometheus_client import REGISTRY
 
+from flota.base import bulk_traffic
 from flota.base.conditions import Conditions
 from flota.v1.logs_pb2 import LogCollector
 from flota.worker.logs import chain
@@ -83,6 +84,21 @@ async def test_equal_lines_of_one_write_get_their_own_timestamps(node, loki):
     conmon.raw(b"2026-01-01T00:00:09.000000000+00:00 stdout F same\n")
     conmon.write("the clock was set back")
     assert [time - BEGIN for _, time, _ in await until(loki, 4)] == [9_000_000_000, 9_000_000_001, 9_000_000_002, 0]
+
+
+@pytest.mark.parametrize("driver", ["loki", "syslog"])
+@pytest.mark.parametrize(("round_trip", "yields"), [(0.3, True), (0.001, False)], ids=["slow line", "LAN"])
+async def test_lines_yield_to_heartbeats_only_on_a_slow_line(node, monkeypatch, driver, round_trip, yields):
+    ports = set()
+    monkeypatch.setattr(bulk_traffic, "sample", lambda _: bulk_traffic.Sample(round_trip, round_trip, 0))
+    monkeypatch.setattr(bulk_traffic, "_use_bbr", lambda connection: ports.add(connection.getpeername()[1]) or True)
+    with closing(collectors.Loki() if driver == "loki" else collectors.SyslogStream()) as collector:
+        collector.open()
+        syslog = order("syslog", **{"syslog-address": f"tcp://127.0.0.1:{collector.port}"})
+        await removed(node, "one", to(collector) if driver == "loki" else syslog)
+        await node.until_nothing_waits()
+        assert len(await until(collector, len(TEXTS))) == len(TEXTS)
+    assert ports == ({collector.port} if yields else set())
 
 
 async def test_the_older_endpoint_gets_the_older_format(node, loki):

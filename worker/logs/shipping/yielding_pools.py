@@ -1,0 +1,39 @@
+"""urllib3's connection pools, whose requests yield to heartbeats on a slow line (base/bulk_traffic.py).
+
+The classes keep urllib3's names, because its errors show them to the user.
+"""
+
+from typing import Any
+
+import urllib3
+import urllib3.connection
+
+from flota.base.bulk_traffic import yielding
+
+
+class HTTPConnection(urllib3.connection.HTTPConnection):
+    def request(self, *arguments: Any, **options: Any) -> None:
+        if self.sock is None:
+            self.connect()
+        with yielding(self.sock.fileno()):
+            super().request(*arguments, **options)
+
+    def getresponse(self) -> urllib3.HTTPResponse:  # type: ignore[override]
+        # The end of the request is still in the socket.
+        with yielding(self.sock.fileno()):
+            return super().getresponse()
+
+
+class HTTPSConnection(HTTPConnection, urllib3.connection.HTTPSConnection):
+    pass
+
+
+class HTTPConnectionPool(urllib3.HTTPConnectionPool):
+    ConnectionCls = HTTPConnection
+
+
+class HTTPSConnectionPool(urllib3.HTTPSConnectionPool):
+    ConnectionCls = HTTPSConnection
+
+
+POOL_CLASSES = {"http": HTTPConnectionPool, "https": HTTPSConnectionPool}
