@@ -263,7 +263,7 @@ class DataPathProber:
         networks = {target.peer.network_id for target in far}
         # The probes of the reverse proxy do not leave this node.
         far_balancers = [one for one in balancers if one.service_id and one.network_id in networks]
-        return self._sampler.without_full_size([*(target.path for target in far), *far_balancers])
+        return self._sampler.without_full_size((target.path for target in far), far_balancers)
 
     def _suspect_paths_to(self, peers: Iterable[NetworkPeer]) -> None:
         """Suspect the paths to tasks that have lost a liveness probe."""

@@ -1,7 +1,7 @@
 """Chooses what to probe next. The size of a sample does not depend on the size of the swarm. Pure."""
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence, Set
-from itertools import islice
+from itertools import count, islice
 from random import Random
 from typing import TypeVar
 
@@ -31,8 +31,8 @@ class Sampler:
         # The paths of the current pass, and the nodes that the pass has not probed yet.
         self._paths: Paths = {}
         self._waiting: list[str] = []
-        # For each far path or balancer of the last sample: the number of consecutive earlier samples that had it too.
-        self._repeats: dict[Hashable, int] = {}
+        self._samples = count()
+        self._far_paths: set[Hashable] = set()
 
     def networks(self, network_ids: Iterable[str]) -> list[str]:
         """Return the next networks in the rotation."""
@@ -45,13 +45,16 @@ class Sampler:
         """Up to `limit` of the items, in random order."""
         return self._random.sample(list(items), min(limit, len(items)))
 
-    def without_full_size(self, far: Iterable[Hashable]) -> set[Hashable]:
+    def without_full_size(self, paths: Iterable[Hashable], balancers: Iterable[Hashable]) -> set[Hashable]:
         """Return those of a sample's far paths and balancers that need no full-size probe. Call it once per sample.
 
-        One that was not in the last sample always needs one, because it is new or its turn comes rarely.
+        A path that was not in the last sample always needs one, because it is new or its turn comes rarely. A balancer
+        gets one only together with all paths, so that it is not blamed for a path's MTU.
         """
-        self._repeats = {one: self._repeats.get(one, -1) + 1 for one in far}
-        return {one for one, repeats in self._repeats.items() if repeats % FULL_SIZE_PERIOD}
+        earlier, self._far_paths = self._far_paths, set(paths)
+        if not next(self._samples) % FULL_SIZE_PERIOD:
+            return set()
+        return (earlier & self._far_paths).union(balancers)
 
     def by_node(self, tasks: Collection[NetworkPeer], services: Set[str]) -> dict[str, NetworkPeer]:
         """Pick one task of the given services on each node. The choice varies from call to call."""
